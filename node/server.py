@@ -40,10 +40,10 @@ from quorumlog.node.listeners.mqtt.connection import mqtt_connections
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.node.net.tcp import TcpListeners
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.codec import has_work
-from quorumlog.node.peer.handshake import Handshake, KnownPeers
+from quorumlog.node.peer.handshake import KnownPeers, PeerHandshake
 from quorumlog.node.peer.links import PeerLink, PeerLinks
 from quorumlog.node.runtime.coordination_driver import CoordinationDriver
 from quorumlog.node.runtime.disk_monitor import DiskMonitor
@@ -115,7 +115,7 @@ class NodeServer:
 
             self._rotation = TlsReloader(config, self._clock)
         self._transport = Transport(None) if self._rotation is None else self._rotation.transport
-        throttle = Throttle(self._clock)
+        throttle = CostThrottle(self._clock)
         authorizer = Authorizer(
             allow_anonymous=not config.takes_client_certificates,
             login_required=config.login_required,
@@ -145,7 +145,7 @@ class NodeServer:
         self.starting = True
         """True until `start` has finished. Clients are only told that the node is starting."""
         # Set once the addresses are known.
-        self._handshake: Handshake
+        self._handshake: PeerHandshake
         self._bootstrap: ClusterBootstrap
         # Set once the node is a cluster member.
         self._driver: Driver | None = None
@@ -195,7 +195,7 @@ class NodeServer:
         descriptor = self._describe(opened.identity.incarnation)
         keys = self._servers.console_keys
         self._console.listen(descriptor.client_address, self._servers.client_address, keys.own)
-        self._handshake = Handshake(descriptor, self._session_id, opened.lineage, keys.own_digest)
+        self._handshake = PeerHandshake(descriptor, self._session_id, opened.lineage, keys.own_digest)
         self._bootstrap = ClusterBootstrap(
             opened, descriptor, self._clock, self._transport, config, self._begin, self._is_stopping, self._fail
         )

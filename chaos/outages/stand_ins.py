@@ -65,7 +65,7 @@ def standing_in(site: Site) -> Iterator[None]:
         "quorumlog.node.runtime.disk_monitor.shutil": SimpleNamespace(
             disk_usage=lambda _: SimpleNamespace(total=1 << 41, free=1 << 40)
         ),
-        "quorumlog.node.runtime.driver.Workers": lambda _, name: Thread(this_process(), name),
+        "quorumlog.node.runtime.driver.ThreadPool": lambda _, name: Thread(this_process(), name),
         "quorumlog.node.bootstrap.init.secrets": secrets,
         "quorumlog.node.listeners.grpc.servers.MemoryWatch": lambda _: SimpleNamespace(
             start=lambda *_: None, stop=lambda: None

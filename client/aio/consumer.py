@@ -100,12 +100,12 @@ class Consumer(Subscription, Typed[V, K]):
         """Mark the delivered records as processed, because the program asks for more."""
         if self._listed:
             for cursor, reading in self._listed:
-                reading.done, cursor.in_hand = reading.handed, False
+                reading.last_processed, cursor.is_processing = reading.last_taken, False
             self._listed = []
         chunk = self._chunk
         if chunk is not None:
             chunk.mark_done()
-            chunk.cursor.in_hand = False
+            chunk.cursor.is_processing = False
         if self._membership is not None:
             self._membership.failed_at = None
 
@@ -135,7 +135,7 @@ class Consumer(Subscription, Typed[V, K]):
             return None
         if self._chunk is not None and self._chunk.unfinished and not self._chunk.turn_is_over:
             # A wait was interrupted just as this chunk arrived, or the program has switched read methods within it.
-            self._chunk.cursor.in_hand = True
+            self._chunk.cursor.is_processing = True
             return self._chunk
         self._chunk = None
         if self._membership is not None:
@@ -156,7 +156,7 @@ class Consumer(Subscription, Typed[V, K]):
             if chunk is not None:
                 self._chunk = chunk  # store it before any call; see `FetchCore.take`
                 self._sends.sources = ((chunk.cursor, chunk.cursor.reading),)
-                chunk.cursor.in_hand = True
+                chunk.cursor.is_processing = True
                 if chunk.cursor.fetch_offset < chunk.cursor.high_watermark:
                     fetcher.wake()
                 return chunk
@@ -490,7 +490,7 @@ class Consumer(Subscription, Typed[V, K]):
         if chunk is None or not chunk.valid or self._stopping or self._sends.failed:
             return []
         self.hand_back()
-        chunk.cursor.in_hand = True
+        chunk.cursor.is_processing = True
         if self._withholding is not None:
             self._withholding.withhold(chunk)
         return chunk.next_list(max_records)
@@ -506,7 +506,7 @@ class Consumer(Subscription, Typed[V, K]):
         if chunk is None or not chunk.valid or self._stopping or self._sends.failed:
             return []
         self.hand_back()
-        chunk.cursor.in_hand = True
+        chunk.cursor.is_processing = True
         return chunk.next_values()
 
     async def next_list(self, deadline: Deadline, max_records: int | None) -> list[Record[V, K]]:

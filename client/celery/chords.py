@@ -264,7 +264,8 @@ class Member:
         parts: dict[str, _Part] = {}
         unread, size = names.copy(), _FIRST_PROBE
         while unread:
-            batch, unread[-size:] = unread[-size:], []
+            batch = unread[-size:]
+            del unread[-size:]
             for name, record in zip(batch, self._read(batch), strict=True):
                 if record is None or (record.offset > last_offset and not is_renewed(record)):
                     return None

@@ -1,7 +1,7 @@
 """Which partitions a lookup must ask for a key, and whose answer counts.
 
 A key is where the default partitioner puts it, unless another partitioner wrote it or partitions were added since.
-Each answer says whether its partition holds such foreign keys.
+Each answer says whether its partition holds such misplaced keys.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,7 +12,9 @@ from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.records import Record
 
 PROBES_PER_SECOND = 10
-"""Limits how often lookups that find their keys ask the other partitions whether they have got foreign keys."""
+"""Limits how often lookups that find their keys ask the other partitions whether they hold keys that
+hash to another partition.
+"""
 
 
 class Latest(NamedTuple):
@@ -31,8 +33,10 @@ class KeyPlaces:
     """What a client knows of one topic, while it has this many partitions."""
 
     def __init__(self, topic_id: bytes, partitions: int) -> None:
-        self.topic_id, self.partitions = topic_id, partitions
-        self.with_foreign_keys: set[int] = set()
+        self.topic_id = topic_id
+        self.partitions = partitions
+        self.with_misplaced_keys: set[int] = set()
+        """The partitions that hold keys which hash to another partition."""
         self._checked_at = -inf
 
     def checked(self, now: float) -> None:
@@ -48,12 +52,12 @@ class KeyPlaces:
         """Whether they should be asked again."""
         return now >= self._checked_at + max(1.0, self.partitions / PROBES_PER_SECOND)
 
-    def keys_by_partition(self, keys: Collection[bytes], foreign: Iterable[int]) -> dict[int, list[bytes]]:
-        """The keys that each partition may hold. Those in `foreign` may hold all."""
+    def keys_by_partition(self, keys: Collection[bytes], misplaced: Iterable[int]) -> dict[int, list[bytes]]:
+        """The keys that each partition may hold. Those in `misplaced` may hold all."""
         own: dict[int, list[bytes]] = {}
         for key in keys:
             own.setdefault(partition_for_key(key, self.partitions), []).append(key)
-        return own | {partition: list(keys) for partition in sorted(foreign)}
+        return own | {partition: list(keys) for partition in sorted(misplaced)}
 
 
 def newest(keys: Iterable[bytes], answers: Answers) -> Found:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Encoded, Table, decode_value, split_array, split_table, to_bytes, to_text
@@ -20,7 +20,7 @@ _HISTORY: Final = (
 )
 
 
-def make_dead_letter(message: Message, queue: Queue, reason: str, now_ms: int) -> list[object]:
+def make_dead_letter(message: AmqpMessage, queue: Queue, reason: str, now_ms: int) -> list[object]:
     """Address the message to the queue's dead-letter exchange, and record why.
 
     Returns the names of the queues where it must not go: a cycle without a rejection in it would never end.
@@ -69,7 +69,7 @@ def make_dead_letter(message: Message, queue: Queue, reason: str, now_ms: int) -
     return visited
 
 
-def dead_letter_record(message: Message, original: pb.Record) -> pb.Record:
+def dead_letter_record(message: AmqpMessage, original: pb.Record) -> pb.Record:
     """The record for the result of `make_dead_letter`, with all of the original that AMQP cannot express."""
     if message.plain_headers is None:
         record = message.to_record()

@@ -7,7 +7,7 @@ from typing import Final
 from quorumlog.node.amqp import policies, streams
 from quorumlog.node.amqp.arguments import policy_of
 from quorumlog.node.amqp.equivalence import check_same_exchange, is_same_exchange
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error, not_found, refused, refusing_invalid
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, not_found, refused, refusing_invalid
 from quorumlog.node.amqp.routing import find_definition
 from quorumlog.node.amqp.vhosts import create_vhost
 from quorumlog.node.metadata import queues
@@ -87,7 +87,7 @@ def _check_limits(catalogue: CatalogueState, added: pb.AmqpTopology) -> None:
     counts = {"queues": len(added.queues), "exchanges": len(added.exchanges), "bindings": len(added.bindings)}
     transient = [Use(QUEUES, 1, queue.name, queue.vhost, queue.maker) for queue in added.queues if queue.node_id]
     if (error := catalogue.refuse_growth(**counts) or refuse_team_growth(catalogue, *transient)) is not None:
-        raise from_error(error, Code.PRECONDITION_FAILED)
+        raise from_error(error, ReplyCode.PRECONDITION_FAILED)
     if catalogue.amqp.size_bytes >= TOPOLOGY_BYTES_MAX:
         raise refused("the cluster has too many exchanges, queues and bindings: delete some first")
 
@@ -153,7 +153,7 @@ def _delete_exchange(catalogue: CatalogueState, request: AmqpRequest, change: Ch
 def _check_not_reserved(name: str) -> None:
     if name in ("", TOPICS_EXCHANGE) or name.startswith("amq."):
         message = f"exchange name {name!r} is reserved, like all of '', 'amq.*' and {TOPICS_EXCHANGE!r}"
-        raise AmqpError(Code.ACCESS_REFUSED, message)
+        raise AmqpError(ReplyCode.ACCESS_REFUSED, message)
 
 
 def _declare_queue(
@@ -199,7 +199,7 @@ def _delete_stored(catalogue: CatalogueState, queue: pb.AmqpQueue, change: Chang
 
 def _accepted(decision: queues.Decision) -> ChangeQueues:
     if isinstance(decision, pb.Error):
-        raise from_error(decision, Code.INTERNAL_ERROR if decision.retriable else Code.PRECONDITION_FAILED)
+        raise from_error(decision, ReplyCode.INTERNAL_ERROR if decision.retriable else ReplyCode.PRECONDITION_FAILED)
     return decision
 
 
@@ -210,10 +210,10 @@ def _exists(catalogue: CatalogueState, queue: pb.AmqpQueue) -> bool:
 
 def _check_bindable(binding: pb.AmqpBinding) -> None:
     if not binding.source or (binding.to_exchange and not binding.destination):
-        raise AmqpError(Code.ACCESS_REFUSED, "operation not permitted on the default exchange")
+        raise AmqpError(ReplyCode.ACCESS_REFUSED, "operation not permitted on the default exchange")
     if binding.source == TOPICS_EXCHANGE:
         hint = "attach a queue to the topic instead: quorumlog queue create NAME --topic TOPIC"
-        raise AmqpError(Code.ACCESS_REFUSED, f"{TOPICS_EXCHANGE} takes no bindings; {hint}")
+        raise AmqpError(ReplyCode.ACCESS_REFUSED, f"{TOPICS_EXCHANGE} takes no bindings; {hint}")
 
 
 def _check_binding(catalogue: CatalogueState, binding: pb.AmqpBinding) -> None:
@@ -232,4 +232,4 @@ def _check_binding(catalogue: CatalogueState, binding: pb.AmqpBinding) -> None:
 
 def _check_vhost(topology: Topology, vhost: str) -> None:
     if vhost not in topology.vhosts:
-        raise AmqpError(Code.CONNECTION_FORCED, f"vhost {vhost!r} was deleted")
+        raise AmqpError(ReplyCode.CONNECTION_FORCED, f"vhost {vhost!r} was deleted")

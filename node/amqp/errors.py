@@ -12,7 +12,7 @@ from quorumlog.proto import client_pb2 as pb
 _TEXT_BYTES_MAX: Final = 255 - len("ACCESS_REFUSED - ")
 
 
-class Code(IntEnum):
+class ReplyCode(IntEnum):
     """Codes 403 to 406 close a channel; the others close the connection."""
 
     CONNECTION_FORCED = 320
@@ -34,7 +34,7 @@ class Code(IntEnum):
 class AmqpError(Exception):
     """A refusal that the client is told in channel.close or connection.close."""
 
-    def __init__(self, code: Code, message: str, cause: pb.Error | None = None) -> None:
+    def __init__(self, code: ReplyCode, message: str, cause: pb.Error | None = None) -> None:
         super().__init__(f"{code.name} - {message}")
         self.code = code
         self.message = message
@@ -44,12 +44,12 @@ class AmqpError(Exception):
     @property
     def closes_connection(self) -> bool:
         """False if it closes only the channel."""
-        return not Code.ACCESS_REFUSED <= self.code <= Code.PRECONDITION_FAILED
+        return not ReplyCode.ACCESS_REFUSED <= self.code <= ReplyCode.PRECONDITION_FAILED
 
 
 def refused(message: str) -> AmqpError:
     """For a request that is invalid, or conflicts with what exists."""
-    return AmqpError(Code.PRECONDITION_FAILED, message)
+    return AmqpError(ReplyCode.PRECONDITION_FAILED, message)
 
 
 @contextmanager
@@ -63,16 +63,16 @@ def refusing_invalid() -> Iterator[None]:
 
 def not_found(kind: str, vhost: str, name: str) -> AmqpError:
     """For a missing queue or exchange, in RabbitMQ's words, which some clients match."""
-    return AmqpError(Code.NOT_FOUND, f"no {kind} {name!r} in vhost {vhost!r}")
+    return AmqpError(ReplyCode.NOT_FOUND, f"no {kind} {name!r} in vhost {vhost!r}")
 
 
 def from_rejection(error: pb.Error) -> AmqpError:
     """Pass on a failed permission check. A login that has ended closes the connection."""
     logged_out = error.code in (pb.UNAUTHENTICATED, pb.TOKEN_EXPIRED)
-    return from_error(error, Code.CONNECTION_FORCED if logged_out else Code.INTERNAL_ERROR)
+    return from_error(error, ReplyCode.CONNECTION_FORCED if logged_out else ReplyCode.INTERNAL_ERROR)
 
 
-def from_error(error: pb.Error, code: Code = Code.INTERNAL_ERROR) -> AmqpError:
+def from_error(error: pb.Error, code: ReplyCode = ReplyCode.INTERNAL_ERROR) -> AmqpError:
     """Pass on an error of the node."""
     text = f"{error.message}; {error.hint}" if error.hint else error.message
     if error.resource_type and len(text.encode()) > _TEXT_BYTES_MAX:  # the command matters most, and must not be cut
@@ -80,4 +80,4 @@ def from_error(error: pb.Error, code: Code = Code.INTERNAL_ERROR) -> AmqpError:
         while commands and len(" && ".join(commands).encode()) > _TEXT_BYTES_MAX:
             commands.pop()
         text = " && ".join(commands) or error.message
-    return AmqpError(Code.ACCESS_REFUSED if error.code == pb.NOT_AUTHORIZED else code, text, error)
+    return AmqpError(ReplyCode.ACCESS_REFUSED if error.code == pb.NOT_AUTHORIZED else code, text, error)

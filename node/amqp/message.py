@@ -34,7 +34,7 @@ _TEXT_PROPERTIES: Final = ("content-type", "content-encoding", "message-id", "co
 
 
 @dataclass(slots=True)
-class Message:
+class AmqpMessage:
     """`encoded` holds the properties as they are on the wire, and `properties` the same by name."""
 
     exchange: bytes
@@ -153,26 +153,26 @@ class SharedMessage:
         """By channel number and frame_max."""
 
     @cached_property
-    def message(self) -> Message | None:
+    def message(self) -> AmqpMessage | None:
         """None for a record of another protocol, whose routing key may depend on its queue."""
         message = from_record(self.record, b"")
         return message if message.plain_headers is None else None
 
 
-def from_record(record: pb.Record, queue_name: bytes) -> Message:
+def from_record(record: pb.Record, queue_name: bytes) -> AmqpMessage:
     """The stored message. A record of another protocol appears as sent through the default exchange."""
     headers = record.headers[:]
     if headers and (first := headers[0]).name == ENVELOPE:
         try:
             exchange, routing_key, encoded = split_envelope(first.value)
-            message = Message(exchange, routing_key, encoded, decode_properties(encoded), record.value)
+            message = AmqpMessage(exchange, routing_key, encoded, decode_properties(encoded), record.value)
         except Malformed:
             return _from_plain_record(record, headers, queue_name)
         return message if len(headers) == 1 else _with_record_headers(message, record, headers[1:])
     return _from_plain_record(record, headers, queue_name)
 
 
-def _with_record_headers(message: Message, record: pb.Record, headers: list[pb.Header]) -> Message:
+def _with_record_headers(message: AmqpMessage, record: pb.Record, headers: list[pb.Header]) -> AmqpMessage:
     if headers[0].name == WRAPPED:
         plain = _from_plain_record(record, headers[1:], message.routing_key)
         plain.exchange = message.exchange
@@ -187,7 +187,7 @@ def _with_record_headers(message: Message, record: pb.Record, headers: list[pb.H
     return message
 
 
-def _from_plain_record(record: pb.Record, headers: list[pb.Header], queue_name: bytes) -> Message:
+def _from_plain_record(record: pb.Record, headers: list[pb.Header], queue_name: bytes) -> AmqpMessage:
     properties = {"delivery-mode": b"\2"}
     others = []
     for header in headers:
@@ -203,7 +203,7 @@ def _from_plain_record(record: pb.Record, headers: list[pb.Header], queue_name: 
         others.append(pb.Header(name=KEY, value=record.key))
     if others:
         properties["headers"] = encode_table(_table_of(others))
-    return Message(b"", queue_name, encode_properties(properties), properties, record.value, plain_headers=headers)
+    return AmqpMessage(b"", queue_name, encode_properties(properties), properties, record.value, plain_headers=headers)
 
 
 def _table_of(headers: list[pb.Header]) -> Table:

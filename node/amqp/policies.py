@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.arguments import STORED_BYTES_MAX, in_effect, policy_of
-from quorumlog.node.amqp.errors import Code, from_error, refused, refusing_invalid
+from quorumlog.node.amqp.errors import ReplyCode, from_error, refused, refusing_invalid
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
 from quorumlog.node.metadata.queues import refuse_partitions
 from quorumlog.node.metadata.state import CatalogueState
@@ -182,7 +182,7 @@ def put_queue(catalogue: CatalogueState, old: pb.AmqpQueue, new: pb.AmqpQueue, c
         change.queues.put.append(catalogue.queues[old.stored_as])
         _alter(change.queues.put[-1].policy, policy_of(old), policy_of(new))
         if error := refuse_partitions(change.queues.put[-1], len(catalogue.topics[old.stored_as].partitions)):
-            raise from_error(error, Code.PRECONDITION_FAILED)
+            raise from_error(error, ReplyCode.PRECONDITION_FAILED)
 
 
 def _alter(stored: pb.QueuePolicy, before: pb.QueuePolicy, after: pb.QueuePolicy) -> None:

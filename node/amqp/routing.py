@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Final
 
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.route_permissions import RoutePermissions, Source, is_permanent
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, TOPICS_EXCHANGE, Exchange
 from quorumlog.node.metadata.state import CatalogueState
@@ -26,7 +26,7 @@ def vhost_tag(vhost: str) -> str:
 
 
 @dataclass(slots=True, eq=False)
-class Target:
+class RouteTarget:
     """Where a message can go: a topic, or else a direct reply-to address on a node."""
 
     name: str
@@ -36,7 +36,7 @@ class Target:
 
 
 @dataclass(slots=True, eq=False)
-class Queue(Target):
+class Queue(RouteTarget):
     """A replicated queue with its topic, or a transient one with its node."""
 
     definition: pb.AmqpQueue = field(default_factory=pb.AmqpQueue)
@@ -50,11 +50,11 @@ class Queue(Target):
 
 
 @dataclass(slots=True, eq=False)
-class Delay(Target):
+class Delay(RouteTarget):
     """The topic on whose timers a delayed exchange keeps a message."""
 
     delay_ms: int = 0
-    onward: list[Target] = field(default_factory=list)
+    onward: list[RouteTarget] = field(default_factory=list)
     """While permissions are on: where the message would go if it were due now."""
 
 
@@ -96,13 +96,13 @@ class Routes:
         queue = self.queue(definition.vhost, definition.name)
         return queue if queue is not None and queue.definition.queue_id == definition.queue_id else None
 
-    def route(self, vhost: str, exchange_name: str, message: Message, keys: list[bytes]) -> list[Target]:
+    def route(self, vhost: str, exchange_name: str, message: AmqpMessage, keys: list[bytes]) -> list[RouteTarget]:
         """Each target once, also if exchanges are bound in a cycle."""
         if not exchange_name and len(keys) == 1 and (queue := self.queue(vhost, to_text(keys[0]))):
             return [queue]
         return self._route(vhost, exchange_name, message, keys, ())
 
-    def route_dead_letter(self, queue: Queue, message: Message, keys: list[bytes]) -> list[Target]:
+    def route_dead_letter(self, queue: Queue, message: AmqpMessage, keys: list[bytes]) -> list[RouteTarget]:
         """Like `route`, within the permissions of the queue's maker: a producer can choose a message's keys."""
         source = queue.definition
         exchange_name = to_text(message.exchange)
@@ -122,15 +122,15 @@ class Routes:
         return self._route(source.vhost, exchange_name, message, keys, sources)
 
     def named_outside_amqp(
-        self, vhost: str, exchange_name: str, message: Message, keys: list[bytes], origin: tuple[Source, ...] = ()
-    ) -> list[Target]:
+        self, vhost: str, exchange_name: str, message: AmqpMessage, keys: list[bytes], origin: tuple[Source, ...] = ()
+    ) -> list[RouteTarget]:
         """The work queues and topics that these keys would select by name, at once or after the message has died.
 
         A stored message does not remember who chose its keys, so that user has to be checked beforehand.
         """
         if vhost != DEFAULT_VHOST or not any(self._is_outside_amqp(to_text(key)) for key in keys):
             return []
-        by_name: list[Target] = []
+        by_name: list[RouteTarget] = []
         pending = [(exchange_name, origin)]
         seen = set()
         while pending:
@@ -148,7 +148,7 @@ class Routes:
         catalogue = self._catalogue
         return name not in catalogue.amqp.replicated and (name in catalogue.topics or name in catalogue.queues)
 
-    def route_due(self, exchange: pb.AmqpExchange, message: Message, keys: list[bytes]) -> list[Target]:
+    def route_due(self, exchange: pb.AmqpExchange, message: AmqpMessage, keys: list[bytes]) -> list[RouteTarget]:
         """Route a message that has waited in a delayed exchange, within the permissions of that exchange's maker."""
         return self._route(exchange.vhost, exchange.name, message, keys, (exchange,), due=True)
 
@@ -156,16 +156,16 @@ class Routes:
         self,
         vhost: str,
         exchange_name: str,
-        message: Message,
+        message: AmqpMessage,
         keys: list[bytes],
         origin: tuple[Source, ...],
         *,
         due: bool = False,
-        by_name: list[Target] | None = None,
-    ) -> list[Target]:
+        by_name: list[RouteTarget] | None = None,
+    ) -> list[RouteTarget]:
         """`by_name` collects the targets that a key has named, as opposed to a binding."""
         names: dict[str, None] = {}
-        targets: list[Target] = []
+        targets: list[RouteTarget] = []
         headers: Table = {}
         checked = self._catalogue.security.enabled
         permissions = self.permissions
@@ -207,7 +207,9 @@ class Routes:
         # Queues that are attached to one topic share its records.
         return targets if len(targets) < 2 else list({one.topic_id or one.name: one for one in targets}.values())
 
-    def _matches(self, exchange: Exchange, message: Message, keys: list[bytes], headers: Table) -> Iterable[Binding]:
+    def _matches(
+        self, exchange: Exchange, message: AmqpMessage, keys: list[bytes], headers: Table
+    ) -> Iterable[Binding]:
         hashed = exchange.bindings.kind == HASH
         found = exchange.bindings.all if hashed else exchange.bindings.match(keys, headers)
         if self._catalogue.security.enabled:
@@ -219,8 +221,8 @@ class Routes:
         )
 
     def _delay(
-        self, exchange: pb.AmqpExchange, message: Message, keys: list[bytes], origin: tuple[Source, ...]
-    ) -> list[Target]:
+        self, exchange: pb.AmqpExchange, message: AmqpMessage, keys: list[bytes], origin: tuple[Source, ...]
+    ) -> list[RouteTarget]:
         catalogue = self._catalogue
         key = (exchange.vhost, exchange.name)
         holder = catalogue.amqp.delay_queues[key]
@@ -231,22 +233,22 @@ class Routes:
                 return []
         return [delay]
 
-    def _may_reach(self, sources: tuple[Source, ...], target: Target) -> bool:
+    def _may_reach(self, sources: tuple[Source, ...], target: RouteTarget) -> bool:
         is_queue = isinstance(target, Queue)
         is_reply = not (is_queue or target.topic_id)
         return is_reply or all(self.permissions.may_reach(one, target.name, is_queue=is_queue) for one in sources)
 
-    def _queues_named(self, vhost: str, keys: list[bytes]) -> list[Target]:
+    def _queues_named(self, vhost: str, keys: list[bytes]) -> list[RouteTarget]:
         names = map(to_text, dict.fromkeys(keys))
         return [target for name in names if (target := self.queue(vhost, name) or self._reply_address(vhost, name))]
 
-    def _topics(self, keys: list[bytes]) -> list[Target]:
+    def _topics(self, keys: list[bytes]) -> list[RouteTarget]:
         topics = (self._catalogue.topic(to_text(key)) for key in dict.fromkeys(keys))
-        return [Target(one.name, one.topic_id, len(one.partitions)) for one in topics if one and not one.internal]
+        return [RouteTarget(one.name, one.topic_id, len(one.partitions)) for one in topics if one and not one.internal]
 
-    def _reply_address(self, vhost: str, name: str) -> Target | None:
+    def _reply_address(self, vhost: str, name: str) -> RouteTarget | None:
         tag = name.removeprefix(f"{REPLY_TO}.").split(".")[2:]  # a node of release 0.2 adds none
         if tag and self._catalogue.security.enabled and tag != [vhost_tag(vhost)]:
             return None
         nodes = (node_id for node_id in self._catalogue.nodes if name.startswith(f"{REPLY_TO}.{node_id}."))
-        return next((Target(name, node_id=node_id) for node_id in nodes), None) if name.isascii() else None
+        return next((RouteTarget(name, node_id=node_id) for node_id in nodes), None) if name.isascii() else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from quorumlog.node.amqp.errors import refused
-from quorumlog.node.amqp.message import Message, from_record
+from quorumlog.node.amqp.message import AmqpMessage, from_record
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.streams import not_supported
 from quorumlog.proto import client_pb2 as pb
@@ -38,7 +38,7 @@ class StreamOptions(NamedTuple):
         return value in self.filters if isinstance(value, str) else self.match_unfiltered
 
 
-def stream_message(record: pb.Record, queue_name: str) -> Message:
+def stream_message(record: pb.Record, queue_name: str) -> AmqpMessage:
     """The message as consumers of the stream get it."""
     message = from_record(record, queue_name.encode())
     message.change_headers({OFFSET: record.offset})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error, refused
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, refused
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED
 from quorumlog.node.metadata.configs import NO_LIMIT, stream_configs
 from quorumlog.node.metadata.queues import PlaceTopic
@@ -38,8 +38,8 @@ def name_taken(name: str) -> AmqpError:
 def not_supported(what: str, name: str, fix: str) -> AmqpError:
     """The error for an operation that only other queues have. As in RabbitMQ, it closes the connection."""
     message = f"{what} not supported by stream queues, such as {name!r}"
-    cause = pb.Error(code=pb.INVALID_REQUEST, message=message, hint=fix, amqp_reply_code=Code.NOT_IMPLEMENTED)
-    return AmqpError(Code.NOT_IMPLEMENTED, f"{message}: {fix}", cause)
+    cause = pb.Error(code=pb.INVALID_REQUEST, message=message, hint=fix, amqp_reply_code=ReplyCode.NOT_IMPLEMENTED)
+    return AmqpError(ReplyCode.NOT_IMPLEMENTED, f"{message}: {fix}", cause)
 
 
 def queue_id_of(topic_id: bytes) -> int:
@@ -57,7 +57,7 @@ def create(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: PlaceTopic, c
         pb.CreateTopicRequest(name=name, partitions=1, configs=stream_configs(wanted))
     )
     if isinstance(topic, pb.Error):
-        raise from_error(topic, Code.INTERNAL_ERROR if topic.retriable else Code.PRECONDITION_FAILED)
+        raise from_error(topic, ReplyCode.INTERNAL_ERROR if topic.retriable else ReplyCode.PRECONDITION_FAILED)
     change.queues.catalogue_version = catalogue.catalogue_version
     change.queues.topics.append(topic)
     change.put.queues.append(wanted)

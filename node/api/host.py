@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.clock import Clock
 
 
@@ -33,5 +33,5 @@ class WorkMeter(Protocol):
 
     clock: Clock
 
-    def on_worked(self, account: Account, began: float, weight: float = 1.0) -> None:
+    def on_worked(self, account: MemoryAccount, began: float, weight: float = 1.0) -> None:
         """The loop has worked for this connection from `began` until now. `weight` allows for work that follows."""

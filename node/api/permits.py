@@ -16,7 +16,7 @@ from quorumlog.proto.acls import WILDCARD, AmqpResource
 from quorumlog.proto.peer_pb2 import ForwardedPermit
 
 
-class Authorizer(Protocol):
+class PermissionChecker(Protocol):
     """See `authorization.py`."""
 
     state: SecurityState
@@ -35,7 +35,9 @@ class RequestPermit(Permit):
         check: raises RequestRejected. For checks that `add` cannot express; other nodes do not repeat them.
     """
 
-    def __init__(self, access: Authorizer, context: RequestContext, check: Callable[[], None] | None = None) -> None:
+    def __init__(
+        self, access: PermissionChecker, context: RequestContext, check: Callable[[], None] | None = None
+    ) -> None:
         self.context = context
         self.owner = context.reservation
         self._access = access
@@ -103,7 +105,7 @@ class PeerPermit(RequestPermit):
     token.
     """
 
-    def __init__(self, access: Authorizer, wire: ForwardedPermit, owner: Owner) -> None:
+    def __init__(self, access: PermissionChecker, wire: ForwardedPermit, owner: Owner) -> None:
         principal = TokenPrincipal(wire.principal, wire.groups)
         super().__init__(access, RequestContext(wire.listener, principal, host=wire.host, login=wire.login))
         self.owner = owner

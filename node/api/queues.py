@@ -22,7 +22,7 @@ from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.leases import check_length
 from quorumlog.node.queues.limits import rejects_when_full
 from quorumlog.node.queues.memory import DELIVERY_COPIES, DeliveryMemory
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.workers import Worker, Workers
 from quorumlog.node.util import tasks
@@ -113,7 +113,7 @@ class WorkStream:
             consumer.timeout_ms = self._dispatcher.workers.lease_ms(worker)
             yield consumer, map(self._job, held.values())
 
-    def _job(self, message: Message) -> ap.Job:
+    def _job(self, message: QueueMessage) -> ap.Job:
         seconds = self._dispatcher.clock.now() - message.leased_at
         return ap.Job(
             partition=self._partition, offset=message.offset, attempt=message.failures + 1, held_seconds=seconds

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 from quorumlog.node.amqp.routing import find_definition
 from quorumlog.node.api.activity.queues import queue_names
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
-from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.metadata.permissions import Need, dead_letter_refusal, topic_need
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import Grants
@@ -22,6 +21,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import DEVICE_PREFIX, MQTT_TOPIC, WILDCARD, Acl, acl_from_wire, amqp_resource
 from quorumlog.proto.amqp_fields import decode_table, to_bytes
 from quorumlog.proto.internal_pb2 import ChangeSecurity
+from quorumlog.proto.names import MQTT_MESSAGES
 
 WARNINGS_MAX: Final = 100
 _BY_NAME: Final = ("", TOPICS_EXCHANGE)
@@ -87,12 +87,12 @@ def _still_allowed_in_mqtt(after: Policy, revoked: Iterable[Acl]) -> Iterator[st
         bare_name = user.removeprefix(DEVICE_PREFIX)
         own = name if bare_name == WILDCARD else name.replace(USER_VARIABLE, bare_name)
         for operation in ("read", "write") if named == "all" else (named,):
-            if after.allows(user, operation, "topic", MESSAGES):
+            if after.allows(user, operation, "topic", MQTT_MESSAGES):
                 yield (
-                    f"user {user!r} still has {operation} on topic {MESSAGES!r}, which covers {name!r} and is all "
+                    f"user {user!r} still has {operation} on topic {MQTT_MESSAGES!r}, which covers {name!r} and is all "
                     "that other protocols need: see quorumlog acl list"
                 )
-            elif rights_of(after, user, operation, MESSAGES).allow(own.encode()):
+            elif rights_of(after, user, operation, MQTT_MESSAGES).allow(own.encode()):
                 yield f"another ACL still gives user {user!r} {operation} on {name!r}: see quorumlog acl list"
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.authorization import Authorizer, StreamGuard
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.broker.fetch.subscribe import Send, SubscribeHandler, Subscription
+from quorumlog.node.broker.fetch.subscribe import LogSubscription, Send, SubscribeHandler
 from quorumlog.node.broker.groups import GroupsHandler, MemberStream
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
@@ -35,7 +35,7 @@ class SubscribeStream:
         self._context = context
         self._guard = StreamGuard(access, context, self._check, self._fail)
         self._added: Sequence[pb.FetchPartition] = ()
-        self._subscription: Subscription | None = None
+        self._subscription: LogSubscription | None = None
 
     def _check(self) -> None:
         self._access.check(self._context, "subscribe")

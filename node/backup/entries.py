@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.entry import decode_header, encode_entry, payload_of
@@ -129,7 +129,7 @@ def _adapt_state(state: PartitionSnapshot, leader: Replica) -> None:
         del queue.attached[:]  # workers of the old cluster
         queue.ClearField("resignation")
         for position, (offset, row) in enumerate(zip(queue.open_offsets, queue.open_rows[:], strict=True)):
-            if (message := Message.from_row(offset, row)).lease is not None and message.lease.worker_id:
+            if (message := QueueMessage.from_row(offset, row)).lease is not None and message.lease.worker_id:
                 message.lease = None
                 queue.open_rows[position] = message.row(marks=True)
 

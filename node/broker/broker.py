@@ -33,7 +33,7 @@ from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, Node
 from quorumlog.node.replica.hooks import ReplicaHooks
-from quorumlog.node.replica.machine import CommandMachine, Machine
+from quorumlog.node.replica.machine import CommandMachine, LogMachine
 from quorumlog.node.replica.multi_raft import MultiRaft, Syncer
 from quorumlog.node.replica.partition import PartitionMachine, Trimmed
 from quorumlog.node.replica.replica import Replica
@@ -367,7 +367,7 @@ class Broker(ReplicaHooks):
         self.context.leaders.on_metadata()
         self._services.call(self._services.on_metadata, change)
 
-    def _cluster_machine(self) -> Machine:
+    def _cluster_machine(self) -> LogMachine:
         # A replica that is reset or recovered applies its entries again, and some of them count.
         self.catalogue.restore(Catalogue().snapshot())
         return CommandMachine(self.catalogue)

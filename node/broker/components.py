@@ -50,7 +50,7 @@ from quorumlog.node.broker.leadership.transfers import Transfers
 from quorumlog.node.broker.lookup.indexer import Indexer
 from quorumlog.node.broker.mirror import MirrorHandler
 from quorumlog.node.broker.mqtt.service import MqttService
-from quorumlog.node.broker.mqtt.shares import Shares
+from quorumlog.node.broker.mqtt.shares import SharedSubscriptions
 from quorumlog.node.broker.produce.append import Appender, WriteObserver
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
@@ -172,7 +172,7 @@ class Components:
                 context, opened.files, session_id, self.queues, self.streams, self.internal_producer, self.subscriptions
             )
         )
-        shares = Shares(context, self.queue_admin, self.subscriptions)
+        shares = SharedSubscriptions(context, self.queue_admin, self.subscriptions)
         self.mqtt = add(
             MqttService(
                 context, self.producing, self.internal_producer, self.fetching, self.forwarder, self.indexer, shares

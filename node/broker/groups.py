@@ -14,7 +14,7 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.queries import add_commits
-from quorumlog.node.groups.session import Session
+from quorumlog.node.groups.session import MemberSession
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.state import Result as GroupResult
@@ -25,7 +25,7 @@ from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition, Topic
 from quorumlog.node.replica.machine import CommandMachine
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.util.tasks import gather
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.errors import make_error
@@ -67,7 +67,7 @@ class MemberStream:
         self.send = send
         self.close = close
         self.coordinator: KafkaCoordinator | None = None
-        self.session: Session | None = None
+        self.session: MemberSession | None = None
 
 
 class GroupsHandler(Service):
@@ -131,7 +131,7 @@ class GroupsHandler(Service):
         self, leader: LeaderTerm, command: internal_pb2.GroupCommand, on_result: Callable[[GroupResult], None]
     ) -> None:
         def done(result: object) -> None:
-            if isinstance(result, Committed):
+            if isinstance(result, CommittedEntry):
                 on_result(result.value)  # type: ignore[arg-type]  # what GroupsState.apply returns
             else:
                 lost = f"the coordinator of group {command.group!r} lost leadership before the change was committed"

@@ -42,7 +42,7 @@ _DATE: Final = Struct(">xq?")
 _ABSENT: Final = pb.Record(offset=NO_RECORD)
 
 
-class Progress(NamedTuple):
+class IndexProgress(NamedTuple):
     """How far an index has come. It is written in one batch with the rows, so a crash cannot separate them."""
 
     offset: int
@@ -55,7 +55,7 @@ class Progress(NamedTuple):
     """The Raft term when the index began."""
     partitions: int = 0
     """The topic's partition count when the index began; 0 if its rows have no append times."""
-    has_foreign_keys: bool = False
+    has_misplaced_keys: bool = False
     """Whether it has seen a key that the default partitioner puts elsewhere among that many partitions."""
     tombstones_swept_below: int = 0
 
@@ -64,7 +64,7 @@ class Progress(NamedTuple):
         return _DATED_PROGRESS.pack(*self) if self.partitions else _PROGRESS.pack(*self[:4])
 
 
-class Removed(NamedTuple):
+class RemovedBelow(NamedTuple):
     """The offsets below which the log has no records, and no tombstones."""
 
     records_below: int
@@ -79,11 +79,11 @@ class Row(NamedTuple):
     """0 if not known."""
 
 
-def read_progress(storage: Storage, group_id: int) -> Progress | None:
+def read_progress(storage: Storage, group_id: int) -> IndexProgress | None:
     """Return None if the partition has no index. Raises StorageCorrupt."""
     (row,) = storage.get_many(Family.INDEX, [index_prefix(group_id, IndexRow.KEY_PROGRESS)])
     layouts = (one for one in (_PROGRESS, _DATED_PROGRESS) if row is not None and len(row) == one.size)
-    return next((Progress(*layout.unpack(row or b"")) for layout in layouts), None)
+    return next((IndexProgress(*layout.unpack(row or b"")) for layout in layouts), None)
 
 
 def row_key(prefix: bytes, key: bytes) -> bytes:
@@ -91,12 +91,12 @@ def row_key(prefix: bytes, key: bytes) -> bytes:
     return prefix + blake2b(key, digest_size=16).digest()
 
 
-def read_rows(storage: Storage, row_keys: Sequence[bytes], removed: Removed) -> list[Row]:
+def read_rows(storage: Storage, row_keys: Sequence[bytes], removed: RemovedBelow) -> list[Row]:
     """Return one row for each key; with NO_RECORD if it is absent, deleted or expired. Raises StorageCorrupt."""
     return [(row and _decode(row, removed)) or Row(_ABSENT) for row in storage.get_many(Family.INDEX, row_keys)]
 
 
-def _decode(row: bytes, removed: Removed) -> Row | None:
+def _decode(row: bytes, removed: RemovedBelow) -> Row | None:
     """None if the log no longer has the record."""
     is_dated = row.startswith(b"\0")
     appended_ms, is_tombstone = _DATE.unpack_from(row) if is_dated else (0, False)
@@ -121,7 +121,7 @@ def read_large(storage: Storage, plan: ReadPlan, row: pb.Record, limits: BatchLi
 class Step:
     """A bounded change to one index. It touches nothing that the event loop changes."""
 
-    def __init__(self, group_id: int, partition: int, progress: Progress) -> None:
+    def __init__(self, group_id: int, partition: int, progress: IndexProgress) -> None:
         self.progress = progress
         self.batch = WriteBatch()
         self.rows: dict[bytes, bytes | None] = {}
@@ -130,7 +130,7 @@ class Step:
         self._prefix = index_prefix(group_id, IndexRow.KEY)
         self._progress_key = index_prefix(group_id, IndexRow.KEY_PROGRESS)
 
-    def sweep(self, storage: Storage, after: bytes, removed: Removed) -> bytes:
+    def sweep(self, storage: Storage, after: bytes, removed: RemovedBelow) -> bytes:
         """Delete the expired rows among the next ones. Returns the last key seen, or b"" at the end.
 
         Call it before `add`. Raises StorageCorrupt.
@@ -170,12 +170,12 @@ class Step:
     def _add_records(self, records: Iterable[pb.Record], index: int, earliest_ms: int, latest_ms: int) -> None:
         """Compaction keeps only a range of append times. Within it, a record's timestamp is the best guess."""
         partitions = self.progress.partitions
-        has_foreign_keys = self.progress.has_foreign_keys
+        has_misplaced_keys = self.progress.has_misplaced_keys
         for record in records:
             if record.HasField("key"):
                 key = row_key(self._prefix, record.key)
-                if partitions and not has_foreign_keys:
-                    has_foreign_keys = partition_for_key(record.key, partitions) != self._partition
+                if partitions and not has_misplaced_keys:
+                    has_misplaced_keys = partition_for_key(record.key, partitions) != self._partition
                 record.ClearField("key")
                 row = record.SerializeToString() if record.HasField("value") else None
                 if row is not None and len(row) > COPY_BYTES_MAX:
@@ -184,7 +184,7 @@ class Step:
                     date = _DATE.pack(min(max(record.timestamp_ms, earliest_ms), latest_ms), row is None)
                     row = date + (row or pb.Record(offset=record.offset).SerializeToString())
                 self.rows[key] = row
-        self.progress = self.progress._replace(has_foreign_keys=has_foreign_keys)
+        self.progress = self.progress._replace(has_misplaced_keys=has_misplaced_keys)
 
     def finish(self) -> None:
         """Put the rows and the progress into `batch`."""

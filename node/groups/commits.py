@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
-from quorumlog.node.groups.group import Committed, stored_offset
+from quorumlog.node.groups.group import CommittedOffset, stored_offset
 from quorumlog.node.groups.requests import check_offset
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import NO_OFFSET, Result
@@ -28,7 +28,7 @@ class PreparedCommit:
         offsets = [
             stored_offset(
                 partition,
-                Committed(
+                CommittedOffset(
                     offset=wanted.offset,
                     leader_epoch=wanted.leader_epoch if wanted.HasField("leader_epoch") else None,
                     metadata=wanted.metadata,
@@ -77,5 +77,5 @@ def prepare_commit(
 
 def forget_command(partitions: Sequence[TopicPartition]) -> internal_pb2.CommitOffsets:
     """Return the command that forgets what was committed for these partitions."""
-    nothing = Committed(offset=NO_OFFSET, leader_epoch=None, metadata="", committed_at_ms=0)
+    nothing = CommittedOffset(offset=NO_OFFSET, leader_epoch=None, metadata="", committed_at_ms=0)
     return internal_pb2.CommitOffsets(offsets=[stored_offset(partition, nothing) for partition in partitions])

@@ -17,7 +17,7 @@ from quorumlog.node.groups.freshness import CatchUp, Freshness
 from quorumlog.node.groups.group import Group, Member
 from quorumlog.node.groups.queries import assignment
 from quorumlog.node.groups.requests import is_subscribed, refuse_growth, refuse_join, refuse_size, session_timeout_ms
-from quorumlog.node.groups.session import Liveness, Session, SessionState
+from quorumlog.node.groups.session import MemberLiveness, MemberSession, SessionState
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState, Result, unknown_member
 from quorumlog.node.groups.targets import TargetSchedule, make_target, needs_target, unheard_of
@@ -79,8 +79,8 @@ class GroupCoordinator(UnaryCalls):
         self._now = 0.0
         self._reign = 0
         self._hour_ends_at = 0.0
-        self._sessions: dict[int, Session] = {}
-        self._liveness = Liveness(rng, settings.pings_per_timeout)
+        self._sessions: dict[int, MemberSession] = {}
+        self._liveness = MemberLiveness(rng, settings.pings_per_timeout)
         self._targets = TargetSchedule(settings)
         self._freshness = Freshness(catch_up, self._on_proved)
         self._untold: set[tuple[str, str]] = set()
@@ -164,20 +164,20 @@ class GroupCoordinator(UnaryCalls):
 
     # -- sessions -----------------------------------------------------------------------------------------------------
 
-    def open_session(self, send: Callable[[pb.GroupResponse], None], close: Callable[[], None]) -> Session:
+    def open_session(self, send: Callable[[pb.GroupResponse], None], close: Callable[[], None]) -> MemberSession:
         """Register a stream. `send` and `close` must not block; `close` is called at most once."""
-        session = Session(send, close)
+        session = MemberSession(send, close)
         self._sessions[id(session)] = session
         return session
 
-    def on_session_closed(self, session: Session, now: float) -> None:
+    def on_session_closed(self, session: MemberSession, now: float) -> None:
         """The stream is gone. The member stays until its session timeout, and may reconnect."""
         self._now = now
         session.state = SessionState.CLOSED
         self._sessions.pop(id(session), None)
         self._liveness.detach(session)
 
-    def on_request(self, session: Session, request: pb.GroupRequest, now: float) -> None:
+    def on_request(self, session: MemberSession, request: pb.GroupRequest, now: float) -> None:
         """Handle a member's message. An invalid one ends the session with an error."""
         self._now = now
         if session.state in _ENDED:
@@ -203,7 +203,7 @@ class GroupCoordinator(UnaryCalls):
         else:
             self._on_leave(session)
 
-    def _tick_session(self, session: Session) -> None:
+    def _tick_session(self, session: MemberSession) -> None:
         if session.state not in (SessionState.OPEN, SessionState.WAITING):
             return
         if session.deadline is None:
@@ -222,14 +222,14 @@ class GroupCoordinator(UnaryCalls):
             message = f"a group session was open for {seconds:g} s without a join"
             self._end(session, make_error(pb.TIMED_OUT, message, hint="send a join as the first message"))
 
-    def _end(self, session: Session, error: pb.Error | None) -> None:
+    def _end(self, session: MemberSession, error: pb.Error | None) -> None:
         self._sessions.pop(id(session), None)
         self._liveness.detach(session)
         session.end(error)
 
     # -- join ---------------------------------------------------------------------------------------------------------
 
-    def _on_join(self, session: Session, join: pb.GroupJoin) -> None:
+    def _on_join(self, session: MemberSession, join: pb.GroupJoin) -> None:
         if session.join is not None:
             message = f"group {join.group!r} is joined twice on one session"
             self._end(session, make_error(pb.INVALID_REQUEST, message, hint="open another session"))
@@ -240,7 +240,7 @@ class GroupCoordinator(UnaryCalls):
         session.deadline = self._now + self._settings.topic_wait_seconds
         self._try_join(session)
 
-    def _try_join(self, session: Session) -> None:
+    def _try_join(self, session: MemberSession) -> None:
         join = session.join
         assert join is not None, "only a session that has said its join is tried"
         refusal = refuse_join(join, self._topics, self._settings)
@@ -254,7 +254,7 @@ class GroupCoordinator(UnaryCalls):
         session.state = SessionState.JOINING
         self._confirm(lambda leads: self._take_in(session, join, leads))
 
-    def _take_in(self, session: Session, join: pb.GroupJoin, leads: bool) -> None:
+    def _take_in(self, session: MemberSession, join: pb.GroupJoin, leads: bool) -> None:
         """Accept or refuse a member. Leadership must be confirmed first: a deposed coordinator would refuse its
         successor's members, and accept removed ones.
         """
@@ -283,7 +283,7 @@ class GroupCoordinator(UnaryCalls):
         members = group.members.values() if group is not None else ()
         return {member.member_id: len(member.topics) for member in members} | self._adding.get(name, {})
 
-    def _come_back(self, session: Session, join: pb.GroupJoin) -> None:
+    def _come_back(self, session: MemberSession, join: pb.GroupJoin) -> None:
         group = self.state.groups.get(join.group)
         member = group.members.get(join.member_id) if group is not None else None
         if member is None or self._liveness.is_removing(join.group, join.member_id):
@@ -331,7 +331,7 @@ class GroupCoordinator(UnaryCalls):
     def _restart_key(self, join: pb.GroupJoin) -> int:
         return join.instance_id >> 32 if self._feature_level() >= FeatureLevel.GROUP_RESTART_KEYS else 0
 
-    def _add_member(self, session: Session, join: pb.GroupJoin) -> None:
+    def _add_member(self, session: MemberSession, join: pb.GroupJoin) -> None:
         others = self._subscriptions(join.group)
         others.pop(session.member_id, None)
         if (refusal := refuse_growth(join, others.values(), self._settings)) is not None:
@@ -369,7 +369,7 @@ class GroupCoordinator(UnaryCalls):
 
         self._propose(internal_pb2.GroupCommand(group=join.group, add_member=command), added)
 
-    def _welcome(self, session: Session, member: Member) -> None:
+    def _welcome(self, session: MemberSession, member: Member) -> None:
         present = self._liveness.session(session.group, member.member_id)
         if present is not None:
             self._end(present, _taken_over(present))
@@ -386,7 +386,7 @@ class GroupCoordinator(UnaryCalls):
 
     # -- what joined members say --------------------------------------------------------------------------------------
 
-    def _on_commit(self, session: Session, commit: pb.GroupCommit) -> None:
+    def _on_commit(self, session: MemberSession, commit: pb.GroupCommit) -> None:
         if (refusal := refuse_size("commit", len(commit.offsets), self._settings)) is not None:
             self._end(session, refusal)
             return
@@ -407,7 +407,7 @@ class GroupCoordinator(UnaryCalls):
         else:
             self._propose(internal_pb2.GroupCommand(group=session.group, commit_offsets=command), answer)
 
-    def _on_release(self, session: Session, release: pb.GroupRelease) -> None:
+    def _on_release(self, session: MemberSession, release: pb.GroupRelease) -> None:
         member = self._member(session)
         owned = member.owned.keys() if member is not None else set()
         if (refusal := refuse_size("release", len(release.partitions), self._settings, owned=len(owned))) is not None:
@@ -423,7 +423,7 @@ class GroupCoordinator(UnaryCalls):
         )
         self._release(session, command)
 
-    def _release(self, session: Session, command: internal_pb2.ReleasePartitions) -> None:
+    def _release(self, session: MemberSession, command: internal_pb2.ReleasePartitions) -> None:
         def released(result: Result) -> None:
             if isinstance(result, pb.Error):
                 # The release was not committed. The member rejoins without the partitions, which releases them.
@@ -433,7 +433,7 @@ class GroupCoordinator(UnaryCalls):
 
         self._propose(internal_pb2.GroupCommand(group=session.group, release_partitions=command), released)
 
-    def _on_leave(self, session: Session) -> None:
+    def _on_leave(self, session: MemberSession) -> None:
         session.state = SessionState.LEAVING
         self._remove(session.group, [session.member_id], "left")
 
@@ -528,7 +528,7 @@ class GroupCoordinator(UnaryCalls):
             return
         session.send(pb.GroupResponse(assignment=assignment(group, member, self._topics)))
 
-    def _member(self, session: Session) -> Member | None:
+    def _member(self, session: MemberSession) -> Member | None:
         group = self.state.groups.get(session.group)
         return group.members.get(session.member_id) if group is not None else None
 
@@ -536,6 +536,6 @@ class GroupCoordinator(UnaryCalls):
         self._liveness.vouch(group, member.member_id, member.session_timeout_ms / 1000, self._now)
 
 
-def _taken_over(session: Session) -> pb.Error:
+def _taken_over(session: MemberSession) -> pb.Error:
     message = f"another session of member {session.member_id!r} of group {session.group!r} has taken over"
     return make_error(pb.INVALID_REQUEST, message, hint="run one session per member")

@@ -49,7 +49,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Committed:
+class CommittedOffset:
     """A committed offset: the next one to consume, and the leader epoch of the last record consumed, where known."""
 
     offset: int
@@ -75,7 +75,7 @@ class Group:
     group_epoch: int = 0
     target_epoch: int = 0
     members: dict[str, Member] = field(default_factory=dict)
-    offsets: dict[TopicPartition, Committed] = field(default_factory=dict)
+    offsets: dict[TopicPartition, CommittedOffset] = field(default_factory=dict)
     owners: dict[TopicPartition, str] = field(default_factory=dict)
     last_active_hour: int = 0
     classic: internal_pb2.ClassicState | None = None
@@ -201,7 +201,7 @@ class Group:
         return group
 
 
-def stored_offset(partition: TopicPartition, committed: Committed) -> internal_pb2.CommittedOffset:
+def stored_offset(partition: TopicPartition, committed: CommittedOffset) -> internal_pb2.CommittedOffset:
     """Return the stored form of a committed offset."""
     return internal_pb2.CommittedOffset(
         partition=partition.stored(),
@@ -214,9 +214,9 @@ def stored_offset(partition: TopicPartition, committed: Committed) -> internal_p
     )
 
 
-def loaded_offset(stored: internal_pb2.CommittedOffset) -> Committed:
+def loaded_offset(stored: internal_pb2.CommittedOffset) -> CommittedOffset:
     """Return the committed offset that `stored` holds."""
-    return Committed(
+    return CommittedOffset(
         offset=stored.offset,
         leader_epoch=stored.leader_epoch if stored.HasField("leader_epoch") else None,
         metadata=stored.metadata,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from quorumlog.node.groups.group import Committed, Group, Member
+from quorumlog.node.groups.group import CommittedOffset, Group, Member
 from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, decode_subscription, metadata_of
 from quorumlog.node.groups.requests import unknown_topic
 from quorumlog.node.groups.state import NO_OFFSET, GroupsState, unknown_group
@@ -45,7 +45,7 @@ def _has_committed(group: Group, topic_id: bytes, topics: TopicDirectory) -> boo
 
 
 def committed_to_wire(
-    topics: TopicDirectory, partition: TopicPartition, committed: Committed | None
+    topics: TopicDirectory, partition: TopicPartition, committed: CommittedOffset | None
 ) -> pb.OffsetAndEpoch:
     """Return a committed offset for a client; offset -1 stands for none."""
     wire = to_wire(topics, partition)
@@ -75,7 +75,7 @@ def fetch_offsets(
     return response
 
 
-def all_offsets(committed: dict[TopicPartition, Committed], topics: TopicDirectory) -> list[pb.OffsetAndEpoch]:
+def all_offsets(committed: dict[TopicPartition, CommittedOffset], topics: TopicDirectory) -> list[pb.OffsetAndEpoch]:
     """Return the committed offsets of topics that exist, in order."""
     return [
         committed_to_wire(topics, partition, committed[partition])

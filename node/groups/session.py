@@ -29,7 +29,7 @@ class SessionState(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class Session:
+class MemberSession:
     """One stream. `send` and `close` belong to the listener; neither is called after it is CLOSED.
 
     `deadline` is when it is closed unless it has joined; None until the first tick that sees it. `asked_at` is when its
@@ -65,12 +65,12 @@ class _Life:
     timeout_seconds: float
     heard_at: float
     next_ping_at: float
-    session: Session | None = None
+    session: MemberSession | None = None
     nonces: list[int] = field(default_factory=list)
     removing: bool = False
 
 
-class Liveness:
+class MemberLiveness:
     """Tracks members' liveness. A member is alive until it has not answered a ping for a whole session timeout.
 
     Neither polling nor commits nor an open stream count, because a program whose background loop is stuck may still
@@ -92,7 +92,7 @@ class Liveness:
             life.next_ping_at = min(life.next_ping_at, now + timeout_seconds / self._pings_per_timeout)
             life.heard_at = now
 
-    def attach(self, session: Session) -> None:
+    def attach(self, session: MemberSession) -> None:
         """Let pings go out on this session."""
         life = self._lives[session.group, session.member_id]
         assert life.session is None, "a member has one session at a time"
@@ -105,18 +105,18 @@ class Liveness:
             life.heard_at = min(life.heard_at, now + PREDECESSOR_SECONDS - life.timeout_seconds)
             life.next_ping_at = now
 
-    def detach(self, session: Session) -> None:
+    def detach(self, session: MemberSession) -> None:
         """Forget the session. The member's session timeout keeps running."""
         life = self._lives.get((session.group, session.member_id))
         if life is not None and life.session is session:
             life.session = None
 
-    def session(self, group: str, member_id: str) -> Session | None:
+    def session(self, group: str, member_id: str) -> MemberSession | None:
         """Return the session of a member, if it has one."""
         life = self._lives.get((group, member_id))
         return life.session if life is not None else None
 
-    def on_pong(self, session: Session, nonce: int, now: float) -> None:
+    def on_pong(self, session: MemberSession, nonce: int, now: float) -> None:
         """Renew the member's session timeout, but only if this answers an outstanding ping."""
         life = self._lives.get((session.group, session.member_id))
         if life is not None and life.session is session and nonce in life.nonces:
@@ -134,7 +134,7 @@ class Liveness:
         life = self._lives.get((group, member_id))
         return life is not None and life.removing
 
-    def forget(self, group: str, member_id: str) -> Session | None:
+    def forget(self, group: str, member_id: str) -> MemberSession | None:
         """The member is gone; return the session it had."""
         life = self._lives.pop((group, member_id), None)
         return life.session if life is not None else None

@@ -13,13 +13,11 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 
-MESSAGES: Final = MQTT_MESSAGES
-RETAINED: Final = MQTT_RETAINED
 _SHARED: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
 """The largest packet makes a slightly larger batch."""
 _COMPACTED: Final = {"cleanup.policy": "compact", "max.compaction.lag.ms": str(24 * 3600 * 1000)}
 """A cleared or expired message leaves the disk within a day, however few there are."""
-NEW_CONFIGS: Final = {RETAINED: _SHARED | _COMPACTED, MESSAGES: _SHARED}
+NEW_CONFIGS: Final = {MQTT_RETAINED: _SHARED | _COMPACTED, MQTT_MESSAGES: _SHARED}
 SHARES_MAX: Final = 1000
 """The shared subscriptions of a cluster, from the feature level MQTT_FLEETS on."""
 _SHARE_QUEUE: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")
@@ -43,12 +41,12 @@ def is_marked(topic: Topic) -> bool:
 
 def with_default_configs(topic: Topic) -> Mapping[str, str]:
     """A topic's configs. An `mqtt.retained` that release 0.6 has created is compacted as soon as a new one."""
-    return {**_COMPACTED, **topic.configs} if topic.name == RETAINED and is_marked(topic) else topic.configs
+    return {**_COMPACTED, **topic.configs} if topic.name == MQTT_RETAINED and is_marked(topic) else topic.configs
 
 
 def is_share_queue(queue: pb.Queue) -> bool:
     """Whether a queue holds the messages of a shared subscription."""
-    return queue.topic == MESSAGES and queue.policy.follows_retention and bool(_SHARE_QUEUE.fullmatch(queue.name))
+    return queue.topic == MQTT_MESSAGES and queue.policy.follows_retention and bool(_SHARE_QUEUE.fullmatch(queue.name))
 
 
 def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:
@@ -62,10 +60,10 @@ def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:
 
 def refuse_direct_change(topic: Topic, level: int) -> pb.Error | None:
     """Why a client may not add or delete records. Nodes read `mqtt.retained` only once, so they would disagree."""
-    if topic.name != RETAINED or not is_marked(topic) or level < FeatureLevel.MQTT_FLEETS:
+    if topic.name != MQTT_RETAINED or not is_marked(topic) or level < FeatureLevel.MQTT_FLEETS:
         return None
-    message = f"topic {RETAINED!r} is the cluster's own copy of MQTT's retained messages"
-    hint = f"produce to {MESSAGES!r} with the header ql-mqtt-retain=1, or run quorumlog mqtt retained clear"
+    message = f"topic {MQTT_RETAINED!r} is the cluster's own copy of MQTT's retained messages"
+    hint = f"produce to {MQTT_MESSAGES!r} with the header ql-mqtt-retain=1, or run quorumlog mqtt retained clear"
     return make_error(pb.INVALID_REQUEST, message, hint=hint)
 
 
@@ -76,10 +74,10 @@ def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.E
     if partitions != 1:
         message = f"topic {name!r} serves MQTT, which needs it to have one partition"
         return make_error(pb.INVALID_REQUEST, message, hint="for parallel work, create a queue on it with --topic")
-    if name == MESSAGES and is_compacted(configs):
+    if name == MQTT_MESSAGES and is_compacted(configs):
         message = f"topic {name!r} serves MQTT, whose offline sessions need every message"
-        return make_error(pb.INVALID_CONFIG, message, hint=f"read the latest retained messages from {RETAINED!r}")
-    if name == RETAINED and not is_compacted(configs):
+        return make_error(pb.INVALID_CONFIG, message, hint=f"read the latest retained messages from {MQTT_RETAINED!r}")
+    if name == MQTT_RETAINED and not is_compacted(configs):
         message = f"topic {name!r} holds MQTT's retained messages, so it must be compacted"
         return make_error(pb.INVALID_CONFIG, message, hint="set cleanup.policy=compact")
     return None

@@ -14,7 +14,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.mqtt_topics import MESSAGES, SHARES_MAX, is_share_queue
+from quorumlog.node.metadata.mqtt_topics import SHARES_MAX, is_share_queue
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
@@ -22,7 +22,14 @@ from quorumlog.node.util.mqtt_filters import is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeQueues, CreateTopic
-from quorumlog.proto.names import DEAD_SUFFIX, NAME_CHARACTERS_MAX, NameInvalid, check_queue_name, group_queue_name
+from quorumlog.proto.names import (
+    DEAD_SUFFIX,
+    MQTT_MESSAGES,
+    NAME_CHARACTERS_MAX,
+    NameInvalid,
+    check_queue_name,
+    group_queue_name,
+)
 from quorumlog.proto.queue_headers import KEY_TAG, PRIORITY_MAX, TAGS_MAX
 from quorumlog.proto.queues.rates import RATE_FORM, per_second
 from quorumlog.proto.quotas import PARTITIONS, QUEUES
@@ -288,7 +295,7 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
 
 def _check_topic_limit(catalogue: CatalogueState, queue: pb.Queue, topic_id: bytes) -> pb.Error | None:
     others = catalogue.queues_of(topic_id)
-    if queue.topic == MESSAGES and catalogue.feature_level >= FeatureLevel.MQTT_FLEETS:
+    if queue.topic == MQTT_MESSAGES and catalogue.feature_level >= FeatureLevel.MQTT_FLEETS:
         others = tuple(other for other in others if is_share_queue(other) == is_share_queue(queue))
         if is_share_queue(queue):
             full = _invalid(f"the cluster already has {SHARES_MAX} shared subscriptions", "end some, or use wildcards")

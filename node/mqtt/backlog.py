@@ -113,7 +113,7 @@ class OffsetRanges:
         return mq.Matches(key=key, offsets=self.starts, ends=self.ends)
 
 
-class Backlog:
+class SessionBacklog:
     """Where a session's messages are, in the part of the log that the keeper has matched: anywhere from `cursor` to
     `scan_end`, and after that only in `ranges`.
 
@@ -132,15 +132,15 @@ class Backlog:
         """Whether `add_ranges` has added any. Until then each range is one offset, as nodes of 0.6 expect."""
 
     @classmethod
-    def of(cls, stored: mq.Session) -> Backlog:
+    def of(cls, stored: mq.Session) -> SessionBacklog:
         offsets = stored.offsets[:]
         ranges = OffsetRanges(offsets, stored.ends[:]) if stored.ends else OffsetRanges.of_single(offsets)
         backlog = cls(stored.cursor, stored.scan_end, ranges)
         backlog.has_ends = bool(stored.ends)
         return backlog
 
-    def copy(self) -> Backlog:
-        backlog = Backlog(self.cursor, self.scan_end, self.ranges.tail(0))
+    def copy(self) -> SessionBacklog:
+        backlog = SessionBacklog(self.cursor, self.scan_end, self.ranges.tail(0))
         backlog.has_ends = self.has_ends
         return backlog
 

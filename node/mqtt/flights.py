@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from quorumlog.node.mqtt.messages import Message
+from quorumlog.node.mqtt.messages import MqttMessage
 from quorumlog.node.util.range_set import RangeSet
 from quorumlog.proto import mqtt_pb2 as mq
 
@@ -26,10 +26,10 @@ NOT_IN_LOG: Final = -1
 
 
 @dataclass(slots=True, eq=False)
-class Delivery:
+class MqttDelivery:
     """A message on its way to one client."""
 
-    message: Message
+    message: MqttMessage
     offset: int
     """Its place in the log, or NOT_IN_LOG."""
     qos: int
@@ -44,7 +44,7 @@ class Delivery:
 
 
 class Flight(NamedTuple):
-    """A message that awaits PUBACK or PUBREC. The fields are those of its `Delivery`."""
+    """A message that awaits PUBACK or PUBREC. The fields are those of its `MqttDelivery`."""
 
     offset: int
     qos: int
@@ -127,7 +127,7 @@ class Flights:
         """Whether an earlier connection has sent it with QoS 2. Then it must be sent again, even if it has expired."""
         return offset in self._inherited_ids and self.inherited[self._inherited_ids[offset]].qos == 2
 
-    def free_id(self, delivery: Delivery) -> int:
+    def free_id(self, delivery: MqttDelivery) -> int:
         """The packet id for a delivery; 0 if that must wait for an acknowledgement."""
         if not self.room:
             return 0
@@ -157,7 +157,7 @@ class Flights:
         """Whether an exchange with this id is under way, also one that an earlier connection has begun."""
         return packet_id in self._open or packet_id in self.releasing or packet_id in self.inherited
 
-    def begin(self, packet_id: int, delivery: Delivery) -> None:
+    def begin(self, packet_id: int, delivery: MqttDelivery) -> None:
         """Note that a message is sent, with the id from `free_id`."""
         if packet_id in self.inherited:
             self._take_inherited(packet_id)

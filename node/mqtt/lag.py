@@ -12,7 +12,7 @@ SAMPLES_MAX: Final = 1024
 SLOWEST_MAX: Final = 5
 
 
-class Reader(Protocol):
+class WatchedSubscriber(Protocol):
     """A subscriber."""
 
     key: bytes
@@ -37,7 +37,7 @@ class LagWatch:
     """Notes when the hub has reached which offset. Times are seconds of the monotonic clock."""
 
     def __init__(self) -> None:
-        self.readers: dict[Reader, float] = {}
+        self.readers: dict[WatchedSubscriber, float] = {}
         """When each has connected."""
         self.slowest: list[Lag] = []
         """As of the last sample, the slowest first."""

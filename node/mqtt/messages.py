@@ -73,7 +73,7 @@ def to_record(publish: Publish, sender: bytes = b"", *, owner: bytes = b"") -> p
 
 
 def qos_and_retain(record: pb.Record) -> tuple[int, bool]:
-    """As in `Message`, which takes longer to make."""
+    """As in `MqttMessage`, which takes longer to make."""
     if not record.headers:
         return 1, False
     values = {header.name: header.value for header in record.headers[:]}
@@ -81,7 +81,7 @@ def qos_and_retain(record: pb.Record) -> tuple[int, bool]:
 
 
 def expiry_of(record: pb.Record) -> int | None:
-    """`Message.expires_ms`, without the cost of making a message."""
+    """`MqttMessage.expires_ms`, without the cost of making a message."""
     expires_ms = None
     for header in record.headers[:]:
         if header.name == TTL and _is_duration(header.value):
@@ -93,7 +93,7 @@ def _is_duration(text: bytes) -> bool:
     return text.isdigit() and len(text) < 19
 
 
-class Message:
+class MqttMessage:
     """A record whose key `is_topic`. Headers that MQTT cannot carry, such as binary ones, are left out."""
 
     __slots__ = ("_properties", "expires_ms", "offset", "owner", "payload", "qos", "retain", "sender", "topic")
@@ -163,6 +163,6 @@ def _can_carry(name: Property, value: bytes) -> bool:
     return is_topic(value) if name is Property.RESPONSE_TOPIC else is_text(value)
 
 
-def messages_of(records: list[pb.Record]) -> list[Message]:
+def messages_of(records: list[pb.Record]) -> list[MqttMessage]:
     """Leaves out the records whose key is no MQTT topic."""
-    return [Message(one) for one in records if is_topic(one.key)]
+    return [MqttMessage(one) for one in records if is_topic(one.key)]

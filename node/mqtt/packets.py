@@ -11,9 +11,9 @@ from quorumlog.node.mqtt.wire import (
     V31,
     V311,
     MqttError,
+    PacketReader,
     Properties,
     Property,
-    Reader,
     Reason,
     encode_property,
     malformed,
@@ -155,7 +155,7 @@ def version_of(body: bytes) -> int:
 
 def decode_connect(body: bytes) -> Connect:
     """Raises MqttError."""
-    reader = Reader(body)
+    reader = PacketReader(body)
     name = reader.binary()
     level = reader.number(1)
     if (name, level) not in _PROTOCOLS:
@@ -198,7 +198,7 @@ def decode(first: int, body: bytes, version: int) -> Packet:
     if first == PUBACK << 4 and len(body) == 2 and (packet_id := int.from_bytes(body)):  # the most frequent one
         return Ack(PUBACK, packet_id, False)
     kind = first >> 4
-    reader = Reader(body)
+    reader = PacketReader(body)
     if kind == PUBLISH:
         return _publish(first, reader, version)
     if version != V31 and first & 15 != (2 if kind in (PUBREL, SUBSCRIBE, UNSUBSCRIBE) else 0):
@@ -219,7 +219,7 @@ def decode(first: int, body: bytes, version: int) -> Packet:
     return packet
 
 
-def _publish(first: int, reader: Reader, version: int) -> Publish:
+def _publish(first: int, reader: PacketReader, version: int) -> Publish:
     if (qos := first >> 1 & 3) == 3 or (first & _DUP and not qos and version != V31):
         raise malformed(f"PUBLISH cannot have the flags {first & 15}")
     topic = reader.binary()
@@ -242,7 +242,7 @@ def _check_message(publish: Publish) -> None:
         raise protocol_error(f"{response_topic[:60]!r} is not a valid response topic")
 
 
-def _outcome(kind: int, reader: Reader, version: int, allowed: Sequence[int]) -> tuple[int, Properties]:
+def _outcome(kind: int, reader: PacketReader, version: int, allowed: Sequence[int]) -> tuple[int, Properties]:
     """The reason code and the properties, which a packet may leave out."""
     if version != V5 or not reader.left_bytes:
         return 0, {}
@@ -252,7 +252,7 @@ def _outcome(kind: int, reader: Reader, version: int, allowed: Sequence[int]) ->
     return code, reader.properties(allowed) if reader.left_bytes else {}
 
 
-def _subscribe(reader: Reader, version: int, *, adds: bool) -> Subscribe | Unsubscribe:
+def _subscribe(reader: PacketReader, version: int, *, adds: bool) -> Subscribe | Unsubscribe:
     packet_id = reader.packet_id()
     properties = reader.properties((_P.SUBSCRIPTION_ID,) if adds else ()) if version == V5 else {}
     filters: list[tuple[bytes, int]] = []

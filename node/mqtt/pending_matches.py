@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from quorumlog.node.mqtt.backlog import RANGES_MAX, Backlog, OffsetRanges
+from quorumlog.node.mqtt.backlog import RANGES_MAX, OffsetRanges, SessionBacklog
 from quorumlog.node.mqtt.packets import QOS
-from quorumlog.node.mqtt.session import Session
-from quorumlog.node.mqtt.state import Sessions
+from quorumlog.node.mqtt.session import StoredSession
+from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.proto import mqtt_pb2 as mq
 
 FILTER_BACKLOGS_MAX: Final = 2048
@@ -40,7 +40,7 @@ class PendingMatches:
         if len(ranges.starts) > RANGES_MAX:
             ranges.coarsen(RANGES_MAX, 0)
 
-    def backlog_of(self, state: Sessions, session: Session, *, as_ranges: bool) -> Backlog:
+    def backlog_of(self, state: StoredSessions, session: StoredSession, *, as_ranges: bool) -> SessionBacklog:
         """All that a session is owed. Without `as_ranges` it has the form for feature levels below MQTT_FLEETS."""
         backlog = session.backlog.copy()
         owed = OffsetRanges()
@@ -55,15 +55,15 @@ class PendingMatches:
             backlog.add_offsets(matches.offsets[:], dense=matches.dense)
         return backlog
 
-    def changes(self, state: Sessions, *, as_ranges: bool) -> Iterator[mq.Matches | None]:
+    def changes(self, state: StoredSessions, *, as_ranges: bool) -> Iterator[mq.Matches | None]:
         """What a checkpoint must store, with a None for each other piece of work, so that the caller can pause.
 
         The state may change between items.
         """
-        by_session: dict[Session, OffsetRanges] = {}
+        by_session: dict[StoredSession, OffsetRanges] = {}
         free_backlogs = FILTER_BACKLOGS_MAX - len(state.filter_backlogs)
         for name, ranges in self._by_filter.items():
-            owners: dict[Session, int] = state.index.get(name) or {}
+            owners: dict[StoredSession, int] = state.index.get(name) or {}
             is_stored = name in state.filter_backlogs
             if as_ranges and (is_stored or len(owners) >= (2 if free_backlogs > 0 else MANY_SESSIONS)):
                 free_backlogs -= not is_stored
@@ -82,7 +82,7 @@ class PendingMatches:
                 yield owed.as_ranges(session.key) if as_ranges else owed.as_offsets(session.key)
 
 
-def finished_matches(state: Sessions, matched: int) -> Iterator[mq.Matches | None]:
+def finished_matches(state: StoredSessions, matched: int) -> Iterator[mq.Matches | None]:
     """For each filter's backlog that begins with offsets which no session needs, a change that drops those.
 
     A session that subscribes later is owed nothing below the offset `matched`.

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from quorumlog.node.mqtt.messages import MESSAGE_BYTES, Message
+from quorumlog.node.mqtt.messages import MESSAGE_BYTES, MqttMessage
 from quorumlog.node.mqtt.reserve import USER_SHARE_MAX, UserShare, leaves_reserve
 from quorumlog.node.util.mqtt_filters import Trie
 
@@ -33,24 +33,24 @@ SWEEP_NODES: Final = 1024
 class Stub(NamedTuple):
     """A message without its payload, which is on disk."""
 
-    message: Message
+    message: MqttMessage
     payload_bytes: int
     crc: int
 
     @classmethod
-    def of(cls, message: Message) -> Stub:
+    def of(cls, message: MqttMessage) -> Stub:
         return cls(_with_payload(message, b""), len(message.payload), crc32(message.payload))
 
-    def filled(self, payload: bytes) -> Message | None:
+    def filled(self, payload: bytes) -> MqttMessage | None:
         """None if the payload is another message's."""
         is_own = len(payload) == self.payload_bytes and crc32(payload) == self.crc
         return _with_payload(self.message, payload) if is_own else None
 
 
-Kept = Message | Stub
+Kept = MqttMessage | Stub
 
 
-def message_of(kept: Kept) -> Message:
+def message_of(kept: Kept) -> MqttMessage:
     return kept.message if isinstance(kept, Stub) else kept
 
 
@@ -58,7 +58,7 @@ def payload_crc(kept: Kept) -> int:
     return kept.crc if isinstance(kept, Stub) else crc32(kept.payload)
 
 
-def _with_payload(message: Message, payload: bytes) -> Message:
+def _with_payload(message: MqttMessage, payload: bytes) -> MqttMessage:
     changed = copy(message)
     changed.payload = payload
     return changed
@@ -68,7 +68,7 @@ def payload_bytes_of(kept: Kept) -> int:
     return kept.payload_bytes if isinstance(kept, Stub) else len(kept.payload)
 
 
-def _size_of(message: Message) -> int:
+def _size_of(message: MqttMessage) -> int:
     return message.size_bytes + LEVEL_BYTES * (message.topic.count(b"/") + 1)
 
 
@@ -143,7 +143,7 @@ class Retained:
         largest = nlargest(count, self._by_owner.items(), key=lambda item: self._share_of(item[1]))
         return [UserShare(owner, usage.count, self._share_of(usage)) for owner, usage in largest]
 
-    def apply(self, message: Message) -> bool:
+    def apply(self, message: MqttMessage) -> bool:
         """Replace the topic's retained message. An empty payload only removes it. False if it was left out."""
         is_known = self.remove(message.topic)
         if not message.payload:

@@ -8,7 +8,7 @@ from itertools import zip_longest
 from math import inf
 from typing import Final, NamedTuple
 
-from quorumlog.node.mqtt.backlog import Backlog
+from quorumlog.node.mqtt.backlog import SessionBacklog
 from quorumlog.proto import mqtt_pb2 as mq
 
 NEVER: Final = 0xFFFF_FFFF
@@ -43,16 +43,16 @@ def filter_bytes(name: bytes) -> int:
 
 
 def received_in(stored: mq.Session) -> dict[int, int]:
-    """The value of `Session.received`."""
+    """The value of `StoredSession.received`."""
     return dict(zip_longest(stored.received, stored.checksums, fillvalue=0))
 
 
 @dataclass(slots=True, eq=False)
-class Session:
+class StoredSession:
     """See `Session` in mqtt.proto."""
 
     key: bytes
-    backlog: Backlog
+    backlog: SessionBacklog
     hub: int = 0
     connection: int = 0
     expiry_seconds: int = 0
@@ -81,10 +81,10 @@ class Session:
         self._filters_bytes = sum(map(filter_bytes, self.filters))
 
     @classmethod
-    def of(cls, stored: mq.Session) -> Session:
+    def of(cls, stored: mq.Session) -> StoredSession:
         return cls(
             stored.key,
-            Backlog.of(stored),
+            SessionBacklog.of(stored),
             stored.hub,
             stored.connection,
             stored.expiry_seconds,
@@ -118,17 +118,17 @@ class Session:
         self._encoded_filters = None
         return True
 
-    def encode(self, backlog: Backlog | None = None) -> bytes:
-        """An encoded `Session`. Filters that have not changed are not converted again."""
+    def encode(self, backlog: SessionBacklog | None = None) -> bytes:
+        """An encoded `StoredSession`. Filters that have not changed are not converted again."""
         if self._encoded_filters is None:
             self._encoded_filters = bytearray(_encode_filters(self.filters.values()))
         # Protobuf reads two messages in a row as one.
         return self._without_filters(backlog or self.backlog).SerializeToString() + self._encoded_filters
 
-    def stored(self, backlog: Backlog | None = None) -> mq.Session:
+    def stored(self, backlog: SessionBacklog | None = None) -> mq.Session:
         return mq.Session.FromString(self.encode(backlog))
 
-    def _without_filters(self, backlog: Backlog) -> mq.Session:
+    def _without_filters(self, backlog: SessionBacklog) -> mq.Session:
         packet_ids = sorted(self.received)
         return mq.Session(
             key=self.key,

@@ -15,10 +15,10 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
-from quorumlog.node.mqtt.backlog import RANGES_MAX, Backlog, OffsetRanges
+from quorumlog.node.mqtt.backlog import RANGES_MAX, OffsetRanges, SessionBacklog
 from quorumlog.node.mqtt.packets import QOS
 from quorumlog.node.mqtt.reserve import UserShare, leaves_reserve
-from quorumlog.node.mqtt.session import PACKET_ID_BYTES, SESSION_BYTES, Filter, Session, filter_bytes
+from quorumlog.node.mqtt.session import PACKET_ID_BYTES, SESSION_BYTES, Filter, StoredSession, filter_bytes
 from quorumlog.node.mqtt.table import SessionTable
 from quorumlog.node.mqtt.usage import USER_SHARES_MAX, Usage, user_of
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, FilterIndex
@@ -80,7 +80,7 @@ class Share:
     sessions: int = 0
 
 
-class Sessions:
+class StoredSessions:
     """Only `apply` changes what is replicated.
 
     Invariants:
@@ -99,7 +99,7 @@ class Sessions:
         """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
         self.by_key = SessionTable(stored, self._index_all)
-        self.index = FilterIndex[Session, int]()
+        self.index = FilterIndex[StoredSession, int]()
         """The filters whose messages wait for an offline session, each with its first offset. It is complete once
         `by_key.is_decoded`.
         """
@@ -128,7 +128,7 @@ class Sessions:
         self.usage.store(snapshot.usage)
         return snapshot
 
-    def session_of(self, hub: HubState, connection: int) -> Session | None:
+    def session_of(self, hub: HubState, connection: int) -> StoredSession | None:
         """The session that a connection owns."""
         return None if (key := hub.connections.get(connection)) is None else self.by_key[key]
 
@@ -190,7 +190,7 @@ class Sessions:
         """How many ranges a growing backlog may have now."""
         return RANGES_MAX if self._ranges <= ALL_RANGES_MAX else FEW_RANGES
 
-    def _add_to_session(self, session: Session, matches: mq.Matches, log_start: int) -> None:
+    def _add_to_session(self, session: StoredSession, matches: mq.Matches, log_start: int) -> None:
         backlog = session.backlog
         self.by_key.mark_changed(session)
         self._ranges -= len(backlog.ranges)
@@ -264,7 +264,7 @@ class Sessions:
         if added_bytes >= SESSION_BYTES and not self._has_room(claim.key, added_bytes, count=int(old is None)):
             return mq.FULL
         if session is None:
-            self.by_key.add(session := Session(claim.key, Backlog(end_offset)))
+            self.by_key.add(session := StoredSession(claim.key, SessionBacklog(end_offset)))
             self.usage.add(claim.key, session.size_bytes, count=1)
         self._set_will(session, claim.will)
         session.hub = hub.hub
@@ -289,7 +289,7 @@ class Sessions:
             self._settle(session, now_ms)
         return claim.key not in self.due_wills
 
-    def _evict(self, session: Session) -> None:
+    def _evict(self, session: StoredSession) -> None:
         """Tell an online session's hub to close its connection."""
         owner = self.hubs[session.hub]
         if session.connection not in owner.evicted:
@@ -324,7 +324,9 @@ class Sessions:
         own = own if self.usage.has_own_limit(user) else 0
         return leaves_reserve(total=len(self.shares) + count, own=own, limit=SHARES_MAX)
 
-    def _change_filters(self, session: Session, change: mq.ChangeFilters, end_offset: int) -> mq.Outcome.ValueType:
+    def _change_filters(
+        self, session: StoredSession, change: mq.ChangeFilters, end_offset: int
+    ) -> mq.Outcome.ValueType:
         added_bytes = sum(filter_bytes(one.name) for one in change.added if one.name not in session.filters)
         if added_bytes and not self._has_room(session.key, added_bytes, count=0):
             return mq.FULL
@@ -351,24 +353,24 @@ class Sessions:
         self.usage.add(session.key, session.size_bytes - before_bytes)
         return mq.RESUMED if any(one.name in self.shares for one in change.added) else mq.DONE
 
-    def _index_all(self, session: Session) -> None:
+    def _index_all(self, session: StoredSession) -> None:
         for one in session.filters.values():
             self._index(session, one)
 
-    def _index(self, session: Session, added: Filter) -> None:
+    def _index(self, session: StoredSession, added: Filter) -> None:
         if added.options & QOS and not added.name.startswith(SHARE_PREFIX):
             self.index.add(added.name, session, added.since)
         else:
             self.index.discard(added.name, session)
 
-    def _remove_filter(self, session: Session, name: bytes) -> None:
+    def _remove_filter(self, session: StoredSession, name: bytes) -> None:
         if session.remove_filter(name) and name in self.shares:
             self.shares[name].sessions -= 1
             if not self.shares[name].sessions:
                 del self.shares[name]
         self.index.discard(name, session)
 
-    def _progress(self, session: Session, progress: mq.Progress) -> None:
+    def _progress(self, session: StoredSession, progress: mq.Progress) -> None:
         self._ranges -= len(session.backlog.ranges)
         session.backlog.advance(progress.cursor)
         self._ranges += len(session.backlog.ranges)
@@ -383,14 +385,14 @@ class Sessions:
         self.usage.add(session.key, 2 * (len(encoded) - len(session.progress)))
         session.progress = encoded
 
-    def _receive(self, session: Session, packet_id: int, checksum: int) -> None:
+    def _receive(self, session: StoredSession, packet_id: int, checksum: int) -> None:
         """Note a stored message with QoS 2. It replaces one whose packet id a rebooted client has used again."""
         self.by_key.mark_changed(session)
         if packet_id not in session.received:
             self.usage.add(session.key, PACKET_ID_BYTES)
         session.received[packet_id] = checksum
 
-    def _set_will(self, session: Session, will: mq.Will) -> None:
+    def _set_will(self, session: StoredSession, will: mq.Will) -> None:
         self.by_key.mark_changed(session)
         self.usage.add(session.key, 2 * (len(will.record) - len(session.will)))
         session.will, session.will_delay_seconds, session.will_is_due = will.record, will.delay_seconds, False
@@ -404,14 +406,14 @@ class Sessions:
             if not hub.connections:
                 del self.hubs[hub_id]
 
-    def _release(self, session: Session, now_ms: int) -> None:
+    def _release(self, session: StoredSession, now_ms: int) -> None:
         del self.hubs[session.hub].connections[session.connection]
         session.hub = 0
         session.connection = 0
         session.left_ms = now_ms
         self._settle(session, now_ms)
 
-    def _settle(self, session: Session, now_ms: int) -> None:
+    def _settle(self, session: StoredSession, now_ms: int) -> None:
         """Make an offline session's will due, end the session, or note when to look again."""
         self.by_key.mark_changed(session)
         if session.deadline_ms <= now_ms and session.will:
@@ -424,7 +426,7 @@ class Sessions:
         elif self._deadlines is not None and session.deadline_ms < inf:
             heapq.heappush(self._deadlines, (session.deadline_ms, session.key))
 
-    def _remove(self, session: Session) -> None:
+    def _remove(self, session: StoredSession) -> None:
         self.usage.add(session.key, -session.size_bytes, count=-1)
         self._ranges -= len(session.backlog.ranges)
         for name in list(session.filters):

@@ -6,21 +6,21 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from quorumlog.node.mqtt.session import Session
+from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.proto import mqtt_pb2 as mq
 
 CHANGED_MAX: Final = 2048
 """The most sessions that a snapshot must encode."""
 
 
-class SessionTable(Mapping[bytes, Session]):
+class SessionTable(Mapping[bytes, StoredSession]):
     """A restored session is decoded at its first use, and then passed to `on_decoded`."""
 
-    def __init__(self, stored: mq.SessionsSnapshot, on_decoded: Callable[[Session], None]) -> None:
+    def __init__(self, stored: mq.SessionsSnapshot, on_decoded: Callable[[StoredSession], None]) -> None:
         self._encoded: dict[bytes, bytes] = dict(zip(stored.keys[:], stored.sessions[:], strict=True))
         """Outdated for those in `_changed`."""
-        self._decoded: dict[bytes, Session] = {}
-        self._changed = OrderedDict[bytes, Session]()
+        self._decoded: dict[bytes, StoredSession] = {}
+        self._changed = OrderedDict[bytes, StoredSession]()
         self._on_decoded = on_decoded
 
     def __len__(self) -> int:
@@ -29,9 +29,9 @@ class SessionTable(Mapping[bytes, Session]):
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._encoded)
 
-    def __getitem__(self, key: bytes) -> Session:
+    def __getitem__(self, key: bytes) -> StoredSession:
         if (session := self._decoded.get(key)) is None:
-            session = self._decoded[key] = Session.of(mq.Session.FromString(self._encoded[key]))
+            session = self._decoded[key] = StoredSession.of(mq.Session.FromString(self._encoded[key]))
             self._on_decoded(session)
         return session
 
@@ -39,7 +39,7 @@ class SessionTable(Mapping[bytes, Session]):
     def is_decoded(self) -> bool:
         return len(self._decoded) == len(self._encoded)
 
-    def add(self, session: Session) -> None:
+    def add(self, session: StoredSession) -> None:
         self._encoded[session.key] = b""
         self._decoded[session.key] = self._changed[session.key] = session
 
@@ -47,7 +47,7 @@ class SessionTable(Mapping[bytes, Session]):
         del self._encoded[key], self._decoded[key]
         self._changed.pop(key, None)
 
-    def mark_changed(self, session: Session) -> None:
+    def mark_changed(self, session: StoredSession) -> None:
         self._changed[session.key] = session
 
     def encode_changes(self, left: int = CHANGED_MAX) -> None:

@@ -135,7 +135,7 @@ def read_varint(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
     raise malformed("a length has more than four bytes")
 
 
-class Reader:
+class PacketReader:
     """Reads the body of one packet. Each method raises MqttError."""
 
     __slots__ = ("_at", "_data")
@@ -185,7 +185,7 @@ class Reader:
         found: Properties = {}
         if not (size_bytes := self.varint()):
             return found
-        inner = Reader(self.take(size_bytes))
+        inner = PacketReader(self.take(size_bytes))
         while inner.left_bytes:
             if (name := inner.number(1)) == _P.USER:
                 found.setdefault(name, []).append((inner.text(), inner.text()))

@@ -21,7 +21,7 @@ ACCEPTS_PER_ITERATION: Final = 16
 RETRY_SECONDS: Final = 0.1
 
 
-class Handshake(NamedTuple):
+class TlsHandshake(NamedTuple):
     """TLS for a protocol that leaves it to the event loop. `on_failed` gets the client's IP address and the error."""
 
     context: ssl.SSLContext
@@ -36,7 +36,7 @@ class Acceptor:
         listening: socket.socket,
         new_protocol: Callable[[], asyncio.Protocol],
         warn: Callable[[str], None],
-        tls: Handshake | None = None,
+        tls: TlsHandshake | None = None,
     ) -> None:
         self._tls = tls
         self._listening = listening

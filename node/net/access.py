@@ -37,7 +37,7 @@ def certified_name(context: Context) -> str | None:
     return next(iter(properties.get("x509_common_name", ())), b"").decode(errors="replace")
 
 
-class Guard(grpc.aio.ServerInterceptor):
+class RoleGuard(grpc.aio.ServerInterceptor):
     """Checks each call against the role of its service. Without TLS, only the two ports separate clients and nodes."""
 
     def __init__(self, *, tls: bool) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 
 Split = Callable[[bytes], Iterable[bytes]]
 
@@ -18,7 +18,7 @@ class Link(Protocol):
     """The client's IP address."""
     principal: str | None
     """The common name in the client's certificate."""
-    account: Account
+    account: MemoryAccount
     """For reservations in `ClientApi.pool`. The link itself reserves for unsent output."""
     writable: bool
     """False while the client is behind with reading."""

@@ -17,14 +17,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from quorumlog.node.broker.core.resources.request_memory import Account, MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount, MemoryPool
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.net.shedding import (
     LAST_RESORT_SHARE,
     PAUSE_SHARE,
     SHORT_SHARE,
-    Holder,
     Mark,
+    MemoryHolder,
     largest,
     largest_in_pool,
     spared_bytes,
@@ -133,7 +133,7 @@ class MemoryWatch:
         # Count only unread input. Pool reservations are bounded, and counting them would make a large node close a
         # connection for every full fetch.
         holders = [
-            Holder(account.unread_bytes(one.received_bytes), one) for one, account in self._strangers(connections)
+            MemoryHolder(account.unread_bytes(one.received_bytes), one) for one, account in self._strangers(connections)
         ]
         if used_bytes > self._short.size_bytes:
             chosen = (
@@ -179,7 +179,7 @@ class MemoryWatch:
 
     def _hang_up(self, connection: Accepted) -> None:
         self._sockets.hang_up(connection)
-        self._pools[connection.port].accounts.setdefault(connection.address, Account()).hung_up = True
+        self._pools[connection.port].accounts.setdefault(connection.address, MemoryAccount()).hung_up = True
 
     def _recover(self, used_bytes: int) -> None:
         for port, until in list(self._paused_until.items()):
@@ -190,8 +190,8 @@ class MemoryWatch:
             threading.Thread(target=_give_back_freed_memory, name="trim", daemon=True).start()
             self._trim_due = self._clock.now() + TRIM_SECONDS
 
-    def _strangers(self, connections: list[Accepted]) -> list[tuple[Accepted, Account]]:
-        unknown = Account()
+    def _strangers(self, connections: list[Accepted]) -> list[tuple[Accepted, MemoryAccount]]:
+        unknown = MemoryAccount()
         known = ((one, self._pools[one.port].accounts.get(one.address, unknown)) for one in connections)
         return [(one, account) for one, account in known if not account.trusted_calls]
 
@@ -205,7 +205,7 @@ class MemoryWatch:
         disconnected = known - {one.address for one in connections}
         self._loop.call_soon_threadsafe(pool.end_round, disconnected)
 
-    def _shed(self, holders: list[Holder], why: str) -> None:
+    def _shed(self, holders: list[MemoryHolder], why: str) -> None:
         for holder in holders:
             self._hang_up(holder.connection)
         if holders and self._clock.now() >= self._warning_due:

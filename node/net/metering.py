@@ -26,7 +26,7 @@ from quorumlog.node.broker.core.resources.request_memory import (
     no_room,
 )
 from quorumlog.node.net.grpc_errors import RETRY_BY_STATUS, Context, fail
-from quorumlog.node.net.throttle import LARGE_COMMIT_BYTES, Throttle
+from quorumlog.node.net.throttle import LARGE_COMMIT_BYTES, CostThrottle
 from quorumlog.proto import client_pb2, messaging_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.items import count_items
@@ -61,7 +61,7 @@ class Meter(grpc.aio.ServerInterceptor):
     def __init__(
         self,
         pool: MemoryPool,
-        throttle: Throttle,
+        throttle: CostThrottle,
         *,
         size_bytes_max: int,
         items_max: int,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.core.resources.request_memory import Account, MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount, MemoryPool
 from quorumlog.node.net.sockets import Accepted
 
 # Shares of memory_bytes.
@@ -25,7 +25,7 @@ UNDELIVERED_POOL_SHARE_MAX: Final = 7 / 8
 """Above this share of the pool, flow control has failed, so undelivered messages count against their connections."""
 
 
-class Holder(NamedTuple):
+class MemoryHolder(NamedTuple):
     """A connection, and its estimated memory use."""
 
     size_bytes: int
@@ -37,7 +37,7 @@ def spared_bytes(memory_bytes: int, used_bytes: int) -> float:
     return max(memory_bytes * SPARED_SHARE, (memory_bytes * LAST_RESORT_SHARE - used_bytes) / 2)
 
 
-def largest(holders: Sequence[Holder], kept_bytes: float) -> list[Holder]:
+def largest(holders: Sequence[MemoryHolder], kept_bytes: float) -> list[MemoryHolder]:
     """The fewest connections to close so that the others hold at most `kept_bytes`."""
     left_bytes = sum(holder.size_bytes for holder in holders)
     chosen = []
@@ -49,14 +49,16 @@ def largest(holders: Sequence[Holder], kept_bytes: float) -> list[Holder]:
     return chosen
 
 
-def largest_in_pool(pool: MemoryPool, connections: Sequence[tuple[Accepted, Account]]) -> list[Holder]:
+def largest_in_pool(pool: MemoryPool, connections: Sequence[tuple[Accepted, MemoryAccount]]) -> list[MemoryHolder]:
     """The fewest connections to close so that the pool has capacity.
 
     A consumer's undelivered messages count only above UNDELIVERED_POOL_SHARE_MAX, so a busy one is usually spared.
     """
     if pool.undelivered_bytes > pool.size_bytes_max * UNDELIVERED_POOL_SHARE_MAX:
-        return largest([Holder(account.held_bytes, one) for one, account in connections], pool.size_bytes_max // 2 - 1)
-    holders = [Holder(account.request_bytes, one) for one, account in connections]
+        return largest(
+            [MemoryHolder(account.held_bytes, one) for one, account in connections], pool.size_bytes_max // 2 - 1
+        )
+    holders = [MemoryHolder(account.request_bytes, one) for one, account in connections]
     return largest(holders, (pool.size_bytes_max - pool.undelivered_bytes) // 2 - 1)
 
 

@@ -29,7 +29,7 @@ from quorumlog.node.net.open_files import TcpLimits
 from quorumlog.node.net.pacing import Pacer
 from quorumlog.node.net.proxies import TrustedProxies
 from quorumlog.node.net.proxy_protocol import ProxyHeaderInvalid, looks_like_proxy_header, parse_proxy_header
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.security.principals import DevicePrincipal
@@ -53,7 +53,7 @@ class TcpListeners:
     api: ClientApi
     config: NodeConfig
     transport: Transport
-    throttle: Throttle
+    throttle: CostThrottle
     memory: MemoryWatch
     limits: TcpLimits
     mqtt_connections: int = 0

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.clock import Clock
 
 COSTLY_SECONDS: Final = 0.05
@@ -20,14 +20,14 @@ hundred connections could each send one at the same moment.
 """
 
 
-class Throttle:
+class CostThrottle:
     """A connection whose requests have taken `COSTLY_SECONDS` of one event-loop iteration is costly for a while. After
     such work all costly connections pause for as long as it took; the others never do.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
-        self._this_turn: dict[Account, float] = {}
+        self._this_turn: dict[MemoryAccount, float] = {}
         self._paused_until = 0.0
 
     @property
@@ -35,11 +35,11 @@ class Throttle:
         """Whether costly work has to wait."""
         return self.clock.now() < self._paused_until
 
-    def is_paused(self, account: Account) -> bool:
+    def is_paused(self, account: MemoryAccount) -> bool:
         """Whether its next request has to wait."""
         return self.clock.now() < min(self._paused_until, account.costly_until)
 
-    def on_worked(self, account: Account, began: float, weight: float = 1.0) -> None:
+    def on_worked(self, account: MemoryAccount, began: float, weight: float = 1.0) -> None:
         """Charge the event-loop time that was just spent to a connection, `weight` times."""
         if not self._this_turn:
             asyncio.get_running_loop().call_soon(self._this_turn.clear)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import grpc
 
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.net.binding import bind_grpc
 from quorumlog.node.net.http2.client import ClientCall, open_call
 from quorumlog.node.net.options import CHANNEL_OPTIONS
@@ -31,7 +31,7 @@ class Transport:
         """Set, and replaced in the same way, if the client ports have files of their own."""
         self.device_authorities: frozenset[bytes] = frozenset()
         """The certificates of `mqtt_client_ca`, in DER. They are replaced in the same way."""
-        self.on_client_certificate: Callable[[Account, str, bytes], None] = lambda *_: None
+        self.on_client_certificate: Callable[[MemoryAccount, str, bytes], None] = lambda *_: None
         """The client ports call this once for each connection with a certificate: with the protocol, and the DER."""
 
     @property

@@ -29,7 +29,7 @@ PAUSE_SECONDS_MAX: Final = 0.75
 """Caps the pause, so that a peer whose receipts are late or lost does not think that this node is down."""
 
 
-class Window:
+class SendWindow:
     """The sender's side of one stream. All times are seconds."""
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class Window:
         self._window_frames = max(receipt.window_frames, WINDOW_FRAMES_MIN)
 
 
-class Receipts:
+class ReceiveWindow:
     """The receiver's side of one stream. A receipt is due after half a window, before the sender has to pause."""
 
     def __init__(self) -> None:

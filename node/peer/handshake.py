@@ -20,7 +20,7 @@ IF_FORGOTTEN: Final = (
 )
 
 
-class Handshake:
+class PeerHandshake:
     """Builds this node's handshake messages and checks those of its peers.
 
     Args:

@@ -21,7 +21,7 @@ from quorumlog.node.net.options import HELLO_SECONDS, PATIENT_PING_TIMEOUT_SECON
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.codec import encode_frame
 from quorumlog.node.peer.dial_errors import Failure, failure_of
-from quorumlog.node.peer.flow_control import Window
+from quorumlog.node.peer.flow_control import SendWindow
 from quorumlog.node.peer.link_quality import Sample, StreamMeter
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.tls import TlsFiles
@@ -50,7 +50,7 @@ class _Lane:
         self._queue_bytes = 0
         self._news = asyncio.Event()  # set when a packet is queued, a receipt arrives or the stream ends
         self._now = asyncio.get_running_loop().time
-        self._window = Window()
+        self._window = SendWindow()
         self._meter = StreamMeter()
         self._call: ClientCall
         self._session_id = 0
@@ -124,7 +124,7 @@ class _Lane:
             if not self._link.on_welcome(answer.welcome):
                 return
             self.connected, self._session_id = True, answer.welcome.session_id
-            self._window, self._meter = Window(), StreamMeter(call.segments)
+            self._window, self._meter = SendWindow(), StreamMeter(call.segments)
             receipts = asyncio.create_task(call.receive_each(self._on_receipt))  # ends when the peer closes
             try:
                 await self._drain_queue(receipts)

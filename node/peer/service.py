@@ -12,10 +12,10 @@ from google.protobuf.message import DecodeError
 from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.errors import EntryCorrupt, NodeStopping
 from quorumlog.node.net.access import certified_node
-from quorumlog.node.net.http2.stream import Stream as Http2Stream
+from quorumlog.node.net.http2.stream import Http2Stream
 from quorumlog.node.net.metering import CURRENT_RESERVATION
 from quorumlog.node.peer.codec import packet_of
-from quorumlog.node.peer.flow_control import Receipts
+from quorumlog.node.peer.flow_control import ReceiveWindow
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerServicer
 
@@ -103,7 +103,7 @@ class PeerService(PeerServicer):
 
     async def _receive(self, stream: Http2Stream, hello: peer_pb2.Hello) -> None:
         peer, session_id, incarnation = hello.node_id, hello.session_id, hello.incarnation
-        receipts, account = Receipts(), CURRENT_RESERVATION.get().account
+        receipts, account = ReceiveWindow(), CURRENT_RESERVATION.get().account
 
         def on_frame(data: bytes) -> bool:
             account.on_read(len(data))  # metered per connection, since a connection may outlast this stream

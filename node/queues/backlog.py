@@ -16,7 +16,7 @@ from quorumlog.node.metadata.queues import key_filters
 from quorumlog.node.queues.key_scan import KeyMatches
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, QueueLog, next_reach
 from quorumlog.node.queues.priority_index import PriorityIndex
-from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
+from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, QueueMessage
 from quorumlog.node.queues.replicated.removed import Removed
 from quorumlog.node.queues.replicated.state import BLOCK_OFFSETS, QueueState
 from quorumlog.node.util.ignored import log_ignored
@@ -68,7 +68,7 @@ class OptionReader:
         return (priority, ttl_ms) if wanted else None
 
 
-class Backlog:
+class PriorityBacklog:
     """The backlog of one priority; see `QueueBacklog`."""
 
     def __init__(self, stored: internal_pb2.QueueBacklog) -> None:
@@ -81,7 +81,7 @@ class Backlog:
         self.tallies = {block: (one.count, one.size_bytes) for block, one in sorted(stored.tallies.items())}
         """Count and size by ascending block, if records may be removed before they are read again."""
         self.changed_tallies: set[int] = set()
-        self.head: Message | None = None
+        self.head: QueueMessage | None = None
         """The message at the cursor, once it was read."""
         self.returned: list[tuple[int, int]] = []
         """A heap of the `requeue_rank` and offset of this priority's open, ready messages. Stale ones are skipped."""
@@ -118,7 +118,7 @@ class Backlogs:
         furthest = max((backlog.cursor for backlog in state.backlogs.values()), default=self.scanned)
         self.reached = furthest if state.reached is None else state.reached
         """No message from this offset on has left a backlog, except those in `removed`."""
-        self.by_priority = {key: Backlog(state.backlogs[key]) for key in sorted(state.backlogs, reverse=True)}
+        self.by_priority = {key: PriorityBacklog(state.backlogs[key]) for key in sorted(state.backlogs, reverse=True)}
         """The backlogs, highest priority first."""
         self.count = sum(backlog.count for backlog in self.by_priority.values())
         self.size_bytes = sum(backlog.size_bytes for backlog in self.by_priority.values())
@@ -128,17 +128,17 @@ class Backlogs:
         self.new_fronts = set(self.by_priority)
         """Priorities whose next message may have changed, until its expiry is looked at."""
         self._occupied = sum(1 << priority for priority in self.by_priority)
-        self._changed: dict[int, Backlog] = {}
+        self._changed: dict[int, PriorityBacklog] = {}
         self._reach = next_reach(0)
         self._index = PriorityIndex(BLOCK_OFFSETS) if policy.max_priority else None
 
-    def occupy(self, priority: int) -> Backlog:
+    def occupy(self, priority: int) -> PriorityBacklog:
         """The backlog of a priority that gets a ready message."""
         self._occupied |= 1 << priority
         self.new_fronts.add(priority)
         return self.of(priority)
 
-    def occupied(self, *, lowest_first: bool = False) -> Iterator[Backlog]:
+    def occupied(self, *, lowest_first: bool = False) -> Iterator[PriorityBacklog]:
         """The backlogs that may have a ready message, highest first."""
         left = self._occupied
         while left:
@@ -149,7 +149,7 @@ class Backlogs:
             else:
                 self._occupied &= ~(1 << priority)
 
-    def in_turn(self) -> Iterator[Backlog]:
+    def in_turn(self) -> Iterator[PriorityBacklog]:
         """With quorum priorities: `occupied` in the order of delivery, anew whenever `ends_turn` changes that."""
         self._order_changed = True
         while self._order_changed:
@@ -159,7 +159,7 @@ class Backlogs:
                 if self._order_changed:
                     break
 
-    def ends_turn(self, message: Message) -> bool:
+    def ends_turn(self, message: QueueMessage) -> bool:
         """Count a delivery, and return whether the other priority may come next."""
         if message.requeue_rank < UNRANKED:
             return True
@@ -171,14 +171,14 @@ class Backlogs:
         self._order_changed = not message.priority or self._high_in_a_row == QUORUM_HIGH_IN_A_ROW
         return self._order_changed
 
-    def of(self, priority: int) -> Backlog:
+    def of(self, priority: int) -> PriorityBacklog:
         """The backlog of a priority."""
         if priority not in self.by_priority:
-            self.by_priority[priority] = Backlog(internal_pb2.QueueBacklog(priority=priority))
+            self.by_priority[priority] = PriorityBacklog(internal_pb2.QueueBacklog(priority=priority))
             self.by_priority = dict(sorted(self.by_priority.items(), reverse=True))
         return self.by_priority[priority]
 
-    def message_at(self, offset: int, *, any_tag: bool = False) -> Message | None:
+    def message_at(self, offset: int, *, any_tag: bool = False) -> QueueMessage | None:
         """Read a record; None if it is hidden or filtered out. Malformed options are ignored. Raises NotLoaded."""
         record, appended_ms = self._log.read(offset)
         if record is NO_RECORD or (options := self._options.read(record, any_tag)) is None:
@@ -186,7 +186,7 @@ class Backlogs:
         (priority, ttl_ms), key_hash = options, 0
         if self._ordered and record.HasField("key"):
             key_hash = _hash_of(record.key)
-        return Message(offset, priority, len(record.value), appended_ms, ttl_ms, key_hash)
+        return QueueMessage(offset, priority, len(record.value), appended_ms, ttl_ms, key_hash)
 
     def skip_unmatched(self) -> None:
         """Pass the records that the shared scan has ruled out. The queue does not run for those, so `scanned` lags."""
@@ -290,7 +290,7 @@ class Backlogs:
             sizes[priority].append(len(record.value))
         return priorities, sizes
 
-    def _count(self, backlog: Backlog, block: int, count: int, size_bytes: int) -> None:
+    def _count(self, backlog: PriorityBacklog, block: int, count: int, size_bytes: int) -> None:
         if self.follows_retention:
             had, had_bytes = backlog.tallies.get(block, _EMPTY)
             backlog.tallies[block] = had + count, had_bytes + size_bytes
@@ -303,7 +303,7 @@ class Backlogs:
         self.count += count
         self.size_bytes += size_bytes
 
-    def _keep_only(self, backlog: Backlog, block: int, sizes: Sequence[int]) -> None:
+    def _keep_only(self, backlog: PriorityBacklog, block: int, sizes: Sequence[int]) -> None:
         """The other messages of the block are missed."""
         count, size_bytes = backlog.tallies.get(block, _EMPTY)
         if count > len(sizes):
@@ -312,7 +312,7 @@ class Backlogs:
             backlog.head, backlog.cursor = None, min(max(backlog.cursor, self._log.start), self.scanned)
             self.new_fronts.add(backlog.priority)
 
-    def recount(self, block: int, found: Iterable[Message]) -> None:
+    def recount(self, block: int, found: Iterable[QueueMessage]) -> None:
         """Correct the counts by the messages that the log still has in a block."""
         sizes = defaultdict(list)
         for message in filter(self.holds, found):
@@ -320,7 +320,7 @@ class Backlogs:
         for priority, backlog in self.by_priority.items():
             self._keep_only(backlog, block, sizes[priority])
 
-    def head(self, backlog: Backlog) -> Message | None:
+    def head(self, backlog: PriorityBacklog) -> QueueMessage | None:
         """The first message of a backlog. Raises NotLoaded."""
         index = self._index
         while backlog.head is None and backlog.count:
@@ -352,7 +352,7 @@ class Backlogs:
                 backlog.cursor = max(backlog.cursor + 1, min(self._log.skip_gap(backlog.cursor), self.scanned))
         return backlog.head
 
-    def take(self, head: Message) -> None:
+    def take(self, head: QueueMessage) -> None:
         """Move the cursor past the head of its backlog."""
         backlog = self.by_priority[head.priority]
         assert backlog.head is head
@@ -361,7 +361,7 @@ class Backlogs:
         self.reached = max(self.reached, backlog.cursor)
         self.taken += 1
 
-    def remove(self, message: Message) -> None:
+    def remove(self, message: QueueMessage) -> None:
         """Settle a scanned message that its backlog `holds`, wherever it is."""
         backlog = self.by_priority[message.priority]
         self.removed.add(message.offset)
@@ -372,8 +372,8 @@ class Backlogs:
             self.new_fronts.add(backlog.priority)
 
     def upcoming(
-        self, backlog: Backlog, count_max: int, bytes_max: int = RUN_BYTES
-    ) -> Iterator[tuple[Message, pb.Record]]:
+        self, backlog: PriorityBacklog, count_max: int, bytes_max: int = RUN_BYTES
+    ) -> Iterator[tuple[QueueMessage, pb.Record]]:
         """A backlog's next messages, as far as they follow each other in one block. Raises NotLoaded."""
         block_end = (backlog.cursor // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS
         stop = min(backlog.cursor + min(count_max, backlog.count), block_end, self.scanned)
@@ -392,9 +392,9 @@ class Backlogs:
             if self._ordered and (not (key := record.key) or key != last_key):
                 last_key = key
                 key_hash = _hash_of(key) if key or record.HasField("key") else 0
-            yield Message(offset, priority, len(record.value), appended_ms, options[1], key_hash), record
+            yield QueueMessage(offset, priority, len(record.value), appended_ms, options[1], key_hash), record
 
-    def take_all(self, backlog: Backlog, messages: list[Message]) -> None:
+    def take_all(self, backlog: PriorityBacklog, messages: list[QueueMessage]) -> None:
         """Move the cursor past the first of the `upcoming` messages."""
         if messages:
             block = backlog.cursor // BLOCK_OFFSETS
@@ -404,11 +404,11 @@ class Backlogs:
             self.reached = max(self.reached, backlog.cursor)
             self.taken += len(messages)
 
-    def holds(self, message: Message) -> bool:
+    def holds(self, message: QueueMessage) -> bool:
         """Whether the message still waits ahead of its cursor."""
         return message.offset >= self._position(self.of(message.priority)) and message.offset not in self.removed
 
-    def _position(self, backlog: Backlog) -> int:
+    def _position(self, backlog: PriorityBacklog) -> int:
         return backlog.cursor if backlog.count else max(backlog.cursor, self.scanned)
 
     def retag(self, queue: pb.Queue) -> None:
@@ -436,7 +436,7 @@ class Backlogs:
     def _with_reader(self, earlier: internal_pb2.EarlierTags) -> tuple[internal_pb2.EarlierTags, OptionReader]:
         return earlier, OptionReader(pb.QueuePolicy(tags=earlier.tags, max_priority=self._policy.max_priority))
 
-    def _empty(self, backlog: Backlog, cursor: int) -> None:
+    def _empty(self, backlog: PriorityBacklog, cursor: int) -> None:
         self.count -= backlog.count
         self.size_bytes -= backlog.size_bytes
         backlog.changed_tallies.update(backlog.tallies)

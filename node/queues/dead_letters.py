@@ -13,7 +13,7 @@ from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.moves import MoveId
-from quorumlog.node.queues.replicated.message import Message, Status
+from quorumlog.node.queues.replicated.message import QueueMessage, Status
 from quorumlog.node.queues.replicated.recent_letters import MINUTE_MS, RecentLetters
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.util.drops import Drop
@@ -36,7 +36,7 @@ SILENCE_SECONDS: Final = 5.0
 
 
 @dataclass(slots=True)
-class Progress:
+class LetterProgress:
     """What a route remembers between the attempts at one letter. A new leader has only its `move`."""
 
     move: MoveId | None = None
@@ -44,20 +44,22 @@ class Progress:
     """Its queue is being deleted, so it cannot wait for room or a route."""
     finished: set[bytes | str] = field(default_factory=set)
     """The targets that must not get it again."""
-    _onward: dict[bytes | str, Progress] = field(default_factory=dict)
+    _onward: dict[bytes | str, LetterProgress] = field(default_factory=dict)
 
-    def onward(self, target: bytes | str) -> Progress:
+    def onward(self, target: bytes | str) -> LetterProgress:
         """For a target that is full, and makes the letter a dead letter of its own."""
-        progress = self._onward.setdefault(target, Progress(self.move and self.move.onward(target)))
+        progress = self._onward.setdefault(target, LetterProgress(self.move and self.move.onward(target)))
         progress.last_chance = self.last_chance
         return progress
 
 
-Route = Callable[[pb.Record, Message, Progress, Callable[[pb.Error | None], None]], None]
+Route = Callable[[pb.Record, QueueMessage, LetterProgress, Callable[[pb.Error | None], None]], None]
 """Stores a dead letter, then calls back once. After an error it is asked again. It must not change the record."""
 
 
-def dead_letter(queue: pb.Queue, partition: int, record: pb.Record, message: Message, size_limit: float) -> pb.Record:
+def dead_letter(
+    queue: pb.Queue, partition: int, record: pb.Record, message: QueueMessage, size_limit: float
+) -> pb.Record:
     """A copy of the record with its origin and reason, and without a time to live."""
     letter = pb.Record()
     letter.CopyFrom(record)
@@ -96,10 +98,10 @@ class DeadLetterMover:
         self._wake = wake
         self._in_flight_bytes = 0
         self._round_bytes = 0
-        self._failed: dict[Message, Progress] = {}
+        self._failed: dict[QueueMessage, LetterProgress] = {}
         """The letters that have failed, including those that are being retried."""
-        self._round: deque[Message] = deque()
-        self._next_round: deque[Message] = deque()
+        self._round: deque[QueueMessage] = deque()
+        self._next_round: deque[QueueMessage] = deque()
         self._round_at = self._active_at = -inf
         self._pause = RETRY_SECONDS
         self._problem = ""
@@ -109,12 +111,12 @@ class DeadLetterMover:
         """Why letters wait; usually empty."""
         return self._problem if self._failed else ""
 
-    def is_stuck(self, message: Message) -> bool:
+    def is_stuck(self, message: QueueMessage) -> bool:
         """Whether a dying message has failed, or stands behind letters that get no answer or cannot be read."""
         silent = self._in_flight_bytes and self._clock.now() > self._active_at + SILENCE_SECONDS
         return bool(silent or message in self._failed or self._log.problem)
 
-    def discard(self, message: Message) -> None:
+    def discard(self, message: QueueMessage) -> None:
         """Settle a dying message without moving it."""
         self._failed.pop(message, None)
         self._table.settle(message)
@@ -159,7 +161,7 @@ class DeadLetterMover:
             else:
                 break
 
-    def _send_first(self, letters: deque[Message]) -> None:
+    def _send_first(self, letters: deque[QueueMessage]) -> None:
         dying = letters[0].status is Status.DYING
         route = self.route
         record = self._log.read(letters[0].offset)[0] if dying and route is not None else NO_RECORD
@@ -168,9 +170,9 @@ class DeadLetterMover:
             self._table.miss(message)
         if route is None or record is NO_RECORD:  # purged, or no longer in the log
             self._table.drops[Drop(message.reason)] += dying and route is None
-            self._on_stored(message, Progress(), 0, None)
+            self._on_stored(message, LetterProgress(), 0, None)
             return
-        progress = self._failed.get(message) or Progress(self._table.moves.id_of(message.offset))
+        progress = self._failed.get(message) or LetterProgress(self._table.moves.id_of(message.offset))
         size_bytes = record.ByteSize() + RECORD_OVERHEAD_BYTES
         progress.last_chance = self.last_chance
         if not self._in_flight_bytes:
@@ -179,7 +181,9 @@ class DeadLetterMover:
         self._round_bytes += size_bytes if message in self._failed else 0
         route(record, message, progress, partial(self._on_stored, message, progress, size_bytes))
 
-    def _on_stored(self, message: Message, progress: Progress, size_bytes: int, error: pb.Error | None) -> None:
+    def _on_stored(
+        self, message: QueueMessage, progress: LetterProgress, size_bytes: int, error: pb.Error | None
+    ) -> None:
         self._in_flight_bytes -= size_bytes
         self._active_at = self._clock.now()
         if error is not None and message.status is Status.DYING:

@@ -10,7 +10,7 @@ from typing import Final
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.limits import LengthLimits
 from quorumlog.node.queues.log import QueueLog
-from quorumlog.node.queues.replicated.message import NO_TTL, Message, Status
+from quorumlog.node.queues.replicated.message import NO_TTL, QueueMessage, Status
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.util.lazy_heap import STALE_MIN
 from quorumlog.proto import client_pb2 as pb
@@ -53,12 +53,12 @@ class Eviction:
         if self.ttl_ms != before:
             self._sort_blocked()
 
-    def expires_ms(self, message: Message) -> float:
+    def expires_ms(self, message: QueueMessage) -> float:
         if self._keeps_restored and message.offset < self._log.restored_end:
             return inf
         return message.appended_ms + (self.ttl_ms if message.ttl_ms == NO_TTL else min(message.ttl_ms, self.ttl_ms))
 
-    def _watch_blocked(self, message: Message) -> None:
+    def _watch_blocked(self, message: QueueMessage) -> None:
         if (expires_ms := self.expires_ms(message)) != inf:
             heappush(self._blocked, (expires_ms, message.offset))
             if len(self._blocked) > 2 * len(self._table.open) + STALE_MIN:
@@ -87,7 +87,7 @@ class Eviction:
         self._wake((self._expiry_ms - now_ms) / 1000)
         return True
 
-    def _expired_front(self, now_ms: int) -> Message | None:
+    def _expired_front(self, now_ms: int) -> QueueMessage | None:
         new_fronts = self._backlogs.new_fronts
         for priority in sorted(new_fronts):
             if (message := self._table.front(self._backlogs.of(priority))) is not None:
@@ -97,7 +97,7 @@ class Eviction:
             new_fronts.discard(priority)
         return None
 
-    def _expired_blocked(self, now_ms: int) -> Message | None:
+    def _expired_blocked(self, now_ms: int) -> QueueMessage | None:
         """Return an expired message that waits for its key.
 
         If these expired only on reaching the front, each would take a commit of its own.
@@ -124,7 +124,7 @@ class Eviction:
             self._evict(message, "overflow" if self.expires_ms(message) > now_ms else "expired")
             self._wake(0)  # the next one may expire sooner
 
-    def _choose_overflow(self) -> Message:
+    def _choose_overflow(self) -> QueueMessage:
         """Usually the oldest message of the lowest priority, whatever it waits for."""
         table = self._table
         held_back = self._table.first_held_back()
@@ -136,7 +136,7 @@ class Eviction:
         ready = next(filter(None, map(table.front, self._backlogs.occupied(lowest_first=True))), None)
         return min(filter(None, (ready, held_back)), key=lambda one: (one.priority, one.offset))
 
-    def _evict(self, message: Message, reason: str) -> None:
+    def _evict(self, message: QueueMessage, reason: str) -> None:
         if message.offset not in self._table.open and self._table.skip_if_covered(message):
             return
         if message.status is Status.READY:

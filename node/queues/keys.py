@@ -6,7 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final
 
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 
 COVERED_KEYS_MAX: Final = 1 << 16
 """The most covered keys remembered for a partition. A key that is not remembered runs once more."""
@@ -16,28 +16,28 @@ class KeyOrder:
     """The open messages of each key in the order of their delivery, as a circular linked list."""
 
     def __init__(self) -> None:
-        self.first: dict[int, Message] = {}
+        self.first: dict[int, QueueMessage] = {}
         """By key hash."""
-        self._next: dict[Message, Message] = {}
+        self._next: dict[QueueMessage, QueueMessage] = {}
         """A message that has been alone with its key has no links."""
-        self._previous: dict[Message, Message] = {}
+        self._previous: dict[QueueMessage, QueueMessage] = {}
 
-    def last(self, key_hash: int) -> Message:
+    def last(self, key_hash: int) -> QueueMessage:
         first = self.first[key_hash]
         return self._previous.get(first, first)
 
-    def add(self, message: Message) -> bool:
+    def add(self, message: QueueMessage) -> bool:
         """Insert it at the end. Returns whether it is the first of its key."""
         if (first := self.first.setdefault(message.key_hash, message)) is not message:
             self.insert(message, self._previous.get(first, first))
         return first is message
 
-    def insert(self, message: Message, after: Message) -> None:
+    def insert(self, message: QueueMessage, after: QueueMessage) -> None:
         following = self._next.get(after, after)
         self._next[message], self._previous[following] = following, message
         self._next[after], self._previous[message] = message, after
 
-    def remove(self, message: Message) -> bool:
+    def remove(self, message: QueueMessage) -> bool:
         """Returns whether its key has other messages."""
         previous = self._previous.pop(message, message)
         following = self._next.pop(message, message)
@@ -49,7 +49,7 @@ class KeyOrder:
             self.first[message.key_hash] = following
         return True
 
-    def messages(self, key_hash: int) -> Iterator[Message]:
+    def messages(self, key_hash: int) -> Iterator[QueueMessage]:
         """Messages may be added during the iteration, but not removed."""
         message = first = self.first.get(key_hash)
         while message is not None:
@@ -67,7 +67,7 @@ class CoveredKeys:
         if self.ends.pop(key_hash, 0) or len(self.ends) < COVERED_KEYS_MAX:
             self.ends[key_hash] = end
 
-    def covers(self, message: Message) -> bool:
+    def covers(self, message: QueueMessage) -> bool:
         return message.offset < self.ends.get(message.key_hash, 0)
 
     def prune(self, backlog_start: int) -> None:

@@ -25,7 +25,14 @@ from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.metadata.queues import LEASE_MS_MIN
 from quorumlog.node.queues.log import QueueLog
-from quorumlog.node.queues.replicated.message import LAST_ERROR_BYTES, Holder, Message, Start, Status, StoredLease
+from quorumlog.node.queues.replicated.message import (
+    LAST_ERROR_BYTES,
+    LeaseHolder,
+    QueueMessage,
+    Start,
+    Status,
+    StoredLease,
+)
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.timers import Timers
 from quorumlog.node.util.lazy_heap import STALE_MIN
@@ -100,7 +107,7 @@ class Leases:
         """Lower tokens come from an earlier leader, or from a dispatcher that failed in this term."""
         self._next_serial = first_serial
         self._deadlines = Timers()
-        self._expired: dict[Holder, list[int]] = defaultdict(list)
+        self._expired: dict[LeaseHolder, list[int]] = defaultdict(list)
 
     @property
     def feature_level(self) -> int:
@@ -112,7 +119,9 @@ class Leases:
         """How many deliveries this leader has made."""
         return self._next_serial - 1
 
-    def grant(self, holder: Holder, messages: list[Message], deliveries: pb.Deliveries, lease_ms: int = 0) -> None:
+    def grant(
+        self, holder: LeaseHolder, messages: list[QueueMessage], deliveries: pb.Deliveries, lease_ms: int = 0
+    ) -> None:
         """Give LEASED messages to a holder, and describe the leases."""
         term = self._log.term
         now = self._clock.now()
@@ -136,7 +145,7 @@ class Leases:
         if self.policy.coalesce:
             self._note_log_end(holder, messages)
 
-    def _note_log_end(self, holder: Holder, messages: list[Message]) -> None:
+    def _note_log_end(self, holder: LeaseHolder, messages: list[QueueMessage]) -> None:
         if len(holder.log_ends) > 2 * len(self._table.open) + STALE_MIN:
             holder.log_ends = {offset: end for offset, end in holder.log_ends.items() if offset in self._table.open}
         for message in messages:
@@ -144,17 +153,17 @@ class Leases:
             if message.key_hash and not (holder.worker_id and message.offset in holder.log_ends):
                 holder.log_ends[message.offset] = self._log.end
 
-    def _store(self, holder: Holder, message: Message, lease_ms: int) -> None:
+    def _store(self, holder: LeaseHolder, message: QueueMessage, lease_ms: int) -> None:
         message.lease = StoredLease(lease_ms, self._clock.earlier_wall_ms() + lease_ms, holder.worker_id)
         self._table.rewrite(message)
         self._table.has_new_leases = True
         self._watch(message, message.leased_at + lease_ms / 1000)
 
-    def _watch(self, message: Message, due: float) -> None:
+    def _watch(self, message: QueueMessage, due: float) -> None:
         assert message.lease is not None
         message.lease.timer = self._deadlines.at(due, partial(self._on_due, message, message.lease))
 
-    def _on_due(self, message: Message, lease: StoredLease) -> None:
+    def _on_due(self, message: QueueMessage, lease: StoredLease) -> None:
         holder = message.holder
         assert holder is not None
         if (due := holder.renewed_at + lease.length_ms / 1000) > self._clock.now():
@@ -163,7 +172,7 @@ class Leases:
             self._expired[holder].append(message.offset)
             self._take_back(holder, message, "the lease expired")
 
-    def resume(self, holder: Holder, message: Message) -> None:
+    def resume(self, holder: LeaseHolder, message: QueueMessage) -> None:
         """Resume a lease that an earlier leader stored, for at most its full duration, in case of clock skew."""
         assert message.lease is not None
         left_ms = min(message.lease.ends_ms - self._clock.earlier_wall_ms(), message.lease.length_ms)
@@ -171,13 +180,13 @@ class Leases:
         message.holder, message.leased_at, holder.held[message.offset] = holder, self._clock.now(), message
         self._watch(message, message.leased_at + left_ms / 1000)
 
-    def expire_stored(self) -> tuple[dict[Holder, list[int]], float]:
+    def expire_stored(self) -> tuple[dict[LeaseHolder, list[int]], float]:
         """Like `expire`, for all leases with a custom duration."""
         self._deadlines.run(self._clock.now())
         expired, self._expired, due = self._expired, defaultdict(list), self._deadlines.next_due()
         return expired, inf if due is None else due
 
-    def _ask_for_starts(self, messages: list[Message], deliveries: pb.Deliveries, *, only: bool) -> None:
+    def _ask_for_starts(self, messages: list[QueueMessage], deliveries: pb.Deliveries, *, only: bool) -> None:
         """Choose the jobs whose start the worker must announce: suspects, and its only job if on the last attempt.
 
         A single job takes a round trip anyway, and one more ensures that a crash cannot earn it an extra attempt.
@@ -190,15 +199,15 @@ class Leases:
                 if message.suspect and self.on_last_attempt(message):
                     deliveries.alone.append(message.offset)
 
-    def must_run_alone(self, message: Message) -> bool:
+    def must_run_alone(self, message: QueueMessage) -> bool:
         """Whether a worker that announces no starts should get nothing after this message until it is settled."""
         return message.suspect and (message.isolated or self.on_last_attempt(message))
 
-    def on_last_attempt(self, message: Message) -> bool:
+    def on_last_attempt(self, message: QueueMessage) -> bool:
         """Whether one more failure uses up the message's attempts."""
         return 0 < self.policy.max_attempts <= message.failures + 1
 
-    def start(self, holder: Holder, offsets: Iterable[int]) -> pb.WorkResponse:
+    def start(self, holder: LeaseHolder, offsets: Iterable[int]) -> pb.WorkResponse:
         """Handle `WorkRequest.starting`: confirm each offset that the holder still has, and report the rest lost."""
         response = pb.WorkResponse()
         for offset in offsets:
@@ -228,7 +237,7 @@ class Leases:
         """Whether a valid lease is certainly the latest delivery. A crashed leader may have made a later one."""
         return token >= self._first_token or self._inherited.get(offset) == token
 
-    def _valid(self, lease: pb.Lease) -> Message | None:
+    def _valid(self, lease: pb.Lease) -> QueueMessage | None:
         """The message, if the lease is valid.
 
         An earlier leader's lease stays valid until the message is leased again, fails or is settled.
@@ -244,7 +253,7 @@ class Leases:
             valid = waits and inherited and lease.attempt == message.failures + 1
         return message if valid else None
 
-    def claim(self, holder: Holder, lease: pb.Lease, lease_ms: int = 0) -> Message | None:
+    def claim(self, holder: LeaseHolder, lease: pb.Lease, lease_ms: int = 0) -> QueueMessage | None:
         """Renew a lease for a holder, by default with the length that it has. None if it was lost."""
         if (message := self._valid(lease)) is not None:
             lease_ms = lease_ms or (holder.lease_ms if message.lease is None else message.lease.length_ms)
@@ -259,7 +268,7 @@ class Leases:
                 holder.by_age[message.offset] = message
         return message
 
-    def ack(self, holder: Holder, offsets: Collection[int]) -> list[int]:
+    def ack(self, holder: LeaseHolder, offsets: Collection[int]) -> list[int]:
         """Settle delivered messages, whoever holds them. Returns the offsets that `holder` did not hold."""
         table = self._table
         refused = []
@@ -285,7 +294,7 @@ class Leases:
             table.totals["acked"] += acked
         return refused
 
-    def settle(self, holder: Holder, settlement: pb.Settlement) -> bool:
+    def settle(self, holder: LeaseHolder, settlement: pb.Settlement) -> bool:
         """Apply any settlement but REOPEN. False if the lease was lost; repeating an ack succeeds unless strict."""
         lease = settlement.lease
         action = settlement.action
@@ -315,7 +324,7 @@ class Leases:
             self._release(holder, message, settlement)
         return message is not None
 
-    def _postpone(self, holder: Holder, lease: pb.Lease, delay_ms: int) -> bool:
+    def _postpone(self, holder: LeaseHolder, lease: pb.Lease, delay_ms: int) -> bool:
         """Delay a message without counting an attempt.
 
         The worker does not claim the lease again first, so after a reconnect the message may be ready, or already
@@ -331,7 +340,7 @@ class Leases:
             self._table.retry(message, self._clock.earlier_wall_ms() + delay_ms)
         return True
 
-    def _release(self, holder: Holder, message: Message, settlement: pb.Settlement) -> None:
+    def _release(self, holder: LeaseHolder, message: QueueMessage, settlement: pb.Settlement) -> None:
         if settlement.interrupted:
             holder.interrupted.append(message.offset)
             if message.interrupted:
@@ -343,7 +352,7 @@ class Leases:
             self._note_unseen(message, settlement)
         self._table.enqueue(message)
 
-    def _note_unseen(self, message: Message, release: pb.Settlement) -> None:
+    def _note_unseen(self, message: QueueMessage, release: pb.Settlement) -> None:
         token = release.lease.leader_epoch, release.lease.serial
         if release.unseen and not message.failures and self._is_latest(message.offset, token):
             message.redelivered = False
@@ -351,7 +360,7 @@ class Leases:
     def _backoff_ms(self, failures: int) -> int:
         return backoff_ms(self.policy.backoff_min_ms, self.policy.backoff_max_ms, failures, self._rng.random())
 
-    def fail(self, message: Message, error: str, delay_ms: int = 0, *, to_back: bool = False) -> None:
+    def fail(self, message: QueueMessage, error: str, delay_ms: int = 0, *, to_back: bool = False) -> None:
         """Count a failed attempt."""
         message.failures += 1
         if 0 < self.policy.max_attempts <= message.failures:
@@ -362,7 +371,7 @@ class Leases:
             # Use the clock that ends the delay; `wall_ms` may be far ahead of it.
             self._table.retry(message, self._clock.earlier_wall_ms() + delay_ms if delay_ms else 0, to_back=to_back)
 
-    def take_back_all(self, holder: Holder) -> Iterator[None]:
+    def take_back_all(self, holder: LeaseHolder) -> Iterator[None]:
         """Take back the messages of a disconnected holder. Yields after each message."""
         for message in list(holder.held.values()):
             if message.holder is holder:
@@ -373,7 +382,7 @@ class Leases:
                 self._table.open[offset].suspect = True
                 self._table.rewrite(self._table.open[offset])
 
-    def _take_back(self, holder: Holder, message: Message, error: str) -> None:
+    def _take_back(self, holder: LeaseHolder, message: QueueMessage, error: str) -> None:
         message.suspect |= not holder.names_suspects
         in_doubt = message.start is Start.UNKNOWN and self.on_last_attempt(message)
         if holder.cooperative and (in_doubt or message.start is Start.NOT_YET):
@@ -382,12 +391,12 @@ class Leases:
         else:
             self.fail(message, error)
 
-    def release_all(self, holder: Holder) -> None:
+    def release_all(self, holder: LeaseHolder) -> None:
         """Requeue what a holder has, without counting an attempt."""
         for message in list(holder.held.values()):
             self._table.enqueue(message)
 
-    def expire(self, holder: Holder) -> tuple[list[int], float]:
+    def expire(self, holder: LeaseHolder) -> tuple[list[int], float]:
         """End a holder's overdue leases. Returns their offsets, and when the next one ends."""
         expired = []
         due = float("inf")

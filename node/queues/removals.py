@@ -10,7 +10,7 @@ from itertools import takewhile
 
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
-from quorumlog.node.queues.replicated.message import Message, Status
+from quorumlog.node.queues.replicated.message import QueueMessage, Status
 from quorumlog.node.queues.replicated.packing import offsets_of, unpack
 from quorumlog.node.queues.replicated.state import BLOCK_OFFSETS, QueueState
 from quorumlog.node.queues.table import MessageTable
@@ -28,8 +28,8 @@ class Removals:
         self.counted_passes = state.counted_passes
         """The compaction passes that the counts reflect."""
         self._blocks: deque[int] = deque()
-        self._open: deque[Message] = deque()
-        self._found: list[Message] = []
+        self._open: deque[QueueMessage] = deque()
+        self._found: list[QueueMessage] = []
         """The messages of the first block that lie below `_offset`."""
         self._offset = 0
         self._end = 0
@@ -38,7 +38,7 @@ class Removals:
         """By offset, what was read for the first message of `_open` and those that are packed in its row."""
         table.on_blocked.append(self._on_blocked)
 
-    def _on_blocked(self, message: Message) -> None:
+    def _on_blocked(self, message: QueueMessage) -> None:
         if self._open and message.offset < self._end:  # it may come from a row that was not checked yet
             self._open.append(message)
 

@@ -11,9 +11,9 @@ from contextlib import suppress
 from heapq import heappop
 from typing import Final, NamedTuple
 
-from quorumlog.node.queues.backlog import Backlog, Backlogs
+from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded, QueueLog, next_reach
-from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Message
+from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, QueueMessage
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.workers import Worker, Workers
 from quorumlog.proto import client_pb2 as pb
@@ -23,7 +23,7 @@ RUN_MIN: Final = 4
 PAUSE: Final = 16
 """After a run that was too short, so many messages go one at a time."""
 
-Chosen = defaultdict[Worker, tuple[list[Message], list[pb.Record]]]
+Chosen = defaultdict[Worker, tuple[list[QueueMessage], list[pb.Record]]]
 
 
 class Room(NamedTuple):
@@ -40,7 +40,7 @@ class Room(NamedTuple):
 
 
 class _Run(NamedTuple):
-    messages: list[Message]
+    messages: list[QueueMessage]
     records: list[pb.Record]
     sizes: list[int]
 
@@ -57,7 +57,7 @@ class Runs:
         self._log = log
         self._reach = next_reach(0)
 
-    def add(self, chosen: Chosen, last: Worker, backlog: Backlog, room: Room, *, resigned: bool) -> int:
+    def add(self, chosen: Chosen, last: Worker, backlog: PriorityBacklog, room: Room, *, resigned: bool) -> int:
         """Choose the messages that follow one that `last` has got, and return their number. Raises NotLoaded."""
         returned = self._table.first_returned(backlog) is not None
         count = min(room.deliveries, len(backlog.returned) if returned else min(backlog.count, room.opened))
@@ -81,7 +81,7 @@ class Runs:
             self.pause = PAUSE
         return len(run.messages)
 
-    def _take_new(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, room: Room) -> None:
+    def _take_new(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, room: Room) -> None:
         table = self._table
         taken = []
         passed = []
@@ -107,7 +107,7 @@ class Runs:
         table.open_leased(messages)
         table.block_or_coalesce(passed)
 
-    def _take_returned(self, run: _Run, backlog: Backlog, count: int, left_bytes: int, room: Room) -> None:
+    def _take_returned(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, room: Room) -> None:
         messages, records, sizes = run
         with suppress(NotLoaded):  # the dispatcher meets it again
             while len(messages) < count and (message := self._table.first_returned(backlog)) is not None:

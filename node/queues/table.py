@@ -16,12 +16,12 @@ from operator import attrgetter
 from typing import Final
 
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.queues.backlog import Backlog, Backlogs
+from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
 from quorumlog.node.queues.keys import CoveredKeys, KeyOrder
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.moves import Moves, Reopenings
 from quorumlog.node.queues.replicated import packing
-from quorumlog.node.queues.replicated.message import UNRANKED, Message, Status
+from quorumlog.node.queues.replicated.message import UNRANKED, QueueMessage, Status
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.util.drops import Drop, Drops
 from quorumlog.node.util.lazy_heap import STALE_MIN, LazyHeap
@@ -49,12 +49,12 @@ class MessageTable:
         self.reopenings = Reopenings(state)
         self._backlogs = backlogs
         self._log = log
-        self.open: dict[int, Message] = {}
+        self.open: dict[int, QueueMessage] = {}
         self.counts = [0] * len(Status)
         """BLOCKED includes the packed messages, which are not in `open`."""
         self.sizes = [0] * len(Status)
         self.keeps_dead_letters = False
-        self.dying: deque[Message] = deque()
+        self.dying: deque[QueueMessage] = deque()
         """Committed as dying, and not yet on their way."""
         self.totals: Counter[str] = Counter()
         """Counts by outcome since the last update."""
@@ -65,14 +65,14 @@ class MessageTable:
         self.has_new_leases = False
         """Whether there are new stored leases since the last update."""
         self.covered = CoveredKeys()
-        self.on_blocked: list[Callable[[Message], None]] = []
+        self.on_blocked: list[Callable[[QueueMessage], None]] = []
         """Called when a message that waits for its key gets a row of its own."""
-        self._changed: dict[int, Message] = {}
-        self._repacked: dict[int, Message] = {}
+        self._changed: dict[int, QueueMessage] = {}
+        self._repacked: dict[int, QueueMessage] = {}
         """Rows that must be in the next update, or packed messages would be lost or doubled."""
         self._settled: list[int] = []
         self._delayed: list[tuple[int, int]] = []
-        self._postponed: deque[Message] = deque()
+        self._postponed: deque[QueueMessage] = deque()
         self._held_back = LazyHeap[tuple[int, int]]()
         self._by_age = LazyHeap[tuple[int, int]]()
         self._keys = KeyOrder()
@@ -82,14 +82,14 @@ class MessageTable:
         self._stored = state.open
         self._unloaded = sorted(state.open, reverse=True)
 
-    def load(self, count_max: int, revive_below: int, resume: Callable[[Message], None]) -> bool:
+    def load(self, count_max: int, revive_below: int, resume: Callable[[QueueMessage], None]) -> bool:
         """Take over the messages that earlier leaders have opened. False if there are more.
 
         Pending dead letters below the offset `revive_below` wait for a worker again. `resume` gets stored leases.
         """
         for _ in range(min(count_max, len(self._unloaded))):
             offset = self._unloaded.pop()
-            message = Message.from_row(offset, self._stored[offset])
+            message = QueueMessage.from_row(offset, self._stored[offset])
             if offset in self.unseen:
                 self.unseen.remove(offset)
                 message.redelivered = False
@@ -122,7 +122,7 @@ class MessageTable:
         """The total value size of the waiting messages."""
         return self._backlogs.size_bytes + sum(self.sizes[: Status.LEASED])
 
-    def front(self, backlog: Backlog) -> Message | None:
+    def front(self, backlog: PriorityBacklog) -> QueueMessage | None:
         """The next message of a priority; returned ones come first, unless they went to the back. Raises NotLoaded."""
         if not backlog.returned or (returned := self.first_returned(backlog)) is None:
             return self._backlogs.head(backlog)
@@ -130,7 +130,7 @@ class MessageTable:
             return head
         return returned
 
-    def first_returned(self, backlog: Backlog) -> Message | None:
+    def first_returned(self, backlog: PriorityBacklog) -> QueueMessage | None:
         """The next of a priority's messages that are open already."""
         returned = backlog.returned
         while returned:
@@ -141,7 +141,7 @@ class MessageTable:
             heappop(returned)
         return None
 
-    def in_delivery_order(self) -> Iterator[Backlog]:
+    def in_delivery_order(self) -> Iterator[PriorityBacklog]:
         """The backlogs to serve. If they take turns, ask for the next one after `ends_turn`."""
         backlogs = self._backlogs
         while backlogs.takes_turns and self.counts[Status.READY]:
@@ -152,7 +152,7 @@ class MessageTable:
             yield backlogs.of(first.priority)
         yield from backlogs.in_turn() if backlogs.takes_turns else backlogs.occupied()
 
-    def first_held_back(self) -> Message | None:
+    def first_held_back(self) -> QueueMessage | None:
         """Of the messages that wait for a retry or their key, the oldest of the lowest priority."""
         first = self._held_back.first(
             ((one.priority, one.offset) for one in self.open.values() if one.status in _HELD_BACK),
@@ -160,7 +160,7 @@ class MessageTable:
         )
         return None if first is None else self.open[first[1]]
 
-    def oldest(self) -> Message | None:
+    def oldest(self) -> QueueMessage | None:
         """The open message that was appended first."""
         first = self._by_age.first(
             ((one.appended_ms, one.offset) for one in self.open.values()),
@@ -168,7 +168,7 @@ class MessageTable:
         )
         return None if first is None else self.open[first[1]]
 
-    def take(self, message: Message) -> bool:
+    def take(self, message: QueueMessage) -> bool:
         """Open a message that `front` gave. False if it must wait for its key; otherwise the caller moves it on."""
         if message.offset in self.open:
             heappop(self._backlogs.of(message.priority).returned)
@@ -177,14 +177,14 @@ class MessageTable:
         self._changed[message.offset] = message
         return self._insert(message)
 
-    def must_pass(self, head: Message) -> bool:
+    def must_pass(self, head: QueueMessage) -> bool:
         """Whether the head of a backlog cannot be delivered, because its key is busy or an ack has covered it."""
         return head.key_hash in self._keys.first or (head.key_hash in self.covered.ends and self.covered.covers(head))
 
-    def pass_heads(self, backlog: Backlog, count_max: int) -> int:
+    def pass_heads(self, backlog: PriorityBacklog, count_max: int) -> int:
         """Take the heads for which `must_pass` holds, and return their number. Raises NotLoaded."""
         backlogs = self._backlogs
-        passed: list[Message] = []
+        passed: list[QueueMessage] = []
         backlogs.new_fronts.add(backlog.priority)
         try:
             while len(passed) < count_max and (head := backlogs.head(backlog)) is not None and self.must_pass(head):
@@ -199,9 +199,9 @@ class MessageTable:
             self.block_or_coalesce(passed)
         return len(passed)
 
-    def block_or_coalesce(self, passed: list[Message]) -> None:
+    def block_or_coalesce(self, passed: list[QueueMessage]) -> None:
         """Handle messages that have left their backlog, and for which `must_pass` holds."""
-        by_key: defaultdict[int, list[Message]] = defaultdict(list)
+        by_key: defaultdict[int, list[QueueMessage]] = defaultdict(list)
         for message in passed:
             if self.covered.ends and self.covered.covers(message):
                 self.totals["coalesced"] += 1
@@ -211,7 +211,7 @@ class MessageTable:
         for messages in by_key.values():
             self._block(messages, packs=packs)
 
-    def _block(self, messages: list[Message], *, packs: bool) -> None:
+    def _block(self, messages: list[QueueMessage], *, packs: bool) -> None:
         """Put messages of one busy key behind its others."""
         done = 0
         while done < len(messages):
@@ -224,7 +224,7 @@ class MessageTable:
                 self._insert(messages[done])
                 done += 1
 
-    def _pack(self, carrier: Message, messages: Sequence[Message]) -> int:
+    def _pack(self, carrier: QueueMessage, messages: Sequence[QueueMessage]) -> int:
         count = packing.pack(carrier, messages)
         self._count_packed([one.size_bytes for one in messages[:count]], 1)
         self._repacked[carrier.offset] = carrier
@@ -234,7 +234,7 @@ class MessageTable:
         self.counts[Status.BLOCKED] += sign * len(sizes)
         self.sizes[Status.BLOCKED] += sign * sum(sizes)
 
-    def _unpack_first(self, carrier: Message) -> None:
+    def _unpack_first(self, carrier: QueueMessage) -> None:
         first = packing.take_first(carrier)
         first.status = Status.BLOCKED  # as which it is counted already
         self._repacked[carrier.offset], self._repacked[first.offset] = carrier, first
@@ -248,7 +248,7 @@ class MessageTable:
         for notify in self.on_blocked:
             notify(first)
 
-    def drop_packed(self, carrier: Message, kept: Sequence[Message] = ()) -> int:
+    def drop_packed(self, carrier: QueueMessage, kept: Sequence[QueueMessage] = ()) -> int:
         """Settle the messages that are packed in a row, except `kept`, and return their number."""
         sizes = packing.sizes_of(carrier.packed)
         carrier.packed = b""
@@ -256,10 +256,10 @@ class MessageTable:
         self._repacked[carrier.offset] = carrier
         return len(sizes) - (self._pack(carrier, kept) if kept else 0)
 
-    def is_packed(self, message: Message) -> bool:
+    def is_packed(self, message: QueueMessage) -> bool:
         return bool(self._carriers([message]))
 
-    def _carriers(self, messages: Sequence[Message]) -> dict[int, Message]:
+    def _carriers(self, messages: Sequence[QueueMessage]) -> dict[int, QueueMessage]:
         """By offset, the rows in which some of these messages are packed."""
         found = {}
         by_key = defaultdict(list)
@@ -274,18 +274,18 @@ class MessageTable:
                     found[offset] = carrier
         return found
 
-    def waiting(self, messages: Sequence[Message]) -> list[Message]:
+    def waiting(self, messages: Sequence[QueueMessage]) -> list[QueueMessage]:
         """Of messages that were read from the log, those that wait for a worker, a retry or their key."""
         carriers = self._carriers(messages)
 
-        def waits(message: Message) -> bool:
+        def waits(message: QueueMessage) -> bool:
             if (opened := self.open.get(message.offset)) is not None:
                 return opened.status < Status.LEASED
             return message.offset in carriers or self._backlogs.holds(message)
 
         return list(filter(waits, messages))
 
-    def remove(self, messages: Sequence[Message]) -> int:
+    def remove(self, messages: Sequence[QueueMessage]) -> int:
         """Settle those that are `waiting`, and return their number."""
         messages = self.waiting(messages)
         carriers = self._carriers(messages)
@@ -325,7 +325,7 @@ class MessageTable:
             self.totals["coalesced"] += 1
             self.settle(message)
 
-    def skip_if_covered(self, head: Message) -> bool:
+    def skip_if_covered(self, head: QueueMessage) -> bool:
         """Settle the head of a backlog if an ack has covered it."""
         if covered := self.covered.covers(head):
             self._backlogs.take(head)
@@ -333,7 +333,7 @@ class MessageTable:
             self.totals["coalesced"] += 1
         return covered
 
-    def open_leased(self, messages: list[Message]) -> None:
+    def open_leased(self, messages: list[QueueMessage]) -> None:
         """Open messages that have left their backlog, as LEASED. Their keys must be free, and differ."""
         opened = self.open
         changed = self._changed
@@ -351,14 +351,14 @@ class MessageTable:
         self.counts[leased] += len(messages)
         self.sizes[leased] += size_bytes
 
-    def lease_ready(self, messages: list[Message]) -> None:
+    def lease_ready(self, messages: list[QueueMessage]) -> None:
         """`move` READY messages to LEASED, after one of their priority."""
         leased = Status.LEASED
         for message in messages:
             message.status = leased
         self._count_moved(len(messages), sum([message.size_bytes for message in messages]), Status.READY, leased)
 
-    def settle_run(self, messages: list[Message]) -> None:
+    def settle_run(self, messages: list[QueueMessage]) -> None:
         """`settle` for LEASED messages without a stored lease, which their holder has let go."""
         opened = self.open
         changed = self._changed
@@ -383,7 +383,7 @@ class MessageTable:
         self.counts[target] += count
         self.sizes[target] += size_bytes
 
-    def _insert(self, message: Message) -> bool:
+    def _insert(self, message: QueueMessage) -> bool:
         self.open[message.offset] = message
         if self._by_age.built:
             self._by_age.push((message.appended_ms, message.offset))
@@ -396,7 +396,7 @@ class MessageTable:
             return False
         return True
 
-    def move(self, message: Message, status: Status) -> None:
+    def move(self, message: QueueMessage, status: Status) -> None:
         """Change the status, and end any lease."""
         if message.holder is not None:
             del message.holder.held[message.offset]
@@ -418,7 +418,7 @@ class MessageTable:
         if message.packed and status is not Status.BLOCKED:
             self._unpack_first(message)
 
-    def enqueue(self, message: Message) -> None:
+    def enqueue(self, message: QueueMessage) -> None:
         """Let a message wait for what its fields say: the dead-letter queue, its retry time, or a worker."""
         if message.status is Status.SETTLED:
             return
@@ -439,20 +439,20 @@ class MessageTable:
             self.move(message, Status.READY)
             heappush(self._backlogs.occupy(message.priority).returned, (message.requeue_rank, message.offset))
 
-    def rewrite(self, message: Message) -> None:
+    def rewrite(self, message: QueueMessage) -> None:
         """Store its row again with the next update."""
         self._changed[message.offset] = message
 
-    def _enqueue_after_commit(self, message: Message, status: Status) -> None:
+    def _enqueue_after_commit(self, message: QueueMessage, status: Status) -> None:
         self.move(message, status)
         self._changed[message.offset] = message
         self.after_commit.append(partial(self._enqueue_if_still, message, status))
 
-    def _enqueue_if_still(self, message: Message, status: Status) -> None:
+    def _enqueue_if_still(self, message: QueueMessage, status: Status) -> None:
         if message.status is status:  # a retry may have overflowed meanwhile
             self.enqueue(message)
 
-    def retry(self, message: Message, not_before_ms: int, *, to_back: bool = False) -> None:
+    def retry(self, message: QueueMessage, not_before_ms: int, *, to_back: bool = False) -> None:
         """Deliver it again from that time on; 0: at once."""
         message.not_before_ms = not_before_ms
         if self._backlogs.takes_turns:
@@ -461,7 +461,7 @@ class MessageTable:
             message.behind = self._log.end if to_back else 0
         self._enqueue_after_commit(message, Status.DELAYED if not_before_ms else Status.RETURNING)
 
-    def kill(self, message: Message, reason: str, error: str = "") -> None:
+    def kill(self, message: QueueMessage, reason: str, error: str = "") -> None:
         """Dead-letter it, or drop it if the queue keeps no dead letters."""
         self.totals[reason] += 1
         if self.keeps_dead_letters:
@@ -474,7 +474,7 @@ class MessageTable:
             self.drops[Drop(reason)] += 1
             self.settle(message)
 
-    def settle(self, message: Message) -> None:
+    def settle(self, message: QueueMessage) -> None:
         """Remove it for good."""
         self.move(message, Status.SETTLED)
         del self.open[message.offset]
@@ -487,12 +487,12 @@ class MessageTable:
         if message.key_hash:
             self.after_commit.append(partial(self._release_key, message))
 
-    def miss(self, message: Message) -> None:
+    def miss(self, message: QueueMessage) -> None:
         """Settle it because its record is gone. Unless the queue follows retention, it was only being reopened."""
         self._backlogs.missed += self._backlogs.follows_retention
         self.settle(message)
 
-    def _release_key(self, message: Message) -> None:
+    def _release_key(self, message: QueueMessage) -> None:
         if self._keys.remove(message):
             self._unblock(message.key_hash)
 
@@ -504,7 +504,7 @@ class MessageTable:
         else:
             self.enqueue(first)
 
-    def reopen(self, message: Message) -> None:
+    def reopen(self, message: QueueMessage) -> None:
         """Deliver a settled or dying message again, with all its attempts."""
 
         def on_committed() -> None:

@@ -11,7 +11,7 @@ from itertools import accumulate, chain, islice, pairwise
 from typing import Final
 
 from quorumlog.node.queues.backlog import OptionReader
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.replicated.packing import offsets_of, sizes_of
 from quorumlog.node.queues.replicated.state import PartitionQueues, QueueState
 from quorumlog.proto import client_pb2 as pb
@@ -36,7 +36,7 @@ class Unsettled:
     @cached_property
     def _sorted_open(self) -> Sequence[int]:
         """With the packed messages, which may be too many for a list."""
-        rows = ((offset, Message.packed_of(row)) for offset, row in self._open.items())
+        rows = ((offset, QueueMessage.packed_of(row)) for offset, row in self._open.items())
         packed = [array("q", offsets_of(offset, data)[1:]) for offset, data in rows if data]
         return array("q", merge(sorted(self._open), *packed))
 
@@ -103,7 +103,7 @@ def _covers(kept: internal_pb2.KeptMessages, state: QueueState, end: int) -> boo
     cursors = dict(kept.cursors)
     scanned = kept.scanned
     opened = state.open.keys() - accumulate(kept.open_deltas)
-    needed = [(Message.priority_of(state.open[offset]), offset) for offset in opened if offset < end]
+    needed = [(QueueMessage.priority_of(state.open[offset]), offset) for offset in opened if offset < end]
     needed += state.cursors().items()
     return state.scanned >= min(scanned, end) and all(
         offset >= min(cursors.get(priority, scanned), end) for priority, offset in needed
@@ -115,7 +115,7 @@ def _sample(states: Iterable[QueueState]) -> Iterator[tuple[int, list[int]]]:
     for state in states:
         stride = len(state.open) // SAMPLE_ROWS + 1
         for row in islice(state.open.values(), 0, None, stride):
-            message = Message.from_row(0, row)
+            message = QueueMessage.from_row(0, row)
             yield stride, [message.size_bytes, *sizes_of(message.packed)]
 
 

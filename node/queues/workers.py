@@ -15,7 +15,7 @@ from quorumlog.node.queues.leases import Leases, check_settlements
 from quorumlog.node.queues.limits import is_bounded
 from quorumlog.node.queues.log import RUN_BYTES
 from quorumlog.node.queues.memory import DELIVERY_COPIES, SMALL_BYTES, DeliveryMemory
-from quorumlog.node.queues.replicated.message import Holder, Message, Status
+from quorumlog.node.queues.replicated.message import LeaseHolder, QueueMessage, Status
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.timers import Timer, Timers
@@ -43,7 +43,7 @@ Send = Callable[[pb.WorkResponse], None]
 class Worker:
     """A stream, or with `worker_id` 0 one Receive call. A response with an error is its last."""
 
-    def __init__(self, worker_id: int, holder: Holder, send: Send) -> None:
+    def __init__(self, worker_id: int, holder: LeaseHolder, send: Send) -> None:
         self.worker_id = worker_id
         self.holder = holder
         self.lease_ms = holder.lease_ms
@@ -58,7 +58,7 @@ class Worker:
         """The time of its latest delivery."""
         self.isolates = False
         """It cannot report starts, so it gets nothing more while it has a suspect that must run alone."""
-        self.alone: Message | None = None
+        self.alone: QueueMessage | None = None
         self.overdue_at = inf
         """When a poll stops waiting for memory."""
         self.counted = 0, 0
@@ -103,7 +103,7 @@ class Worker:
         """Whether its deliveries may still be in memory. A consumer without acks shows it by withdrawing its credit."""
         return bool(self.unwritten_bytes or self.holder.held or (self.served_at > -inf and not self.credit))
 
-    def has_memory_for(self, message: Message) -> bool:
+    def has_memory_for(self, message: QueueMessage) -> bool:
         """Whether its node can hold the message until it is read."""
         idle = not (self.unwritten_bytes or self.holder.held)
         return self.memory is None or self.memory.allows(message.size_bytes, self.unwritten_bytes, idle=idle)
@@ -151,8 +151,8 @@ class Workers:
         """Those that want messages, in round-robin order."""
         self.parked: dict[Worker, Callable[[], None]] = {}
         """Streams that give credit only when told that there are messages, and how to tell them."""
-        self.polled = Holder()
-        self._absent: dict[int, Holder] = {}
+        self.polled = LeaseHolder()
+        self._absent: dict[int, LeaseHolder] = {}
         """The stored leases of earlier leaders' streams, by worker id."""
         self.changes: dict[int, bool] = {}
         """Worker ids that have come (True) or gone since the last update."""
@@ -176,12 +176,12 @@ class Workers:
         self.short_of_memory = False
         """Whether the latest round of deliveries ran short of memory."""
 
-    def resume(self, reconnect_seconds: float, message: Message) -> None:
+    def resume(self, reconnect_seconds: float, message: QueueMessage) -> None:
         """Keep a stored lease. The renewals of a stream are not stored, so its leases begin again."""
         assert message.lease is not None
         holder = self.polled
         if worker_id := message.lease.worker_id:
-            holder = self._absent[worker_id] = self._absent.get(worker_id) or Holder(worker_id)
+            holder = self._absent[worker_id] = self._absent.get(worker_id) or LeaseHolder(worker_id)
             holder.cooperative, holder.renewed_at = True, self._clock.now() + reconnect_seconds
         self._leases.resume(holder, message)
 
@@ -193,11 +193,11 @@ class Workers:
         self, request: pb.WorkOpen, send: Send, memory: DeliveryMemory | None = None, priority: int = 0
     ) -> Worker:
         """Open a stream. Pass its first request to `on_request` too."""
-        worker = Worker(request.worker_id, Holder(request.worker_id, request.lease_ms), send)
+        worker = Worker(request.worker_id, LeaseHolder(request.worker_id, request.lease_ms), send)
         worker.memory = memory
         worker.priority = priority
         self._has_priorities |= priority != 0
-        earlier = self._absent.pop(worker.worker_id, None) or Holder()
+        earlier = self._absent.pop(worker.worker_id, None) or LeaseHolder()
         if (previous := self.streams.get(worker.worker_id)) is not None:
             earlier, previous.holder = previous.holder, earlier
             self.detach(previous, make_error(pb.NOT_YET_AVAILABLE, "the worker has opened another stream"))
@@ -212,7 +212,7 @@ class Workers:
         self._hand_over(self._claim(worker, request.held, earlier))
         return worker
 
-    def _claim(self, worker: Worker, held: Iterable[pb.Lease], earlier: Holder) -> Iterator[None]:
+    def _claim(self, worker: Worker, held: Iterable[pb.Lease], earlier: LeaseHolder) -> Iterator[None]:
         lost = []
         worker.released = set()
         for lease in held:
@@ -273,7 +273,7 @@ class Workers:
         else:
             self.waiting.pop(worker, None)
 
-    def next_for(self, message: Message) -> Worker | None:
+    def next_for(self, message: QueueMessage) -> Worker | None:
         """The first waiting worker of the highest priority that has memory for a message."""
         for worker in sorted(self.waiting, key=_PRIORITY, reverse=True) if self._has_priorities else self.waiting:
             if worker.has_memory_for(message):
@@ -293,7 +293,7 @@ class Workers:
         line = sorted(self.waiting, key=_PRIORITY, reverse=True)[:count_max]
         return list(takewhile(lambda worker: worker.priority == line[0].priority, line))
 
-    def on_chosen(self, worker: Worker, message: Message, size_bytes: int, count: int = 1) -> None:
+    def on_chosen(self, worker: Worker, message: QueueMessage, size_bytes: int, count: int = 1) -> None:
         """A waiting worker gets a message, or a run that ends with it, and goes to the end of the line."""
         worker.credit -= count
         if message.suspect and worker.isolates and self._leases.must_run_alone(message):
@@ -303,7 +303,7 @@ class Workers:
         if worker.wants_more:
             self.waiting[worker] = None
 
-    def _may_use_reserve(self, worker: Worker, message: Message) -> bool:
+    def _may_use_reserve(self, worker: Worker, message: QueueMessage) -> bool:
         if worker.unwritten_bytes or worker.memory is None:
             return False
         if worker.memory.reserve_allows(message.size_bytes):
@@ -427,7 +427,7 @@ class Workers:
         worker.send(pb.WorkResponse())
         self.detach(worker)
 
-    def deliver(self, chosen: dict[Worker, tuple[list[Message], list[pb.Record]]]) -> None:
+    def deliver(self, chosen: dict[Worker, tuple[list[QueueMessage], list[pb.Record]]]) -> None:
         """Send one response to each worker. All leases come first, because a send may call back."""
         responses = []
         for worker, (messages, records) in chosen.items():

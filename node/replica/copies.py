@@ -9,7 +9,7 @@ from heapq import heappop, heappush
 from typing import Final, NamedTuple
 
 from quorumlog.node.clock import Clock
-from quorumlog.node.replica.copy_window import Copy, CopyWindow
+from quorumlog.node.replica.copy_window import CopyInFlight, CopyWindow
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import LogIndex, NodeId, ProgressState, ProgressView
 
@@ -27,7 +27,7 @@ class _Append(NamedTuple):
     last: LogIndex
     probe_index: int
     """Its first index if it is a probe, otherwise 0."""
-    copy: Copy
+    copy: CopyInFlight
 
 
 @dataclass(slots=True, eq=False)

@@ -25,7 +25,7 @@ STALE_SECONDS: Final = 3.0
 """After this long without a timely answer the link may have changed, and is measured again."""
 
 
-class Copy(NamedTuple):
+class CopyInFlight(NamedTuple):
     """One message on its way."""
 
     size_bytes: int
@@ -57,19 +57,19 @@ class CopyWindow:
         self._extra_seconds = min(max(self._extra_seconds + step, 0.0), EXTRA_SECONDS_MAX)
         self._missing_bytes = missing_bytes
 
-    def on_sent(self, size_bytes: int, now: float) -> Copy:
+    def on_sent(self, size_bytes: int, now: float) -> CopyInFlight:
         """Pass the result to `on_answered` or `forget`, once."""
         if now > self._timely_at + STALE_SECONDS + 2 * self._base_seconds:
             self.size_bytes = WINDOW_BYTES_MIN
         alone = not self.in_flight_bytes and self.size_bytes <= max(size_bytes, WINDOW_BYTES_MIN)
         self.in_flight_bytes += size_bytes
-        return Copy(size_bytes, now, self.in_flight_bytes, alone)
+        return CopyInFlight(size_bytes, now, self.in_flight_bytes, alone)
 
-    def forget(self, copy: Copy) -> None:
+    def forget(self, copy: CopyInFlight) -> None:
         """No answer is expected any more."""
         self.in_flight_bytes -= copy.size_bytes
 
-    def on_answered(self, copy: Copy, now: float) -> None:
+    def on_answered(self, copy: CopyInFlight, now: float) -> None:
         """Move the window toward what the peer answers within the allowed time."""
         self.forget(copy)
         seconds = max(now - copy.sent_at, 1e-6)

@@ -9,7 +9,7 @@ from quorumlog.node.util.state_machine import AnyStateMachine
 from quorumlog.raft.types import EntryKind
 
 
-class Machine(Protocol):
+class LogMachine(Protocol):
     """The state machine of one log: its state after index i depends on the entries up to i and on nothing else.
 
     `apply` reads only the machine's state and the entry: never a clock, another Raft group or a setting. It does not

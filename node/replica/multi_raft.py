@@ -55,7 +55,7 @@ class Syncer(Protocol):
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _AwaitingSync:
     """What waits for one sync: a replica's latest write, and the messages to send afterwards."""
 
     replica: Replica
@@ -116,8 +116,8 @@ class MultiRaft:
         self._dirty: dict[int, Replica] = {}
         self._early_pre_votes: dict[int, Message] = {}
         self._urgent = 0  # how many replicas at the front of `_dirty` must be in the next turn
-        self._unsynced: dict[int, _Waiting] = {}  # by group, for the next sync
-        self._syncing: dict[int, _Waiting] | None = None  # by group, for the running sync
+        self._unsynced: dict[int, _AwaitingSync] = {}  # by group, for the next sync
+        self._syncing: dict[int, _AwaitingSync] | None = None  # by group, for the running sync
         self._refused: list[tuple[Replica, Ready]] | None = None
         self._votes_unsynced = False
         # The highest `VotesFile.promised` whose votes are also written to the database.
@@ -309,7 +309,7 @@ class MultiRaft:
     def _hold(self, replica: Replica, ready: Ready) -> None:
         waiting = self._unsynced.get(replica.group_id)
         if waiting is None or waiting.replica is not replica:
-            waiting = _Waiting(replica, ready.persisted, deque(maxlen=HELD_MESSAGES_MAX))
+            waiting = _AwaitingSync(replica, ready.persisted, deque(maxlen=HELD_MESSAGES_MAX))
             self._unsynced[replica.group_id] = waiting
         waiting.persisted = ready.persisted
         waiting.messages += ready.messages_after_sync

@@ -8,7 +8,7 @@ from copy import copy
 from typing import NamedTuple
 
 from quorumlog.node.compaction.state import CompactionState
-from quorumlog.node.mqtt.state import Sessions
+from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.node.queues.replicated.state import PartitionQueues
 from quorumlog.node.queues.unsettled import keeps_unsettled
 from quorumlog.node.replica.producers import (
@@ -67,7 +67,7 @@ class PartitionMachine:
         self.compaction = CompactionState()
         self.transactions = PartitionTransactions()
         self.receipts = Receipts()
-        self.mqtt: Sessions | None = None
+        self.mqtt: StoredSessions | None = None
         """Only the partition of the topic `mqtt` has them."""
         self.restored: internal_pb2.RestoreProgress | None = None
         self.is_sealed = False
@@ -238,7 +238,7 @@ class PartitionMachine:
         return Trimmed(self.log_start_offset, self.index_limit(trim.upto_index))
 
     def _apply_mqtt(self, step: mqtt_pb2.Step, end_offset: int) -> None:
-        self.mqtt = self.mqtt or Sessions()
+        self.mqtt = self.mqtt or StoredSessions()
         self.mqtt.apply(step, end_offset)
 
     def _apply_restore(self, step: internal_pb2.RestoreControl) -> None:
@@ -252,7 +252,7 @@ class PartitionMachine:
             self.compaction = CompactionState(compaction)
             self.queues = PartitionQueues(step.state.queues)
             self.transactions = PartitionTransactions(step.state.transactions)
-            self.mqtt = Sessions(step.state.mqtt) if step.state.HasField("mqtt") else None
+            self.mqtt = StoredSessions(step.state.mqtt) if step.state.HasField("mqtt") else None
             self._advance_start(step.state.log_start_offset)
         else:
             self.restored = internal_pb2.RestoreProgress(end_offset=self.next_offset)
@@ -364,7 +364,7 @@ class PartitionMachine:
         self.compaction = CompactionState(state.compaction)
         self.transactions = PartitionTransactions(state.transactions)
         self.receipts = Receipts(state.receipts)
-        self.mqtt = Sessions(state.mqtt) if state.HasField("mqtt") else None
+        self.mqtt = StoredSessions(state.mqtt) if state.HasField("mqtt") else None
 
 
 def _count_imported(progress: internal_pb2.RestoreProgress, header: EntryHeader) -> None:

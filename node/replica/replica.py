@@ -23,7 +23,7 @@ from quorumlog.node.errors import EntryDamaged, ReplicaStopped
 from quorumlog.node.replica.core_log import CoreLog, EntryLoader, Readers
 from quorumlog.node.replica.hooks import Activity, ReplicaHooks
 from quorumlog.node.replica.log_start import LogStart, find_cut, trim_of
-from quorumlog.node.replica.machine import Machine
+from quorumlog.node.replica.machine import LogMachine
 from quorumlog.node.replica.partition import PartitionMachine, Trimmed
 from quorumlog.node.replica.read_requests import ReadRequests
 from quorumlog.node.replica.recovery_epochs import is_left_behind
@@ -82,7 +82,7 @@ LOST: Final = Lost()
 
 
 @dataclass(slots=True)
-class Committed:
+class CommittedEntry:
     """The header of a committed entry, and the result of applying it."""
 
     header: EntryHeader
@@ -109,7 +109,7 @@ class Replica:
         node_id: NodeId,
         storage: Storage,
         log: StoredRaftLog,
-        machine: Machine,
+        machine: LogMachine,
         hard_state: HardState,
         config: Config,
         rng: random.Random,
@@ -628,7 +628,7 @@ class Replica:
                 trim = value if isinstance(value, Trimmed) else trim_of(entry.data) or trim
             self._hooks.on_applied(self, header, value)
             for reply in self._waiting.pop(entry.index, ()):
-                reply(Committed(header, value))
+                reply(CommittedEntry(header, value))
         return trim
 
     def _apply_runs(self, entries: Sequence[Entry]) -> Iterator[Entry]:

@@ -6,7 +6,7 @@ import asyncio
 import sys
 from typing import Final
 
-from quorumlog.node.broker.core.resources.request_memory import Account, MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount, MemoryPool
 from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.tls.checking import common_name, parse_der
 from quorumlog.node.tls.in_use import CertificatesInUse, ClientCertificate, Pool, Use
@@ -23,7 +23,7 @@ class ClientCertificateWatch:
         self._clock = clock
         self.record = CertificatesInUse()
 
-    def on_accepted(self, account: Account, protocol: str, der: bytes) -> None:
+    def on_accepted(self, account: MemoryAccount, protocol: str, der: bytes) -> None:
         """Note the certificate with which a connection has passed the handshake."""
         parsed = parse_der(der)
         if parsed is None:
@@ -47,7 +47,7 @@ class ClientCertificateWatch:
                 await asyncio.sleep(0)
         self.record.forget_unused(wall_time(self._clock))
 
-    def _note(self, account: Account) -> None:
+    def _note(self, account: MemoryAccount) -> None:
         if account.certificate is not None:
             host = account.address.rpartition(":")[0].strip("[]")
             self.record.note(Use(account.certificate, wall_time(self._clock), host))

@@ -14,7 +14,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.clock import Clock
 from quorumlog.node.errors import OlderCopy
 from quorumlog.node.runtime.collection_pace import CollectionPace
-from quorumlog.node.runtime.workers import Workers
+from quorumlog.node.runtime.workers import ThreadPool
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.datadir.watermark import WatermarkPacer
 from quorumlog.node.storage.kv.interface import DiskSpace, Family, NextStep, Storage, Timing
@@ -88,10 +88,10 @@ class Driver:
         self.cold_reader = _ColdReader(self)
         self.pacer = WatermarkPacer(opened.watermark.mark.sequence)
         # One thread each: syncs of one file never overlap, and a vote need not wait for the database.
-        self._sync_thread = Workers(1, "sync")
-        self._votes_thread = Workers(1, "votes")
-        self._read_threads = Workers(2, "read")
-        self._slow_thread = Workers(1, "reclaim")
+        self._sync_thread = ThreadPool(1, "sync")
+        self._votes_thread = ThreadPool(1, "votes")
+        self._read_threads = ThreadPool(2, "read")
+        self._slow_thread = ThreadPool(1, "reclaim")
 
     def carry(self, broker: Broker) -> None:
         """Begin to run `broker`."""
@@ -289,7 +289,7 @@ class Driver:
     def _stop_awaiting_watermark(self) -> None:
         self._watermark_awaited = False
 
-    def _in_thread(self, thread: Workers, work: Callable[[], T], done: Callable[[T], None]) -> None:
+    def _in_thread(self, thread: ThreadPool, work: Callable[[], T], done: Callable[[T], None]) -> None:
         def on_loop(result: T, error: BaseException | None) -> None:
             if error is not None:
                 self.fail(error)

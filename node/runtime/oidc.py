@@ -17,7 +17,7 @@ from quorumlog.node.config.issuers import Issuer
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.containment import Containment, RequestOwner
 from quorumlog.node.errors import NodeError
-from quorumlog.node.runtime.workers import Workers
+from quorumlog.node.runtime.workers import ThreadPool
 from quorumlog.node.security.key_ring import TRUST_SECONDS, KeyRing
 from quorumlog.node.security.principals import Token
 from quorumlog.node.security.tokens import (
@@ -56,7 +56,7 @@ class OidcVerifier:
         self._before_joining = Containment()
         self._before_joining.contained = (Exception,)
         # A thread of its own, so that neither a slow provider nor a flood of passwords delays a renewal.
-        self._verifying = Workers(1, "oidc-tokens")
+        self._verifying = ThreadPool(1, "oidc-tokens")
         self._issuers = {
             one.issuer: _IssuerVerifier(config, one, clock, self._verifying, self._contain) for one in config.issuers
         }
@@ -117,7 +117,9 @@ class OidcVerifier:
 class _IssuerVerifier:
     """Follows one issuer's keys. Only a token with an unknown key waits for the provider."""
 
-    def __init__(self, config: NodeConfig, issuer: Issuer, clock: Clock, verifying: Workers, contain: Contain) -> None:
+    def __init__(
+        self, config: NodeConfig, issuer: Issuer, clock: Clock, verifying: ThreadPool, contain: Contain
+    ) -> None:
         self._contain = contain
         self.clock = clock
         self._config = config
@@ -126,7 +128,7 @@ class _IssuerVerifier:
         self._files = DataFolder(config.data)
         self._saved_as = f"{issuer.prefix}-keys.json"
         self._verifying = verifying
-        self._fetching = Workers(1, f"{issuer.prefix}-keys")
+        self._fetching = ThreadPool(1, f"{issuer.prefix}-keys")
         self._running = False
         self._fetch_began: float | None = None
         self._waiting: list[Callable[[], None]] = []

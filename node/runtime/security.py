@@ -12,7 +12,7 @@ from quorumlog.node.api.authentication import Authenticator
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
-from quorumlog.node.runtime.workers import Workers
+from quorumlog.node.runtime.workers import ThreadPool
 from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.proto.client_pb2 import ScramCredential
 from quorumlog.proto.scram import hash_password
@@ -41,7 +41,7 @@ class SecurityIo:
 
     def __init__(self, config: NodeConfig, logins: Authenticator) -> None:
         # One thread, so that a flood of logins takes at most one core.
-        self._hashing: Workers | None = None
+        self._hashing: ThreadPool | None = None
         self._file: _AuditFile | None = None
         logins.offload, logins.clock = self._offload, SystemClock()
         if (path := config.admin_password_file) is not None:
@@ -64,7 +64,7 @@ class SecurityIo:
                 log.error("internal error while hashing a password", exc_info=error)
             done(error is None and correct)
 
-        self._hashing = self._hashing or Workers(1, "password-hashing")
+        self._hashing = self._hashing or ThreadPool(1, "password-hashing")
         self._hashing.run(work, finished)
 
     def reopen_audit_log(self) -> None:

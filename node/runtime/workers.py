@@ -13,7 +13,7 @@ Finished = Callable[[Any, BaseException | None], None]
 """Gets the result or the exception, on the loop."""
 
 
-class Workers:
+class ThreadPool:
     """A thread pool without futures: their locks cost as much CPU as the sync itself."""
 
     def __init__(self, count: int, name: str) -> None:

@@ -14,7 +14,7 @@ SLICE_BYTES: Final = 64 << 10
 _ENTRY_BYTES: Final = 768
 
 
-class Slice(NamedTuple):
+class ConvertedSlice(NamedTuple):
     """Converted records of one stored batch."""
 
     next_offset: int
@@ -26,7 +26,7 @@ class Slice(NamedTuple):
         return sum(map(len, self.chunks))
 
 
-Convert = Callable[[pb.RecordBatch, int, int], Iterator[Slice]]
+Convert = Callable[[pb.RecordBatch, int, int], Iterator[ConvertedSlice]]
 """Converts a batch from an offset on, in slices of about so many bytes."""
 
 
@@ -38,13 +38,13 @@ class Conversions:
 
     def __init__(self, size_bytes_max: int) -> None:
         self._size_bytes_max = size_bytes_max
-        self._slices: OrderedDict[Hashable, Slice] = OrderedDict()
+        self._slices: OrderedDict[Hashable, ConvertedSlice] = OrderedDict()
         self._lock = Lock()
         self.size_bytes = 0
 
     def slices(
         self, source: pb.FetchedPartition, batch: pb.RecordBatch, offset: int, limit: int, convert: Convert
-    ) -> Iterator[Slice]:
+    ) -> Iterator[ConvertedSlice]:
         """Yield a batch of `source` from `offset` on, in slices of about `limit` bytes at most."""
         limit = min(limit, SLICE_BYTES)
         offset = max(offset, batch.base_offset)
@@ -60,13 +60,13 @@ class Conversions:
             yield converted
             offset = converted.next_offset
 
-    def _get(self, key: Hashable) -> Slice | None:
+    def _get(self, key: Hashable) -> ConvertedSlice | None:
         with self._lock:
             if (known := self._slices.get(key)) is not None:
                 self._slices.move_to_end(key)
             return known
 
-    def _put(self, key: Hashable, converted: Slice) -> None:
+    def _put(self, key: Hashable, converted: ConvertedSlice) -> None:
         with self._lock:
             if key in self._slices or converted.size_bytes > self._size_bytes_max // 4:
                 return

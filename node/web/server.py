@@ -16,7 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from quorumlog.node.config.listeners import CONSOLE, MANAGEMENT
-from quorumlog.node.net.acceptor import Acceptor, Handshake
+from quorumlog.node.net.acceptor import Acceptor, TlsHandshake
 from quorumlog.node.net.proxies import TrustedProxies
 from quorumlog.node.net.tls_stream import load_certificate
 from quorumlog.node.security.visitors import Origin
@@ -81,7 +81,7 @@ class _TlsServer(uvicorn.Server):
         """Start the application, then accept connections."""
         await super().startup([])
         for listening in sockets or ():
-            tls = Handshake(self._context, partial(_report_handshake, self._options, listening.getsockname()[1]))
+            tls = TlsHandshake(self._context, partial(_report_handshake, self._options, listening.getsockname()[1]))
             self._acceptors.append(Acceptor(listening, self._protocol, log.warning, tls))
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:

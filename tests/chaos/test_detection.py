@@ -29,7 +29,7 @@ from quorumlog.errors import QuorumlogError
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.broker.fetch.list_offsets import Done, ListOffsetsHandler
-from quorumlog.node.broker.fetch.subscribe import Subscription
+from quorumlog.node.broker.fetch.subscribe import LogSubscription
 from quorumlog.node.broker.repair.scrubber import Scrubber
 from quorumlog.node.metadata import membership
 from quorumlog.node.replica.multi_raft import MultiRaft
@@ -249,13 +249,13 @@ def test_a_producer_that_calls_refused_whatever_it_gives_up(monkeypatch: pytest.
 
 
 def test_a_subscription_that_leaves_a_record_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = Subscription._answer
+    answer = LogSubscription._answer
 
-    def careless(self: Subscription, result: pb.FetchedPartition, *rest) -> None:
+    def careless(self: LogSubscription, result: pb.FetchedPartition, *rest) -> None:
         del result.rows.records[1:2]
         answer(self, result, *rest)
 
-    monkeypatch.setattr(Subscription, "_answer", careless)
+    monkeypatch.setattr(LogSubscription, "_answer", careless)
     assert "is pushed where" in first_failure().message
 
 
@@ -294,7 +294,7 @@ def test_a_fold_that_is_wrong_for_a_while_on_all_replicas_alike(monkeypatch: pyt
 
 
 def test_a_mute_member_that_keeps_its_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorumlog.node.groups.session.Liveness.expired", lambda self, now: {})
+    monkeypatch.setattr("quorumlog.node.groups.session.MemberLiveness.expired", lambda self, now: {})
     monkeypatch.setattr("quorumlog.chaos.sim.run.SETTLING_SECONDS", 10.0)
     outcome = perform(Job(1, 3, 1.0, ()))
     assert outcome.verdict is Verdict.LIVENESS

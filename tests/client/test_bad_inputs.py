@@ -215,7 +215,7 @@ def broken(wait: Wait) -> None:
     raise ZeroDivisionError("in the callback")
 
 
-def test_a_search_for_leaders_that_breaks_is_told_to_who_sends(cluster: FakeCluster) -> None:
+def test_a_failed_leader_lookup_fails_the_send(cluster: FakeCluster) -> None:
     (partition,) = cluster.create("orders", 1)
     partition.leader = ""
     with quorumlog.connect(cluster.bootstrap, on_waiting=broken) as client:
@@ -227,7 +227,7 @@ def test_a_search_for_leaders_that_breaks_is_told_to_who_sends(cluster: FakeClus
             producer.close()
 
 
-def test_a_search_for_leaders_that_breaks_is_told_to_who_reads(cluster: FakeCluster) -> None:
+def test_a_failed_leader_lookup_fails_the_poll(cluster: FakeCluster) -> None:
     (partition,) = cluster.create("orders", 1)
     partition.leader = ""
     with (

@@ -111,9 +111,9 @@ def test_asking_for_the_next_record_makes_the_one_before_done() -> None:
     assert chunk is not None
     records = chunk.records()
     first = next(records)
-    assert (cursor.handed, cursor.done) == (first, None)
+    assert (cursor.last_taken, cursor.last_processed) == (first, None)
     next(records)
-    assert cursor.done == first
+    assert cursor.last_processed == first
 
 
 def test_nothing_more_is_handed_out_of_a_partition_given_away() -> None:
@@ -126,7 +126,7 @@ def test_nothing_more_is_handed_out_of_a_partition_given_away() -> None:
     first = next(records)
     consumer.remove(TP)
     assert next(records, None) is None
-    assert cursor.done == first, "the one in hand is done all the same"
+    assert cursor.last_processed == first, "the one in hand is done all the same"
 
 
 def test_an_answer_from_before_a_seek_is_void() -> None:

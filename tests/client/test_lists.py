@@ -73,7 +73,7 @@ def test_any_mix_of_reads_gives_full_lists_across_markers_and_ends_at_the_stop(c
             else:
                 got = chunk.next_values() if count == 500 else chunk.next_list(count)
             assert numbers(got) == left[:count], seed
-            assert chunk.cursor.done is None or chunk.cursor.done.offset < left[0], seed
+            assert chunk.cursor.last_processed is None or chunk.cursor.last_processed.offset < left[0], seed
             chunk.mark_done()
             del left[:count]
         assert chunk.next_list() == []
@@ -102,7 +102,7 @@ def test_a_record_that_the_codec_rejects_ends_a_list_unless_it_is_skipped(way, c
 
     chunk = chunk_of(batches, JSON, "skip")
     assert numbers(getattr(chunk, way)()) == [0, 1, 3]
-    assert chunk.cursor.done is None
+    assert chunk.cursor.last_processed is None
     assert getattr(chunk, way)() == []
     assert (chunk.cursor.next_offset(), len(caplog.records)) == (5, 2)
 

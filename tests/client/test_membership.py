@@ -125,7 +125,7 @@ class Scene:
         self.coordinator.assign(2, {tp: committed})
         assert await self.told.get() == ("assign", {tp})
         cursor = self.fetch.cursors[tp]
-        cursor.reading.handed, cursor.in_hand = Mark(offset, 1), True
+        cursor.reading.last_taken, cursor.is_processing = Mark(offset, 1), True
         return cursor
 
 
@@ -178,7 +178,7 @@ def test_a_commit_is_not_about_what_went_away_before_the_records_in_hand(auto_co
             cursor = await scene.hand_out(P, 41)
             scene.coordinator.say(error=make_error(pb.UNKNOWN_MEMBER, "removed"))
             assert await scene.told.get() == ("lost", {P})
-            cursor.in_hand = False  # the user asks for more
+            cursor.is_processing = False  # the user asks for more
             await scene.membership.commit(20.0)
 
     asyncio.run(scenario())
@@ -190,7 +190,7 @@ def test_a_recovered_log_that_is_read_up_to_the_same_offset_is_committed_again()
             cursor = await scene.hand_out(P, 41)
             for epoch in (1, 7):
                 cursor.move(Offset(30))
-                cursor.reading.handed = Mark(41, epoch)
+                cursor.reading.last_taken = Mark(41, epoch)
                 committing = asyncio.create_task(scene.membership.commit(20.0))
                 request = await scene.coordinator.hears("commit")
                 assert [(entry.offset, entry.leader_epoch) for entry in request.commit.offsets] == [(42, epoch)]
@@ -231,7 +231,7 @@ def test_what_is_done_is_committed_before_it_is_given_back_though_the_coordinato
             coordinator.asked.clear()
             coordinator.hang_up()
             await coordinator.asked.wait()
-            cursor.done, cursor.in_hand = cursor.handed, False  # the user asks for more
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False  # the user asks for more
             scene.membership.handed_back()
             assert await scene.told.get() == ("revoke", {P})
             coordinator.elected.set()
@@ -261,7 +261,7 @@ def test_a_partition_is_given_back_though_the_callback_that_is_told_so_raises(ra
     asyncio.run(scenario())
 
 
-def test_what_is_not_in_hand_is_given_back_while_something_else_is() -> None:
+def test_an_idle_partition_is_released_while_another_is_processed() -> None:
     async def scenario() -> None:
         async with joined() as scene:
             await scene.hand_out(P, 41)
@@ -324,11 +324,11 @@ def test_a_partition_that_was_done_when_it_came_back_waits_for_its_next_record_i
             scene.coordinator.assign(5, {Q: 0}, revoked=[P])
             scene.coordinator.say(ping=2)
             await scene.coordinator.hears("pong")
-            cursor.done, cursor.in_hand = cursor.handed, False  # the user asks for more,
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False  # the user asks for more,
             scene.membership.handed_back()
             await asyncio.sleep(0)
             await asyncio.sleep(0)
-            cursor.reading.handed, cursor.in_hand = Mark(42, 1), True  # and gets it
+            cursor.reading.last_taken, cursor.is_processing = Mark(42, 1), True  # and gets it
             scene.coordinator.assign(6, {Q: 0, R: 0}, revoked=[P])
             scene.coordinator.say(ping=3)
             await scene.coordinator.hears("pong")
@@ -351,7 +351,8 @@ def test_a_partition_that_is_done_is_given_back_though_the_next_one_in_hand_is_r
             scene.coordinator.say(ping=1)
             await scene.coordinator.hears("pong")
             scene.prepared.set()
-            cursor.in_hand, scene.fetch.cursors[Q].in_hand = False, True  # the user asks for more, and gets it
+            cursor.is_processing = False  # the user asks for more,
+            scene.fetch.cursors[Q].is_processing = True  # and gets it
             scene.membership.handed_back()
             assert list((await scene.coordinator.hears("release")).release.partitions) == [wire(P)]
 
@@ -362,7 +363,7 @@ def test_a_partition_that_comes_back_while_it_is_given_back_goes_on_behind_what_
     async def scenario() -> None:
         async with joined() as scene:
             cursor = await scene.hand_out(P, 41)
-            cursor.done, cursor.in_hand = cursor.handed, False
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False
             scene.coordinator.assign(3, {}, revoked=[P])
             assert await scene.told.get() == ("revoke", {P})
             request = await scene.coordinator.hears("commit")
@@ -412,7 +413,7 @@ def test_a_close_waits_no_longer_than_it_is_told_for_a_commit_that_nobody_takes(
     async def scenario() -> None:
         async with joined() as scene:
             cursor = await scene.hand_out(P, 41)
-            cursor.done, cursor.in_hand = cursor.handed, False
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False
             scene.coordinator.elected.clear()
             scene.coordinator.assign(3, {}, revoked=[P])
             scene.coordinator.hang_up()
@@ -427,7 +428,7 @@ def test_a_close_that_has_no_time_commits_what_is_done_before_it_leaves() -> Non
     async def scenario() -> None:
         async with joined() as scene:
             cursor = await scene.hand_out(P, 41)
-            cursor.done, cursor.in_hand = cursor.handed, False
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False
             await scene.membership.close(0)
             assert [entry.offset for entry in (await scene.coordinator.hears("commit")).commit.offsets] == [42]
             await scene.coordinator.hears("leave")
@@ -472,7 +473,7 @@ def test_a_close_after_a_callback_has_failed_lets_the_next_one_commit_and_says_s
         async with joined(auto_commit=False) as scene:
             coordinator = scene.coordinator
             cursor = await scene.hand_out(P, 41)
-            cursor.done, cursor.in_hand = cursor.handed, False
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False
             scene.membership._on_assign = Mock(side_effect=OSError("no state"))
             scene.membership._on_revoke = lambda partitions: scene.membership.commit(20.0)
             coordinator.assign(3, {P: 0, Q: 0})
@@ -499,7 +500,7 @@ def test_a_close_while_the_coordinator_changes_commits_and_leaves() -> None:
             coordinator.asked.clear()
             coordinator.hang_up()
             await coordinator.asked.wait()
-            cursor.done, cursor.in_hand = cursor.handed, False
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False
             closing = asyncio.create_task(scene.membership.close(20.0))
             await asyncio.sleep(0)
             coordinator.elected.set()
@@ -519,7 +520,7 @@ def test_a_close_commits_again_where_the_coordinator_changes_before_it_answers()
         async with joined() as scene:
             coordinator = scene.coordinator
             cursor = await scene.hand_out(P, 41)
-            cursor.done, cursor.in_hand = cursor.handed, False
+            cursor.last_processed, cursor.is_processing = cursor.last_taken, False
             closing = asyncio.create_task(scene.membership.close(20.0))
             await coordinator.hears("commit")
             coordinator.hang_up()
@@ -573,7 +574,7 @@ def test_the_answer_to_a_commit_says_nothing_while_a_later_one_is_on_its_way() -
 async def _commit_again(scene: Scene, cursor: Cursor, offset: int) -> None:
     """Go back to the beginning, and commit when the record at `offset` is in hand again."""
     cursor.move(Offset(0))
-    cursor.reading.handed = Mark(offset, 1)
+    cursor.reading.last_taken = Mark(offset, 1)
     await scene.membership.commit(20.0)
 
 

@@ -17,7 +17,7 @@ from quorumlog.node.net.http2 import server
 from quorumlog.node.net.http2.client import ClientCall, _ClientConnection
 from quorumlog.node.net.metering import Meter
 from quorumlog.node.net.options import PeerPortLimits
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.proto import hpack
 from quorumlog.proto import http2 as h2
 from quorumlog.proto.peer_pb2 import FoundRequest
@@ -107,7 +107,7 @@ def peer_listening(data):
         return request
 
     def start():
-        meter = Meter(MemoryPool(1 << 30), Throttle(SystemClock()), size_bytes_max=100, items_max=10)
+        meter = Meter(MemoryPool(1 << 30), CostThrottle(SystemClock()), size_bytes_max=100, items_max=10)
         port = server.PeerServer(PeerPortLimits(1, 3, 0, 60, 60, 60, 60), [meter], lambda: None)
         methods = {
             "s": grpc.stream_stream_rpc_method_handler(stream, *reversed(CODECS)),

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from quorumlog.node.listeners.mqtt.websocket import WebSocket
 from quorumlog.node.mqtt import packets
-from quorumlog.node.mqtt.messages import Message, qos_and_retain, to_record
+from quorumlog.node.mqtt.messages import MqttMessage, qos_and_retain, to_record
 from quorumlog.node.mqtt.wire import V5, V31, V311, MqttError, Property, read_varint, varint
 from quorumlog.node.util.mqtt_filters import Trie, covers, is_filter, is_topic, overlap
 from quorumlog.proto import client_pb2 as pb
@@ -51,7 +51,7 @@ def mqtt(data: bytes) -> None:
 
 
 def _delivered(record: pb.Record) -> packets.Publish:
-    message = Message(record)
+    message = MqttMessage(record)
     assert (message.qos, message.retain) == qos_and_retain(record)
     about = message.properties(0, ())
     packet = packets.Encoder(V5, {}).publish(message.qos << 1, message.topic, message.qos, about, message.payload)

@@ -37,7 +37,7 @@ from quorumlog.node.errors import ConfigError, EntryCorrupt, StorageCorrupt
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.listeners.amqp.codec import Method, decode_method, method_frame, single_acks
 from quorumlog.node.listeners.kafka.batches import parse_batch, to_kafka
-from quorumlog.node.listeners.kafka.codec import ProtocolError, Reader, decoder, encoder
+from quorumlog.node.listeners.kafka.codec import FrameReader, ProtocolError, decoder, encoder
 from quorumlog.node.listeners.kafka.produce.message_sets import convert_message_set
 from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.node.listeners.kafka.share.records import parse_acks
@@ -226,12 +226,12 @@ def kafka_request(data: bytes) -> None:
     version = min(max(data[1], api.versions[0]), api.versions[1])
     layout = api.request, version, api.is_flexible(version)
     try:
-        message = decoder(*layout)(Reader(data[2:], 4096))
+        message = decoder(*layout)(FrameReader(data[2:], 4096))
     except ProtocolError:
         return
     encoder(*layout)(chunks := [], message)
     # Compared as text, because a float field can hold NaN, which does not equal itself.
-    assert repr(decoder(*layout)(Reader(b"".join(chunks), 4096))) == repr(message)
+    assert repr(decoder(*layout)(FrameReader(b"".join(chunks), 4096))) == repr(message)
     for topic in message["topics"] if api.name in ("ShareFetch", "ShareAcknowledge") else ():
         for partition in topic["partitions"]:
             try:

@@ -16,7 +16,7 @@ from kio.schema.index import api_key_map, schema_name_map
 from kio.serial import entity_writer
 
 from quorumlog.node.groups.kafka.errors import GroupError
-from quorumlog.node.listeners.kafka.codec import Reader, decoder, encoder
+from quorumlog.node.listeners.kafka.codec import FrameReader, decoder, encoder
 from quorumlog.node.listeners.kafka.errors import CODES, Code, code_of
 from quorumlog.node.listeners.kafka.layout import _parse_versions, parse_layout
 from quorumlog.node.listeners.kafka.registry import APIS
@@ -77,7 +77,7 @@ def test_every_version_is_read_and_written_as_kio_does(api):
         assert (schema.__name__.startswith(api.name), schema.__flexible__) == (True, flexible)
         theirs, ours = sample(schema, itertools.cycle(range(60, 110)), nulls)
         entity_writer(schema)(buffer := io.BytesIO(), theirs)
-        decoded = decoder(layout, version, flexible)(Reader(buffer.getvalue(), 1000))
+        decoded = decoder(layout, version, flexible)(FrameReader(buffer.getvalue(), 1000))
         assert_contains(decoded, ours)
         encoder(layout, version, flexible)(chunks := [], decoded)
         assert b"".join(chunks) == buffer.getvalue()

@@ -6,9 +6,9 @@ import pytest
 
 from quorumlog.node.mqtt import pending_matches
 from quorumlog.node.mqtt import state as sessions
-from quorumlog.node.mqtt.backlog import Backlog, OffsetRanges
+from quorumlog.node.mqtt.backlog import OffsetRanges, SessionBacklog
 from quorumlog.node.mqtt.pending_matches import PendingMatches, finished_matches
-from quorumlog.node.mqtt.state import Sessions
+from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.node.util.mqtt_filters import covers
 from quorumlog.proto import mqtt_pb2 as mq
 
@@ -46,7 +46,7 @@ class History:
     def __init__(self, rng):
         self.rng = rng
         self.log = []
-        self.state = Sessions()
+        self.state = StoredSessions()
         self.pending = PendingMatches()
         self.position = 0
         self.is_raised = False
@@ -72,7 +72,7 @@ class History:
             self.apply(matches=changes, matched=self.position)
         else:
             self.apply(matches=changes[: self.rng.randint(0, len(changes))])
-            self.state = Sessions(self.state.stored())
+            self.state = StoredSessions(self.state.stored())
             self.state.prepare_some()
             self.position = self.state.matched
         self.pending = PendingMatches()
@@ -81,7 +81,7 @@ class History:
         backlog = self.pending.backlog_of(self.state, session, as_ranges=self.is_raised)
         sent = session.stored(backlog)
         assert self.is_raised or not sent.ends
-        backlog = Backlog.of(sent)
+        backlog = SessionBacklog.of(sent)
         read = set()
         offset = backlog.cursor
         while (offset := backlog.next_from(offset, self.position)) < len(self.log):

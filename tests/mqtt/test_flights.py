@@ -5,13 +5,13 @@ from random import Random
 import pytest
 
 from quorumlog.node.mqtt import flights as module
-from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, Flights, MqttDelivery
 from quorumlog.node.util.mqtt_filters import Trie, covers
 from quorumlog.proto import mqtt_pb2 as mq
 
 
 def delivery(offset, qos):
-    return Delivery(None, offset, qos, False, ())
+    return MqttDelivery(None, offset, qos, False, ())
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -6,9 +6,9 @@ import pytest
 
 from quorumlog.node.mqtt import backlog as backlogs
 from quorumlog.node.mqtt import session, table, usage
-from quorumlog.node.mqtt.backlog import Backlog
-from quorumlog.node.mqtt.session import Filter, Session
-from quorumlog.node.mqtt.state import Sessions
+from quorumlog.node.mqtt.backlog import SessionBacklog
+from quorumlog.node.mqtt.session import Filter, StoredSession
+from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.proto import mqtt_pb2 as mq
 
 KEYS = [user + b"\0%d" % number for user in (b"", b"ann") for number in range(3)]
@@ -59,17 +59,17 @@ def owed(state):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_replica_restored_at_any_step_stays_equal_and_nothing_overdue_is_forgotten(seed):
-    rng, leader, follower = Random(seed), Sessions(), Sessions()
+    rng, leader, follower = Random(seed), StoredSessions(), StoredSessions()
     for number in range(400):
         step = random_step(rng, leader, now_ms := 300 * number, end := 2 * number)
-        follower = Sessions(follower.stored())
+        follower = StoredSessions(follower.stored())
         for state in leader, follower:
             state.apply(step, end)
         assert leader.stored() == follower.stored()
         sessions = list(leader.by_key.values())
-        assert leader.stored().sessions == [Session.of(one.stored()).encode() for one in sessions]
+        assert leader.stored().sessions == [StoredSession.of(one.stored()).encode() for one in sessions]
         assert all(list(map(Filter.of, one.stored().filters)) == list(one.filters.values()) for one in sessions)
-        assert leader.usage.size_bytes == sum(Session.of(one.stored()).size_bytes for one in sessions)
+        assert leader.usage.size_bytes == sum(StoredSession.of(one.stored()).size_bytes for one in sessions)
         ranges = [*leader.filter_backlogs.values(), *(one.backlog.ranges for one in sessions)]
         assert leader.stored().offsets == sum(map(len, ranges))
         shared = sum(b"$share/g/a" in one.filters for one in sessions)
@@ -88,12 +88,12 @@ def claim(state, keys, *, fleets=False):
 
 
 def test_no_snapshot_restore_or_failover_converts_all_sessions_at_once(monkeypatch):
-    state, converted = Sessions(), []
+    state, converted = StoredSessions(), []
     claim(state, [b"\0%d" % number for number in range(2 * table.CHANGED_MAX)])
     for name in "encode", "of":
-        convert = getattr(Session, name)
-        monkeypatch.setattr(Session, name, lambda one, convert=convert: converted.append(one) or convert(one))
-    restored = Sessions(state.stored())
+        convert = getattr(StoredSession, name)
+        monkeypatch.setattr(StoredSession, name, lambda one, convert=convert: converted.append(one) or convert(one))
+    restored = StoredSessions(state.stored())
     assert len(converted) == table.CHANGED_MAX
     assert not restored.prepare_some()
     assert len(converted) < 2 * table.CHANGED_MAX
@@ -101,7 +101,7 @@ def test_no_snapshot_restore_or_failover_converts_all_sessions_at_once(monkeypat
 
 def test_each_user_that_fills_the_cluster_leaves_sessions_for_the_next(monkeypatch):
     monkeypatch.setattr(usage, "SESSIONS_MAX", 1000)
-    state = Sessions()
+    state = StoredSessions()
 
     def granted(user, numbers):
         return claim(state, [user + b"\0%d" % number for number in numbers], fleets=True).count(mq.DONE)
@@ -115,7 +115,7 @@ def test_each_user_that_fills_the_cluster_leaves_sessions_for_the_next(monkeypat
 
 def test_below_level_13_one_user_cannot_take_the_last_sessions(monkeypatch):
     monkeypatch.setattr(usage, "SESSIONS_MAX", 200)
-    state = Sessions()
+    state = StoredSessions()
     assert claim(state, [b"ann\0%d" % number for number in range(200)]).count(mq.DONE) == 180
     assert claim(state, [b"bob\0%d" % number for number in range(3)]) == [mq.DONE, mq.DONE, mq.FULL]
     assert claim(state, [b"device%d\0" % number for number in range(30)]).count(mq.DONE) == 18
@@ -124,7 +124,7 @@ def test_below_level_13_one_user_cannot_take_the_last_sessions(monkeypatch):
 @pytest.mark.parametrize("seed", range(20))
 def test_a_backlog_never_skips_an_owed_offset(seed, monkeypatch):
     monkeypatch.setattr(backlogs, "OFFSETS_MAX", 5)
-    rng, backlog, matches, cursor = Random(seed), Backlog(0), [], 0
+    rng, backlog, matches, cursor = Random(seed), SessionBacklog(0), [], 0
     for matched in range(10, 400, 10):
         start = max(0, len(matches) - rng.randrange(3))  # a new keeper repeats some
         matches += sorted(rng.sample(range(matched - 10, matched), rng.randrange(4)))

@@ -5,7 +5,7 @@ import random
 import pytest
 from kafka.record import MemoryRecords
 
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.segments import SegmentWriter
 from quorumlog.node.listeners.kafka.batches import to_kafka
@@ -22,7 +22,7 @@ from quorumlog.raft import Entry, EntryKind
 
 
 def random_batch(rng, base_offset):
-    (message := Message(b"events", b"key", b"", {}, rng.randbytes(5))).change_headers({"tenant": base_offset})
+    (message := AmqpMessage(b"events", b"key", b"", {}, rng.randbytes(5))).change_headers({"tenant": base_offset})
     if rng.random() < 0.7:
         batch = rows_to_batch(pb.Rows(records=rng.choices([message.to_record(), pb.Record(key=b"k")], (3, 1), k=4)), 7)
     else:

@@ -16,7 +16,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, ID_BYTES
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, group_range, index_of_log_key, meta_key
 from quorumlog.node.storage.log.entry import EntryHeader
@@ -251,7 +251,7 @@ class NodeScript(Interpreter):
         self._broker(replica.node_id).multi.touch(replica)
 
     def _show_outcome(self, result: object, *, changed: bool) -> None:
-        if not isinstance(result, Committed):
+        if not isinstance(result, CommittedEntry):
             self.print("its outcome is unknown to the proposer")
         elif isinstance(result.value, pb.Error):
             code = pb.ErrorCode.Name(result.value.code)

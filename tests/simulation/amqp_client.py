@@ -3,7 +3,7 @@
 from pamqp import frame as their_frame
 
 from quorumlog.chaos.sim.clients.amqp.client import publish_frames
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.listeners.amqp.codec import PROTOCOL_HEADER, Method, method_frame
 from quorumlog.proto.amqp_fields import encode_table
 
@@ -12,7 +12,7 @@ class AmqpClient:
     listener, principal, writable, throttled, reading, closed = "amqp", None, True, False, True, False
 
     def __init__(self, world, node, host="127.0.0.1"):
-        self.world, self.node, self.broker, self.host, self.account = world, node, node.broker, host, Account()
+        self.world, self.node, self.broker, self.host, self.account = world, node, node.broker, host, MemoryAccount()
         self.methods, self.deliveries, self.confirmed, self.warnings, self.heartbeats = [], [], set(), [], 0
         self.connection = node.listeners[self.listener](self)
 

@@ -4,7 +4,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.mqtt.packets import CONNACK, DISCONNECT, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK
 from quorumlog.node.mqtt.wire import read_varint, varint
 
@@ -27,7 +27,7 @@ class MqttClient:
     listener, writable, throttled, reading, closed = "mqtt", True, False, True, False
 
     def __init__(self, node, *, version=5, user=None, host="127.0.0.1", acks=True):
-        self.world, self.node, self.broker, self.account = node.world, node, node.broker, Account()
+        self.world, self.node, self.broker, self.account = node.world, node, node.broker, MemoryAccount()
         self.host, self.principal, self.acks, self.none = host, user, acks, b"" if version == 5 else None
         self.packets, self.messages, self.reason, self.last_id = [], [], None, 0
         self.connection = node.listeners[self.listener](self)

@@ -8,7 +8,7 @@ from pamqp import frame as their_frame
 
 from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.listeners.amqp import codec, publishing
 from quorumlog.node.listeners.amqp.client import FRAME_MAX
@@ -105,7 +105,7 @@ def random_publishes(rng):
             headers = {name: value for name, value in optional.items() if rng.random() < 0.7}
             body = b"%d" % len(frames) + bytes(rng.choice((0, 0, 0, 10, 500, 2500)))
             frames.append(method_frame(channel, Method.BASIC_PUBLISH, exchange, key, mandatory, False))
-            message = Message(b"", b"", encode_properties({"headers": encode_table(headers)}), {}, body)
+            message = AmqpMessage(b"", b"", encode_properties({"headers": encode_table(headers)}), {}, body)
             codec.add_content(frames, channel, message, FRAME_MAX)
     return b"".join(frames)
 
@@ -141,7 +141,7 @@ def publish_at_random(seed):
 @pytest.mark.parametrize("seed", range(3))
 def test_runs_of_publishes_change_no_result(seed, monkeypatch):
     in_runs = publish_at_random(seed)
-    monkeypatch.setattr(publishing._Run, "admits", lambda *_: False)
+    monkeypatch.setattr(publishing._PublishRun, "admits", lambda *_: False)
     assert in_runs == publish_at_random(seed)
 
 
@@ -168,7 +168,7 @@ def publish_under_limits(case):
         key, user = b"other" if odd == "key" else b"own", b"bob" if odd == "user-id" else b"ann"
         properties = {"user-id": user, "headers": encode_table({"BCC": ["other"]} if odd == "BCC" else {})}
         frames.append(method_frame(1, Method.BASIC_PUBLISH, b"amq.topic", key, False, False))
-        message = Message(b"", b"", encode_properties(properties), {}, b"%1000d" % number)
+        message = AmqpMessage(b"", b"", encode_properties(properties), {}, b"%1000d" % number)
         codec.add_content(frames, 1, message, FRAME_MAX)
     ann.feed(*frames)
     bob.publish(b"-1")

@@ -11,7 +11,7 @@ from quorumlog.node.api.audit import AuditLog
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
-from quorumlog.node.listeners.amqp.connection import Connection
+from quorumlog.node.listeners.amqp.connection import AmqpConnection
 from quorumlog.node.telemetry import ages
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 def test_a_failed_watcher_ends_only_its_own_client():
     world = with_queue(founded())
     node, responses = leader(world), {"unlucky": [], "denied": [], ADMIN: []}
-    with bug(Connection, "_on_permissions_changed"):
+    with bug(AmqpConnection, "_on_permissions_changed"):
         amqp = AmqpClient(world, node)
         amqp.principal = ADMIN
         amqp.open()

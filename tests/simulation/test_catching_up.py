@@ -48,7 +48,7 @@ def test_writes_go_on_while_the_read_hangs_and_the_event_loop_reads_nothing(scen
 
 def test_damage_that_the_thread_meets_is_repaired(scene):
     world, node, behind = scene
-    node.storage.spoil(Family.LOG, [log_key(replica_of(node).group_id, 10)])
+    node.storage.corrupt(Family.LOG, [log_key(replica_of(node).group_id, 10)])
     world.run_until(lambda: replica_of(behind).high_watermark == 20, 20, "the follower stays behind")
     world.run_until(lambda: not replica_of(node).log.has_damage, 20, "the entry stays damaged")
     assert values_on(world, behind) == values_on(world, node) == VALUES

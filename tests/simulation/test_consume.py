@@ -5,7 +5,7 @@ import pytest
 from quorumlog.chaos.sim.checks.listeners import connection_state
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
-from quorumlog.node.broker.amqp.served_queue import Stream
+from quorumlog.node.broker.amqp.served_queue import ServedConsumer
 from quorumlog.node.broker.share_groups.stream_members import SESSION_MS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
@@ -77,8 +77,8 @@ def test_a_group_drops_messages_only_if_that_is_asked_for(limit):
 
 
 def test_acks_share_requests_to_the_leaders_but_none_waits_long(monkeypatch):
-    world, requests, on_request = with_topic(partitions=3), [], Stream.on_request
-    monkeypatch.setattr(Stream, "on_request", lambda *arguments: requests.append(on_request(*arguments)))
+    world, requests, on_request = with_topic(partitions=3), [], ServedConsumer.on_request
+    monkeypatch.setattr(ServedConsumer, "on_request", lambda *arguments: requests.append(on_request(*arguments)))
     for partition in range(3):
         store(world, *numbered(300), partition=partition)
     busy = Reader(world, world.nodes[1], handler_seconds=0.0003, max_unacked=100)

@@ -73,21 +73,21 @@ def test_a_start_may_fail_at_any_call(call: Call, loss: str) -> None:
 @pytest.mark.parametrize("family", Family)
 def test_a_database_of_which_a_whole_family_cannot_be_read_is_replaced(family: Family) -> None:
     world, node = watched()
-    spoilt, node.robbed = node.storage, True
-    spoilt.spoil(family, spoilt.keys(family))
-    assert spoilt.spoilt
+    corrupted, node.robbed = node.storage, True
+    corrupted.corrupt(family, corrupted.keys(family))
+    assert corrupted.corrupted
     world.run(1.0)
     node.crash()
     node.database.damaged = "a table"
     node.start()
-    assert node.storage is not spoilt
+    assert node.storage is not corrupted
     heals(world, node)
 
 
 def test_a_node_that_meets_an_unreadable_row_of_meta_while_it_runs_comes_back_in_repair() -> None:
     world, node = watched()
     node.robbed = True
-    node.storage.spoil(Family.META, node.storage.keys(Family.META))
+    node.storage.corrupt(Family.META, node.storage.keys(Family.META))
     node.enter(lambda: get_hard_state(node.storage, replica_of(node).group_id))  # as when a replica is placed anew
     assert not node.running
     node.start()
@@ -116,7 +116,7 @@ def test_a_term_that_never_reached_the_votes_file_may_go_with_its_block() -> Non
     put_hard_state(late, group_id, HardState(Term(term + 1), NO_NODE))
     node.storage.write(late)
     node.robbed = True
-    node.storage.spoil(Family.META, [meta_key(group_id, MetaRow.HARD_STATE)])
+    node.storage.corrupt(Family.META, [meta_key(group_id, MetaRow.HARD_STATE)])
     node.start()
     heals(world, node)
 
@@ -126,7 +126,7 @@ def test_a_node_does_without_scans_where_the_first_block_of_a_table_is_bad(famil
     world, node = watched()
     node.crash()
     node.robbed = True
-    node.storage.spoil(family, node.storage.keys(family)[:1], outermost=True)
+    node.storage.corrupt(family, node.storage.keys(family)[:1], outermost=True)
     node.database.damaged = "a table"
     node.start()
     heals(world, node)

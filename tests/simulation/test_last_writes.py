@@ -24,7 +24,7 @@ def test_a_record_on_two_disks_of_which_one_drops_it(noted: bool, witnessed: boo
     liar, third = others(world, first)
     world.run(0.5)
     third.crash()
-    past, marks = liar.storage.present(), liar.files.read(WATERMARK_NAME)
+    past, marks = liar.storage.copy(), liar.files.read(WATERMARK_NAME)
     acked(world, produce(first, batch([b"a"])))
     if noted:
         marks = liar.files.read(WATERMARK_NAME)

@@ -210,7 +210,7 @@ def test_a_damaged_index_is_built_again():
     world, _ = with_topic(configs=LAZY)
     put(world, KEYS, value=b"1")
     before = look_up(world)
-    storage_of(leader(world)).spoil(Family.INDEX, rows_of(leader(world))[:2])
+    storage_of(leader(world)).corrupt(Family.INDEX, rows_of(leader(world))[:2])
     assert look_up(world) == before
 
 

@@ -39,7 +39,7 @@ def loop_reads(monkeypatch):
             while frame is not None and frame.f_globals["__name__"].startswith(("quorumlog.", __name__)):
                 names.append(frame.f_code.co_name)
                 frame = frame.f_back
-            if family is not Family.META and {"in_thread", "spoil", *DOCUMENTED}.isdisjoint(names):
+            if family is not Family.META and {"in_thread", "corrupt", *DOCUMENTED}.isdisjoint(names):
                 counts[" < ".join(names[:12])] += 1
             return read(storage, family, *args, **options)
 
@@ -97,7 +97,7 @@ def test_a_peer_is_sent_an_entry_that_it_has_lost(loop_reads):
     acked(world, produce(leader(world), batch([b"lost"])))
     world.run(0.5)
     replica = replica_of(node := others(world, leader(world))[0])
-    node.storage.spoil(Family.LOG, [log_key(replica.group_id, replica.applied)])
+    node.storage.corrupt(Family.LOG, [log_key(replica.group_id, replica.applied)])
     replica.note_damage(replica.applied)
     world.run_until(lambda: not replica.log.has_damage, 10, "the entry stays damaged")
     assert values_on(world, node) == [b"lost"]

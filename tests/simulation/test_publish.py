@@ -11,7 +11,7 @@ from quorumlog.node.api.messaging.publishing import publish
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
 from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
-from quorumlog.node.broker.produce import gathering, internal_producer, receipt_expiry
+from quorumlog.node.broker.produce import internal_producer, linger, receipt_expiry
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.replica import receipts, snapshots
 from quorumlog.proto import client_pb2 as pb
@@ -97,13 +97,13 @@ def test_repeats_through_crashes_are_stored_once_and_in_key_order(seed, monkeypa
 
 
 def test_a_crowd_of_requests_shares_batches_in_order_and_a_lone_one_is_not_held(monkeypatch):
-    monkeypatch.setattr(gathering, "GAP_SECONDS", 0.2)  # several commits fit into it
+    monkeypatch.setattr(linger, "GAP_SECONDS", 0.2)  # several commits fit into it
     world, _ = with_topic()
     node, values = leader(world), [b"%d" % number for number in range(20)]
     entries, answers = replica_of(node).applied, []
     for number, value in enumerate(values):
         answers.append(begin(node, request_of(value)))
-        if number >= gathering.CROWD:
+        if number >= linger.CONCURRENT_MIN:
             world.run(0.1)
     given_up = publish(node.api, RequestContext("test"), request_of(b"given up"), pytest.fail)
     given_up()

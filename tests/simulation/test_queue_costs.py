@@ -8,7 +8,7 @@ from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.listeners.amqp import consuming
 from quorumlog.node.listeners.amqp.codec import Method
-from quorumlog.node.listeners.amqp.connection import Connection
+from quorumlog.node.listeners.amqp.connection import AmqpConnection
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.rows import BatchRows
 from tests.simulation.amqp_client import AmqpClient
@@ -58,7 +58,7 @@ def test_a_delivery_visits_no_idle_consumer(monkeypatch, channel_limit):
 
 
 def test_an_idle_connection_wakes_for_little_but_its_heartbeats(monkeypatch):
-    world, ticks = founded(), calls_of(monkeypatch, Connection, "_tick")
+    world, ticks = founded(), calls_of(monkeypatch, AmqpConnection, "_tick")
     client = AmqpClient(world, world.nodes[1]).open(heartbeat=10)
     client.declare()
     client.consume()
@@ -73,8 +73,8 @@ def test_a_consumer_lists_what_it_holds_once_for_each_failover_and_in_steps(monk
     monkeypatch.setattr(subscription, "CLAIMS_STEP_MAX", 7)
     world, writer, reader = with_queue()
     reader.consume()
-    times, now, lease, find = [], reader.broker.clock.now, subscription.Delivery.lease, QueueServer._find
-    monkeypatch.setattr(subscription.Delivery, "lease", lambda one: times.append(now()) or lease(one))
+    times, now, lease, find = [], reader.broker.clock.now, subscription.QueueDelivery.lease, QueueServer._find
+    monkeypatch.setattr(subscription.QueueDelivery, "lease", lambda one: times.append(now()) or lease(one))
     for count in 30, 60:
         writer.publish(*NUMBERS[count - 30 : count])
         reader.bodies(count)

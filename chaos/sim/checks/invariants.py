@@ -264,7 +264,7 @@ class Invariants(Watcher):
         index = self._committed_at_start.get(node_id, {}).get(group_id, 0)
         shadow = self.world.nodes[node_id].storage.shadow.visible.get(group_id, GroupShadow())
         puts = [step for step in steps_of(batch.changes) if step.what is Did.PUT and step.group_id == group_id]
-        terms = shadow.terms | {step.one: step.two for step in puts}  # this batch may hold the last entries
+        terms = shadow.terms | {step.log_index: step.term for step in puts}  # this batch may hold the last entries
         for one in range(replica.log.first_index(), index + 1):
             header = self.applied[group_id].get(one)
             if header is not None and terms.get(one) != header.term:
@@ -275,19 +275,24 @@ class Invariants(Watcher):
     def on_write(self, node: WatchedNode, steps: Sequence[Step]) -> None:
         """Check a write batch: logs match, no term decreases, and no applied entry is truncated."""
         # The highest counts: deleting a replica resets the start that a trim in the same batch has raised.
-        begins = dict(sorted((step.group_id, step.one) for step in steps if step.what is Did.BEGIN))
+        begins = dict(sorted((step.group_id, step.log_index) for step in steps if step.what is Did.BEGIN))
         changed = self._changed[node.node_id]
-        previous: tuple[int, int, int] | None = None
+        previous: Step | None = None
         for step in steps:
             changed.add(step.group_id)
             if step.what is Did.PUT:
-                before = previous[2] if previous is not None and previous[:2] == (step.group_id, step.one - 1) else None
-                self._on_put(node, step, before)
-                previous = step.group_id, step.one, step.two
+                term_before = None
+                if previous is not None and (previous.group_id, previous.log_index + 1) == (
+                    step.group_id,
+                    step.log_index,
+                ):
+                    term_before = previous.term
+                self._on_put(node, step, term_before)
+                previous = step
             elif step.what is Did.CUT:
                 self._on_cut(node, step, begins.get(step.group_id, 0))
             elif step.what is Did.HARD:
-                self._on_hard_state(node, step.group_id, step.one)
+                self._on_hard_state(node, step.group_id, step.term)
 
     def _on_hard_state(self, node: WatchedNode, group_id: int, term: int) -> None:
         shadow = node.storage.shadow.visible.get(group_id)
@@ -301,8 +306,8 @@ class Invariants(Watcher):
 
     def _on_put(self, node: WatchedNode, step: Step, before: int | None) -> None:
         group_id = step.group_id
-        index = step.one
-        term = step.two
+        index = step.log_index
+        term = step.term
         shadow = node.storage.shadow.visible.get(group_id)
         if before is None:
             before = shadow.terms.get(index - 1, -1) if shadow is not None else -1
@@ -334,10 +339,10 @@ class Invariants(Watcher):
     def _on_cut(self, node: WatchedNode, step: Step, begin: int) -> None:
         group_id = step.group_id
         shadow = node.storage.shadow.visible.get(group_id)
-        if shadow is None or step.two == 1 << 63:
+        if shadow is None or step.end_index == 1 << 63:
             return
-        first = max(step.one, shadow.first, begin)
-        last = min(step.two - 1, shadow.last)
+        first = max(step.log_index, shadow.first, begin)
+        last = min(step.end_index - 1, shadow.last)
         if first > last:
             return
         who = f"node {node.node_id}"

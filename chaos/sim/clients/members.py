@@ -287,7 +287,7 @@ class SimMember(Fetcher):
         self._drain(partitions)
 
     def _drain(self, partitions: tuple[TopicPartition, ...]) -> None:
-        if any(cursor.in_hand for cursor in self._draining.values()):
+        if any(cursor.is_processing for cursor in self._draining.values()):
             self.world.after(0.01, lambda: self._drain(partitions))
             return
 
@@ -348,7 +348,9 @@ class SimMember(Fetcher):
         self._flush()
 
     def _commit(self, cursors: list[Cursor]) -> int | None:
-        ahead = [one for one in cursors if one.done is not None and one.done.offset + 1 != one.committed]
+        ahead = [
+            one for one in cursors if one.last_processed is not None and one.last_processed.offset + 1 != one.committed
+        ]
         if not ahead:
             return None
         for cursor in ahead:
@@ -395,13 +397,13 @@ class SimMember(Fetcher):
             self._busy = False
             self.pump()
             return
-        cursor.in_hand = True
+        cursor.is_processing = True
         self._deliver(cursor, records)
 
         def handled() -> None:
-            cursor.in_hand = False
+            cursor.is_processing = False
             if chunk.valid or not cursor.active:
-                cursor.done = records[-1]
+                cursor.last_processed = records[-1]
             self._next(chunk)
 
         self.world.after(self.handler_seconds(), handled)
@@ -434,9 +436,9 @@ class SimMember(Fetcher):
 def _positions(cursors: list[Cursor]) -> Positions:
     """The offset after the last handled record of each partition."""
     return {
-        one.tp: (one.topic_id, Offset(one.done.offset + 1, one.done.leader_epoch))
+        one.tp: (one.topic_id, Offset(one.last_processed.offset + 1, one.last_processed.leader_epoch))
         for one in cursors
-        if one.done is not None
+        if one.last_processed is not None
     }
 
 

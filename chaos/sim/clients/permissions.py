@@ -18,7 +18,7 @@ from quorumlog.chaos.sim.cluster.stage import WatchedNode
 from quorumlog.chaos.sim.cluster.tcp import Disconnected
 from quorumlog.chaos.sim.cluster.watching import Watcher
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.amqp.errors import Code
+from quorumlog.node.amqp.errors import ReplyCode
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.security import SecurityApi
@@ -172,4 +172,4 @@ class Outsider(Workload, Watcher):
             try:
                 self._on_answer(await client.receive(), served=True)
             except Closed as closed:
-                self.world.count("requests_denied", closed.code == Code.ACCESS_REFUSED)
+                self.world.count("requests_denied", closed.code == ReplyCode.ACCESS_REFUSED)

@@ -26,7 +26,7 @@ from quorumlog.core.queues.job import Job
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.state import CompactionState
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.scheduling.table import ENTRY
@@ -261,7 +261,7 @@ class QueueChecks:
     def _on_state(self, name: str, state: QueueState, term: int) -> None:
         for offset, message in list(self._unsettled[name].items()):
             if offset in state.open:
-                message.dying = bool(Message.from_row(offset, state.open[offset]).reason)
+                message.dying = bool(QueueMessage.from_row(offset, state.open[offset]).reason)
                 message.move = state.moves.get(offset)
             elif offset < _position(state, message.priority) and not state.is_packed(offset):
                 done = message.acked or message.dead

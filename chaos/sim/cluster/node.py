@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, TypeVar
 
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
-from quorumlog.chaos.sim.cluster.storage import Past, SimQuarantine
+from quorumlog.chaos.sim.cluster.storage import DatabaseCopy, SimQuarantine
 from quorumlog.chaos.sim.cluster.watching import WatchedBroker
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
@@ -25,7 +25,7 @@ from quorumlog.node.listeners.kafka.connection import kafka_connections
 from quorumlog.node.listeners.mqtt.connection import mqtt_connections
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler
-from quorumlog.node.peer.handshake import Handshake, KnownPeers
+from quorumlog.node.peer.handshake import KnownPeers, PeerHandshake
 from quorumlog.node.storage.datadir.identity import Founder, Founding, Identity, IdentityState, save_identity
 from quorumlog.node.storage.datadir.memory_files import SimulatedCrash
 from quorumlog.node.storage.datadir.memory_files import SyncToken as FileSyncToken
@@ -67,7 +67,7 @@ class DiskCopy(NamedTuple):
     """A whole disk as it was."""
 
     files: dict[str, bytes]
-    database: Past
+    database: DatabaseCopy
 
 
 class _Sync(NamedTuple):
@@ -137,17 +137,17 @@ class SimNode(WatchedNode):
         super().lose_disk()
         self.configurations = {}
 
-    def go_back(self, past: Past) -> None:
+    def go_back(self, copy: DatabaseCopy) -> None:
         """Roll the database back to a copy from `SimStorage.present`."""
-        older = self._make_storage(past.database_id)
-        older.fill(past)
+        older = self._make_storage(copy.database_id)
+        older.fill(copy)
         self.database.storage = older
 
     def copy_disk(self) -> DiskCopy:
         """What a snapshot of the disk holds, for `restore_disk`."""
         names = self.files.list_names("")
         files = {name: data for name in names if (data := self.files.read(name)) is not None}
-        return DiskCopy(files, self.storage.present())
+        return DiskCopy(files, self.storage.copy())
 
     def restore_disk(self, copy: DiskCopy) -> None:
         """Roll the whole disk back to `copy`."""
@@ -226,7 +226,7 @@ class SimNode(WatchedNode):
         """Run as a member of the cluster."""
         self.opened = opened
         self.votes_durable = opened.votes.rows()
-        self.handshake = Handshake(self.descriptor(), self.session_id, opened.lineage)
+        self.handshake = PeerHandshake(self.descriptor(), self.session_id, opened.lineage)
         self.pacer = WatermarkPacer(opened.watermark.mark.sequence)
         try:
             self.broker = self._make_broker(opened)
@@ -357,8 +357,8 @@ class SimNode(WatchedNode):
         """The errors that may end the process. Corruption may only if it is in META, which a node cannot run
         without.
         """
-        meta_spoilt = any(family is Family.META for family, _ in self.storage.spoilt)
-        return (StorageFailed, StorageCorrupt) if meta_spoilt else (StorageFailed,)
+        meta_corrupted = any(family is Family.META for family, _ in self.storage.corrupted)
+        return (StorageFailed, StorageCorrupt) if meta_corrupted else (StorageFailed,)
 
     def _end(self, what: str) -> None:
         self._leave()

@@ -35,15 +35,20 @@ class Did(Enum):
 
 
 class Step(NamedTuple):
-    """One change to a Raft group's storage: an entry written (index, term); a range deleted (from, to), from 0 for the
-    whole log; a new log start (first index); a hard state (term, vote); or the row of missing entries (`data`).
-    """
+    """One change to a Raft group's storage."""
 
     what: Did
     group_id: int
-    one: int = 0
-    two: int = 0
+    log_index: int = 0
+    """The entry written (PUT), the first one deleted (CUT; 0 for the whole log), or the log's new first one (BEGIN)."""
+    end_index: int = 0
+    """The index after the last entry deleted (CUT)."""
+    term: int = 0
+    """The term of the entry (PUT) or of the hard state (HARD)."""
+    vote: int = 0
+    """The node voted for (HARD)."""
     data: bytes = b""
+    """The stored entry (PUT), or the row of missing entries (MISS)."""
 
 
 class GroupShadow:
@@ -81,23 +86,25 @@ class GroupShadow:
     def take(self, step: Step) -> None:
         """Carry a step out."""
         if step.what is Did.PUT:
-            self.terms[step.one] = step.two
-            self.missing.discard(step.one)
-            self.last = max(self.last, step.one)
+            self.terms[step.log_index] = step.term
+            self.missing.discard(step.log_index)
+            self.last = max(self.last, step.log_index)
         elif step.what is Did.CUT:
-            self.missing = {index for index in self.missing if not step.one <= index < step.two}
-            if step.two > self.last + 1:
-                self.terms = {index: term for index, term in self.terms.items() if index < step.one}
+            self.missing = {index for index in self.missing if not step.log_index <= index < step.end_index}
+            if step.end_index > self.last + 1:
+                self.terms = {index: term for index, term in self.terms.items() if index < step.log_index}
             else:
-                for index in range(step.one, step.two):
+                for index in range(step.log_index, step.end_index):
                     self.terms.pop(index, None)
-            if step.two > max(self.last, self.first):  # else it is a prefix, and the new beginning is known already
-                self.last = min(self.last, step.one - 1)
+            # Otherwise it is a prefix, and the new beginning is known already.
+            if step.end_index > max(self.last, self.first):
+                self.last = min(self.last, step.log_index - 1)
         elif step.what is Did.BEGIN:
-            self.first = step.one
-            self.last = max(self.last, step.one - 1)
+            self.first = step.log_index
+            self.last = max(self.last, step.log_index - 1)
         elif step.what is Did.HARD:
-            self.term, self.vote = step.one, step.two
+            self.term = step.term
+            self.vote = step.vote
         elif step.what is Did.MISS:
             noted = _MISSING_RANGE.iter_unpack(step.data)
             self.missing = {index for first, last in noted for index in range(first, last + 1)} - self.terms.keys()
@@ -122,7 +129,7 @@ class Shadow:
     def _keep(self, steps: Sequence[Step]) -> None:
         """Make steps durable."""
         for step in steps:  # copy deleted groups first, while they still have their entries
-            if step.what is Did.CUT and step.one == 0 and step.group_id in self.durable:
+            if step.what is Did.CUT and step.log_index == 0 and step.group_id in self.durable:
                 self._deleted.setdefault(step.group_id, []).append(_copy(self.durable[step.group_id]))
         _take(self.durable, steps)
 
@@ -152,7 +159,7 @@ def steps_of(changes: Sequence[Change]) -> list[Step]:
             if kind is ChangeKind.PUT:
                 _, group_id, index = _LOG_KEY.unpack(key)
                 _, term = _ENTRY_KIND_AND_TERM.unpack_from(value)
-                steps.append(Step(Did.PUT, group_id, index, term, value))
+                steps.append(Step(Did.PUT, group_id, index, term=term, data=value))
             elif kind is ChangeKind.DELETE_RANGE:
                 group_id = int.from_bytes(key[1:9], "big")
                 if len(key) < _LOG_KEY_BYTES:
@@ -164,7 +171,7 @@ def steps_of(changes: Sequence[Change]) -> list[Step]:
                 group_id, row = group_and_row_of_meta_key(key)
                 if row == MetaRow.HARD_STATE:
                     state = decode_hard_state(value, group_id)
-                    steps.append(Step(Did.HARD, group_id, state.term, state.vote))
+                    steps.append(Step(Did.HARD, group_id, term=state.term, vote=state.vote))
                 elif row == MetaRow.PREFIX:
                     steps.append(Step(Did.BEGIN, group_id, *_PREFIX_INDEX.unpack_from(value)))
                 elif row == MetaRow.MISSING:

@@ -19,7 +19,7 @@ BACKLOG_SECONDS_MAX: Final = 2.0
 OnWrite = Callable[[list[Step]], None]
 
 
-class Past(NamedTuple):
+class DatabaseCopy(NamedTuple):
     """A copy of a database's contents, with its sequence number."""
 
     database_id: bytes
@@ -39,7 +39,7 @@ class SimStorage(MemoryStorage):
         self.shadow = Shadow()
         self.refusing = False
         self.device = Device()
-        self.spoilt: dict[tuple[Family, bytes], bytes | None] = {}
+        self.corrupted: dict[tuple[Family, bytes], bytes | None] = {}
         """The values that are in corrupt blocks, by family and key."""
         self._unscannable: set[Family] = set()
         self._on_write = on_write
@@ -78,19 +78,19 @@ class SimStorage(MemoryStorage):
         level = min(self.backlog_seconds() / BACKLOG_SECONDS_MAX, 1.0)
         return Pressure(level) if level > self.pressure_now.level else self.pressure_now
 
-    def spoil(self, family: Family, keys: Sequence[bytes], *, outermost: bool = False) -> None:
+    def corrupt(self, family: Family, keys: Sequence[bytes], *, outermost: bool = False) -> None:
         """A bit flips in the block of a table that holds these keys. As in RocksDB, a key can be read again once it is
         written again, and a scan across the block fails for good. A scan begins with a block of every table: if it is
         the `outermost` of its table, all scans of the family fail.
         """
-        self.spoilt |= {(family, key): self.peek(family, key) for key in keys}
+        self.corrupted |= {(family, key): self.peek(family, key) for key in keys}
         if outermost:
             self._unscannable.add(family)
 
     @property
     def readable(self) -> bool:
         """Whether no read will fail, so that the simulator can safely read through the node's own code."""
-        return not self.spoilt and self.device.failing is not Call.READ
+        return not self.corrupted and self.device.failing is not Call.READ
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         """See Storage."""
@@ -100,8 +100,8 @@ class SimStorage(MemoryStorage):
         """See Storage."""
         self.device.serve(Call.READ)
         values = super().get_many(family, keys)
-        for key, value in zip(keys, values, strict=True) if self.spoilt else ():
-            if value is not None and value is self.spoilt.get((family, key)):
+        for key, value in zip(keys, values, strict=True) if self.corrupted else ():
+            if value is not None and value is self.corrupted.get((family, key)):
                 raise StorageCorrupt(f"the block of {family.name} with {key.hex()} does not check")
         return values
 
@@ -113,29 +113,31 @@ class SimStorage(MemoryStorage):
         rows = super().scan(family, start, end_exclusive, reverse=reverse, limit=limit)
         if rows and len(rows) == limit:
             start, end_exclusive = (rows[-1][0], end_exclusive) if reverse else (start, rows[-1][0] + b"\0")
-        across = any(one is family and start <= key < end_exclusive for one, key in self.spoilt)
+        across = any(one is family and start <= key < end_exclusive for one, key in self.corrupted)
         if across or family in self._unscannable:
             raise StorageCorrupt(f"a block of {family.name} behind {start.hex()} does not check")
         return rows
 
-    def present(self) -> Past:
+    def copy(self) -> DatabaseCopy:
         """Copy the current contents, for `fill`."""
         batch = self.new_batch()
         for family in Family:
             for key in self.keys(family):
                 batch.put(family, key, self.peek(family, key) or b"")
         steps = [
-            step._replace(two=self.shadow.visible[step.group_id].terms[step.one]) if step.what is Did.PUT else step
+            step._replace(term=self.shadow.visible[step.group_id].terms[step.log_index])
+            if step.what is Did.PUT
+            else step
             for step in steps_of(batch.changes)
         ]
-        return Past(self.database_id(), batch, self.sequence_number(), steps)
+        return DatabaseCopy(self.database_id(), batch, self.sequence_number(), steps)
 
-    def fill(self, past: Past) -> None:
-        """Load and sync a copy made by `present`."""
-        super().write(past.batch)
-        self.shadow.wrote(past.steps)
+    def fill(self, copy: DatabaseCopy) -> None:
+        """Load and sync a copy made by `copy`."""
+        super().write(copy.batch)
+        self.shadow.wrote(copy.steps)
         self.sync()
-        self._sequence_number = past.sequence
+        self._sequence_number = copy.sequence
 
     def crash(self, keep: int = 0) -> None:
         """See MemoryStorage."""

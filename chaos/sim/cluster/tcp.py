@@ -8,7 +8,7 @@ from typing import Final, Self
 
 from quorumlog.chaos.sim.cluster.channel import Stream
 from quorumlog.chaos.sim.cluster.node import SimNode
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.util.tasks import Callback
 
 LOSS_FACTOR: Final = 0.2
@@ -30,7 +30,7 @@ class NodeLink:
 
     def __init__(self, node: SimNode, listener: str, send: Callable[[bytes], None], end: Callable[[], None]) -> None:
         self.listener = listener
-        self.account = Account()
+        self.account = MemoryAccount()
         self._clock = node.clock
         self._timers = node.timers
         self._send = send

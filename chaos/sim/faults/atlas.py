@@ -131,7 +131,7 @@ class Atlas:
         for group_id, configuration in chain.from_iterable(map(_configurations_of, staying)):
             if node.node_id in configuration.replicas and group_id not in replicas:
                 return False
-        if node.storage.spoilt or any(flip.node is node and flip.is_there for flip in self.flips):
+        if node.storage.corrupted or any(flip.node is node and flip.is_there for flip in self.flips):
             return False
         return not any(replica.log.damaged for replica in replicas.values())
 

@@ -16,7 +16,7 @@ from quorumlog.chaos.sim.faults.networks import around
 from quorumlog.node.broker.core.peers.outbox import Lane
 from quorumlog.node.broker.repair.rollback_detection import RollbackDetector
 from quorumlog.node.errors import StorageFailed
-from quorumlog.node.peer.handshake import Handshake
+from quorumlog.node.peer.handshake import PeerHandshake
 from quorumlog.node.storage.datadir.identity import IDENTITY_NAME
 from quorumlog.node.storage.datadir.lineage import continue_lineage
 from quorumlog.node.storage.datadir.votes import VOTES_NAME
@@ -171,7 +171,7 @@ def bad_block(field: FaultContext, rng: random.Random) -> bool:
     field.tell(f"a block of {family.name} goes bad on node {node.node_id}, with {len(block)} rows of groups {groups}")
     field.atlas.hurt_now(node)
     node.robbed = True
-    storage.spoil(family, block, outermost=rng.random() < 0.3)
+    storage.corrupt(family, block, outermost=rng.random() < 0.3)
 
     def compact() -> None:
         if node.database.storage is not storage:
@@ -267,7 +267,7 @@ def cut_log(field: FaultContext, rng: random.Random) -> bool:
     node = _victim(field, rng)
     if node is None:
         return False
-    storage, past = node.storage, node.storage.present()
+    storage, past = node.storage, node.storage.copy()
 
     def lose() -> None:
         if node.running and node.storage is storage and field.atlas.may_hurt(node):
@@ -296,7 +296,7 @@ def old_copy(field: FaultContext, rng: random.Random) -> bool:
         return False
     copy, opened = node.copy_disk(), node.opened
     lineage = continue_lineage(node.storage, WriteBatch(), opened.repair_id, opened.votes.promised)
-    hello = Handshake(node.descriptor(), 0, lineage).hello(node.broker, 0, Lane.CONTROL)
+    hello = PeerHandshake(node.descriptor(), 0, lineage).hello(node.broker, 0, Lane.CONTROL)
     alone_first = rng.random() < 0.5
 
     def restore(node: SimNode) -> None:

@@ -72,7 +72,7 @@ class Gathering(Withholding):
         """Let a partition be committed that had only transaction markers or skipped records."""
         for reading in [reading for reading, source in self._sources.items() if not source.rows]:
             del self._sources[reading]
-            reading.withheld = None
+            reading.commit_limit = None
 
     def finish(self) -> tuple[Records, list[tuple[Cursor, Reading]]]:
         """Return the list and its sources, which now count as being processed. Call it on the event loop.
@@ -85,7 +85,9 @@ class Gathering(Withholding):
             if (self._in_group and not cursor.active) or (cursor.reading is not reading and cursor.reading.sought):
                 self._drop(reading)
         for reading, source in self._sources.items():
-            reading.done, reading.withheld, source.cursor.in_hand = source.given, None, True
+            reading.last_processed = source.last_delivered
+            reading.commit_limit = None
+            source.cursor.is_processing = True
         self._on_rewind()
         records = [record for source, part in self._parts if not source.dropped for record in part]
         return records, [(source.cursor, reading) for reading, source in self._sources.items()]

@@ -82,7 +82,7 @@ class Lookup:
         self._wait = Deadline(wait)
         self._deadline = Deadline(None if timeout is None or isinf(wait) else wait + timeout)
         self._calls = asyncio.Semaphore(CALLS_MAX)
-        self._foreign: set[int] = set()
+        self._with_misplaced_keys: set[int] = set()
         """The partitions that may hold any key. An older answer to a concurrent lookup must not remove one."""
 
     async def run(self, name: str) -> Found:
@@ -121,8 +121,8 @@ class Lookup:
     async def _search(self, topic: Topic, answers: Answers) -> Answers:
         """Add to `answers`, until they cover every partition that may hold one of the keys."""
         places = self._places(topic)
-        self._foreign = places.with_foreign_keys.copy()
-        wanted = places.keys_by_partition(self._known, self._foreign)
+        self._with_misplaced_keys = places.with_misplaced_keys.copy()
+        wanted = places.keys_by_partition(self._known, self._with_misplaced_keys)
         answers |= await self._read_each(topic, {at: keys for at, keys in wanted.items() if at not in answers})
         # Any key will do to learn whether a partition has others than its own.
         probes = {at: [next(iter(self._known))] for at in range(places.partitions) if at not in answers}
@@ -136,7 +136,7 @@ class Lookup:
                     await self._read_each(topic, probes)
             except (TimeoutError, QuorumlogError):  # the keys are found, so another partition's outage is no error
                 places.checked(monotonic() + RECHECK_PAUSE_SECONDS)
-        wanted = places.keys_by_partition(self._known, self._foreign)
+        wanted = places.keys_by_partition(self._known, self._with_misplaced_keys)
         lacking = {at: keys for at, keys in wanted.items() if len(answers.get(at, ())) < len(keys)}
         return answers | await self._read_each(topic, lacking)
 
@@ -195,10 +195,10 @@ class Lookup:
             raise _PartitionsAdded
         if self._partition is None and len(topic.leaders) > 1:
             if answer.only_own_keys and answer.partitions == len(topic.leaders):
-                self._places(topic).with_foreign_keys.discard(partition)
+                self._places(topic).with_misplaced_keys.discard(partition)
             else:
-                self._places(topic).with_foreign_keys.add(partition)
-                self._foreign.add(partition)
+                self._places(topic).with_misplaced_keys.add(partition)
+                self._with_misplaced_keys.add(partition)
         return answer
 
 

@@ -315,7 +315,7 @@ class Membership(GroupSession):
             cursor = self._fetch.remove(tp) or self._draining.get(tp)
             if cursor is not None:
                 self._draining[tp] = cursor
-            if cursor is not None and (cursor.in_hand or cursor.holds):
+            if cursor is not None and (cursor.is_processing or cursor.holds):
                 self._hold(cursor)
             else:
                 free.append(tp)
@@ -336,7 +336,7 @@ class Membership(GroupSession):
     async def _drain(self, cursor: Cursor) -> None:
         try:
             async with within(self._release_timeout):
-                while cursor.in_hand:
+                while cursor.is_processing:
                     self._handed_back.clear()
                     await self._handed_back.wait()
                 while cursor.waits_for_sends:  # noqa: ASYNC110 - they end in the threads of any clients
@@ -374,7 +374,7 @@ class Membership(GroupSession):
         cursor = self._fetch.remove(tp) or self._draining.pop(tp, None)
         if cursor is not None:
             self._transactional.on_removed(cursor)
-        if cursor is not None and not deleted and cursor.in_hand:
+        if cursor is not None and not deleted and cursor.is_processing:
             self._gone[tp] = cursor  # so that a later commit reports the loss
 
     def handed_back(self) -> None:
@@ -494,7 +494,7 @@ class Membership(GroupSession):
     async def _commit_current(self) -> list[TopicPartition]:
         """Returns the partitions that were lost with records in progress."""
         # A caller that has read on since was told of the others by `on_revoke` or `on_lost`.
-        self._gone = {tp: cursor for tp, cursor in self._gone.items() if cursor.in_hand}
+        self._gone = {tp: cursor for tp, cursor in self._gone.items() if cursor.is_processing}
         in_callback = self.calls_back
         for cursor in self._cursors():
             commits.choose_current(cursor, include_in_hand=not in_callback)

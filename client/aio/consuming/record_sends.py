@@ -120,7 +120,8 @@ class _Reader(Collector):
 
     def add(self, batch: BatchCompletion, index: int) -> None:
         for cursor, reading in self._owner.sources if self.open else ():
-            if (done := reading.done) is reading.handed:  # no record is being handled, or it was committed explicitly
+            done = reading.last_processed
+            if done is reading.last_taken:  # no record is being handled, or it was committed explicitly
                 continue
             if done is None:
                 done = _before(reading)
@@ -131,7 +132,7 @@ class _Reader(Collector):
 
     def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
         for cursor, reading in self._owner.sources if self.open else ():
-            done = (reading.done or _before(reading)).offset
+            done = (reading.last_processed or _before(reading)).offset
             for batch, hold in cursor.holds.copy().items():
                 yield batch, [index for index, offset in hold.sends.copy().items() if offset == done]
 
@@ -159,10 +160,10 @@ def _before(reading: Reading) -> Mark:
 
 
 def _rewind(cursor: Cursor, done: Mark) -> None:
-    """Deliver the records after `done` again. Their earlier sends no longer matter."""
+    """Deliver the records after `last_processed` again. Their earlier sends no longer matter."""
     reading = cursor.reading
     if done.offset + 1 < reading.next_offset():  # a seek may have gone further back
-        reading.handed = reading.done = done
+        reading.last_taken = reading.last_processed = done
         cursor.rewind()
     for hold in cursor.holds.copy().values():
         for index in [index for index, offset in hold.sends.copy().items() if offset >= done.offset]:

@@ -83,7 +83,7 @@ class TableRead(Withholding):
                 start += rows
             table = table.from_batches(kept, table.schema)
         for reading in self._sources:
-            reading.withheld = None
+            reading.commit_limit = None
         return table
 
     def _drop(self, reading: Reading) -> None:

@@ -12,7 +12,7 @@ class Source:
     """A partition that records were collected from, and the last record that the program got from it before."""
 
     cursor: Cursor
-    given: Record | Mark | None
+    last_delivered: Record | Mark | None
     rows: int = 0
     dropped: bool = False
 
@@ -33,8 +33,8 @@ class Withholding:
     def withhold(self, chunk: Chunk) -> None:
         """Call before each list is taken from `chunk`."""
         reading = chunk.reading
-        self._current = self._sources.setdefault(reading, Source(chunk.cursor, reading.handed))
-        reading.withheld = (self._current.given,)
+        self._current = self._sources.setdefault(reading, Source(chunk.cursor, reading.last_taken))
+        reading.commit_limit = (self._current.last_delivered,)
 
     def abort(self) -> None:
         """Go back to where the collecting started."""
@@ -45,10 +45,11 @@ class Withholding:
         source = self._sources.pop(reading)
         source.dropped = True
         # Also for a lost partition: if it comes back, it continues from this reading.
-        if source.given is None or source.given.offset < reading.next_offset():  # a failed send may have gone further
-            reading.handed = reading.done = source.given
-        reading.withheld = None
+        # But a failed send may have gone back further.
+        if source.last_delivered is None or source.last_delivered.offset < reading.next_offset():
+            reading.last_taken = reading.last_processed = source.last_delivered
+        reading.commit_limit = None
         if source.cursor.reading is reading:
             source.cursor.rewind()
-        source.cursor.in_hand = False
+        source.cursor.is_processing = False
         self._on_rewind()

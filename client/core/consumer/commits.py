@@ -37,12 +37,12 @@ def choose(cursor: Cursor, position: Offset) -> None:
     reading = cursor.reading
     cursor.told = Mark(position.offset - 1, position.leader_epoch)
     _release_holds(cursor, position.offset - 1)
-    if position.offset > (_after(reading.done) or reading.position).offset:
-        # If the position directly follows `handed`, set `done` to that same object, not to an equal `Mark`. The test
-        # `done is handed` tells that no record is being processed, and sends made in that state do not delay a commit.
-        handed = reading.handed
-        reading.done = handed if _after(handed) == position else cursor.told
-    reading.chosen = position, reading.done
+    if position.offset > (_after(reading.last_processed) or reading.position).offset:
+        # If the position directly follows `last_taken`, set `last_processed` to that same object, not to an equal
+        # `Mark`. Their identity tells that no record is being processed; sends made in that state delay no commit.
+        handed = reading.last_taken
+        reading.last_processed = handed if _after(handed) == position else cursor.told
+    reading.chosen = position, reading.last_processed
 
 
 def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
@@ -52,12 +52,12 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
     """
     reading = cursor.reading
     reading.chosen = None
-    # Read `handed` before `withheld`, because the user's thread writes them in the opposite order.
-    handed, done, withheld = reading.handed, reading.done, reading.withheld
+    # Read `last_taken` before `commit_limit`, because the user's thread writes them in the opposite order.
+    handed, done, withheld = reading.last_taken, reading.last_processed, reading.commit_limit
     if withheld is not None:
         (done,) = withheld
     elif handed is not None and include_in_hand:
-        done = reading.done = handed
+        done = reading.last_processed = handed
     if done is not None:
         cursor.told = done
         _release_holds(cursor, done.offset)
@@ -72,7 +72,7 @@ def _release_holds(cursor: Cursor, last_offset: int) -> None:
     to 19. The sends made for that list then still delay the commit of records 15 to 19. See `Hold`.
     """
     reading = cursor.reading
-    current = (_after(reading.done) or reading.position).offset - 1
+    current = (_after(reading.last_processed) or reading.position).offset - 1
     partial = last_offset + 1 < reading.next_offset()
     for hold in cursor.holds.copy().values():
         for index, offset in hold.sends.copy().items():
@@ -85,13 +85,13 @@ def _release_holds(cursor: Cursor, last_offset: int) -> None:
 def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
     """Return the position to commit; None if there is none, or if it is committed already."""
     reading = cursor.reading
-    done = reading.processed
+    done = reading.last_committable
     position = _after(done if auto_commit else cursor.told)
     if reading.chosen is not None and reading.chosen[1] is done:
         position = reading.chosen[0]
     if position is None and reading.looked_up:
         position = reading.position
-    # Read the commit limit after `done`: the user's thread registers a record's sends before it marks the record done.
+    # Read the limit after `last_processed`: the user's thread registers a record's sends before it advances that.
     if position is not None and (limit := _after(cursor.commit_limit())) is not None and limit.offset < position.offset:
         position = limit
     # Compare the leader epoch too: after an unsafe recovery, the same offset may hold a different record.
@@ -100,7 +100,7 @@ def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
 
 def is_uncommitted(cursor: Cursor) -> bool:
     """Whether records were delivered beyond the committed position."""
-    position = _after(cursor.reading.given)
+    position = _after(cursor.reading.last_delivered)
     return position is not None and position.offset != cursor.committed
 
 

@@ -59,7 +59,7 @@ class Hold:
 
 
 class Reading:
-    """The user's progress since the last seek: `handed` is the last record delivered, `done` the last one processed.
+    """The user's progress since the last seek: the records `last_taken` from a chunk, and `last_processed`.
 
     The user's thread writes each of them atomically. A seek creates a new `Reading`, so a late write by that thread
     goes to the old one and is ignored.
@@ -68,36 +68,36 @@ class Reading:
     position must be committed, because a later lookup could give a higher offset and skip the records in between.
     """
 
-    __slots__ = ("chosen", "done", "handed", "looked_up", "position", "sought", "withheld")
+    __slots__ = ("chosen", "commit_limit", "last_processed", "last_taken", "looked_up", "position", "sought")
 
     def __init__(self, position: Offset, *, looked_up: bool = False) -> None:
         self.position = position
         self.looked_up = looked_up
         self.sought = False
         self.chosen: tuple[Offset, Record | Mark | None] | None = None
-        """The position of an explicit commit, and the value of `done` at that time.
+        """The position of an explicit commit, and the value of `last_processed` at that time.
 
-        It remains the position to commit until `done` changes.
+        It remains the position to commit until `last_processed` changes.
         """
-        self.handed: Record | Mark | None = None
-        self.done: Record | Mark | None = None
-        self.withheld: tuple[Record | Mark | None] | None = None
-        """Set while records are collected for a table or a list, to a 1-tuple with the value that `handed` had before.
+        self.last_taken: Record | Mark | None = None
+        self.last_processed: Record | Mark | None = None
+        self.commit_limit: tuple[Record | Mark | None] | None = None
+        """While records are collected for a table or a list, a 1-tuple with the value that `last_taken` had before.
 
         Later records have not reached the program yet, so they must not be committed.
         """
 
     @property
-    def given(self) -> Record | Mark | None:
+    def last_delivered(self) -> Record | Mark | None:
         """The last record that has reached the program."""
-        # Read `handed` before `withheld`: the user's thread sets `withheld` first, and then advances `handed`.
-        handed, withheld = self.handed, self.withheld
+        # Read `last_taken` before `commit_limit`, because the user's thread writes them in the opposite order.
+        handed, withheld = self.last_taken, self.commit_limit
         return handed if withheld is None else withheld[0]
 
     @property
-    def processed(self) -> Record | Mark | None:
-        """Like `done`, without the records that are withheld."""
-        done, withheld = self.done, self.withheld  # in this order, as in `given`
+    def last_committable(self) -> Record | Mark | None:
+        """Like `last_processed`, without the records that are withheld."""
+        done, withheld = self.last_processed, self.commit_limit  # in this order, as in `last_delivered`
         if withheld is None or done is None:
             return done
         (given,) = withheld
@@ -105,15 +105,15 @@ class Reading:
 
     def take_back(self) -> bool:
         """Mark the unprocessed records as undelivered. Return whether there were any."""
-        handed, done = self.handed, self.done
+        handed, done = self.last_taken, self.last_processed
         if handed is None or (done is not None and done.offset >= handed.offset):
             return False
-        self.handed = done
+        self.last_taken = done
         return True
 
     def next_offset(self) -> int:
         """Return the offset of the next record to hand out."""
-        handed = self.handed
+        handed = self.last_taken
         return handed.offset + 1 if handed is not None else self.position.offset
 
 
@@ -149,7 +149,7 @@ class Cursor:
         "high_watermark",
         "holds",
         "in_doubt",
-        "in_hand",
+        "is_processing",
         "missed_tombstones",
         "own_commits",
         "parked",
@@ -196,7 +196,7 @@ class Cursor:
         self.holds: dict[BatchCompletion, Hold] = {}
         """Maps each produce batch to its `Hold`. Any thread may change the dict, so iterate over a copy."""
         self.in_doubt = False
-        self.in_hand = False
+        self.is_processing = False
         self.unreadable = False
         self.buffered: deque[pb.RecordBatch] = deque()
         self.parked: Chunk | None = None
@@ -221,18 +221,18 @@ class Cursor:
         return self.reading.position.offset
 
     @property
-    def handed(self) -> Record | Mark | None:
+    def last_taken(self) -> Record | Mark | None:
         """The last record delivered since the position was moved."""
-        return self.reading.handed
+        return self.reading.last_taken
 
     @property
-    def done(self) -> Record | Mark | None:
+    def last_processed(self) -> Record | Mark | None:
         """The last record processed since the position was moved."""
-        return self.reading.done
+        return self.reading.last_processed
 
-    @done.setter
-    def done(self, record: Record | Mark | None) -> None:
-        self.reading.done = record
+    @last_processed.setter
+    def last_processed(self, record: Record | Mark | None) -> None:
+        self.reading.last_processed = record
 
     @property
     def resolved(self) -> bool:
@@ -283,7 +283,7 @@ class Cursor:
     def rewind(self) -> None:
         """Fetch again what was fetched but not handed out."""
         reading, start = self.reading, self.start
-        handed = reading.handed
+        handed = reading.last_taken
         self.move(reading.position if handed is None else Offset(handed.offset + 1, handed.leader_epoch))
         self.reading, self.start = reading, start
 
@@ -318,7 +318,7 @@ class Chunk:
     It is delivered in turns. Once a turn's time is up, the chunk acts as if it were empty until the next one begins.
     """
 
-    __slots__ = ("_clock", "_generation", "_handed_before", "_opened", "_reading", "batches", "cursor", "turn_ends")
+    __slots__ = ("_clock", "_generation", "_opened", "_reading", "_taken_before", "batches", "cursor", "turn_ends")
 
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
@@ -327,17 +327,17 @@ class Chunk:
         self._reading = cursor.reading
         self._opened: deque[OpenedBatch] = deque()
         self._clock: Callable[[], float] = float
-        self._handed_before = self._reading.handed
+        self._taken_before = self._reading.last_taken
         self.turn_ends = math.inf
 
     def begin_turn(self, clock: Callable[[], float], seconds: float) -> None:
         """Deliver for this long, and at least one record or list."""
-        self._clock, self._handed_before, self.turn_ends = clock, self._reading.handed, clock() + seconds
+        self._clock, self._taken_before, self.turn_ends = clock, self._reading.last_taken, clock() + seconds
 
     @property
     def turn_is_over(self) -> bool:
         """Whether other partitions come first now."""
-        return self._reading.handed is not self._handed_before and self._clock() > self.turn_ends
+        return self._reading.last_taken is not self._taken_before and self._clock() > self.turn_ends
 
     @property
     def size_bytes(self) -> int:
@@ -368,16 +368,16 @@ class Chunk:
             for record in self._pending():
                 if cursor.generation != generation:
                     return
-                reading.handed = record
+                reading.last_taken = record
                 yield record
-                reading.done = record
+                reading.last_processed = record
                 if clock() > turn_ends:
                     return
 
     def next_list(self, max_records: int | None = None) -> list[Record[Any, Any]]:
         """Deliver the next records, or an empty list if none are left. Call `mark_done` once they are processed."""
         if not self.turn_is_over and (records := self._peek(max_records)):
-            self._reading.handed = records[-1]
+            self._reading.last_taken = records[-1]
             return records
         return []
 
@@ -394,22 +394,22 @@ class Chunk:
                 values = part
         # Call no function between this assignment and the return. A signal handler could raise during the call, and the
         # values would count as delivered without having reached the user.
-        self._reading.handed = Mark(opened.offsets[last - 1], opened.leader_epoch)
+        self._reading.last_taken = Mark(opened.offsets[last - 1], opened.leader_epoch)
         return values
 
     def mark_done(self) -> None:
         """Mark all delivered records as processed."""
-        self._reading.done = self._reading.handed
+        self._reading.last_processed = self._reading.last_taken
 
     def take_back(self) -> None:
         """Mark the unprocessed records as undelivered, because they never reached the user."""
-        self._reading.handed = self._reading.done
+        self._reading.last_taken = self._reading.last_processed
 
     def redeliver(self) -> None:
         """Fetch and deliver again the records that were delivered but not processed."""
         reading = self._reading
-        if reading is self.cursor.reading and (handed := reading.handed) is not None:
-            if reading.done is not None and reading.done.offset >= handed.offset:
+        if reading is self.cursor.reading and (handed := reading.last_taken) is not None:
+            if reading.last_processed is not None and reading.last_processed.offset >= handed.offset:
                 return
             self._give_up()
             self.take_back()
@@ -537,9 +537,9 @@ class Chunk:
         end = batch.base_offset + batch.last_offset_delta + 1
         mark = Mark((end if stop is None else min(end, stop)) - 1, batch.leader_epoch)
         if mark.offset >= reading.next_offset():
-            if reading.done is reading.handed:
-                reading.done = mark
-            reading.handed = mark
+            if reading.last_processed is reading.last_taken:
+                reading.last_processed = mark
+            reading.last_taken = mark
 
     def _give_up(self) -> None:
         self._opened.clear()

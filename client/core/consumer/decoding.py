@@ -86,7 +86,7 @@ class _DecodingChunk(Chunk):
         records = [] if self.turn_is_over else self._peek(None)
         values = [record.value for record in records]
         if records:
-            self._reading.handed = records[-1]
+            self._reading.last_taken = records[-1]
         return values
 
     def _pending(self) -> list[Record]:
@@ -117,16 +117,16 @@ class _DecodingChunk(Chunk):
         return False
 
     def _reject(self, error: DecodeFailed) -> None:
-        reading, before = self._reading, self._reading.handed
+        reading, before = self._reading, self._reading.last_taken
         try:
             # Mark the bad record as being processed. If `on_decode_error` produces records, such as a dead letter,
             # the bad record's offset is then committed only after those are stored.
-            reading.handed = error.record
+            reading.last_taken = error.record
             self._deserializer.reject(error)
         except BaseException:
-            reading.handed = before
+            reading.last_taken = before
             raise
-        reading.done = error.record
+        reading.last_processed = error.record
 
     def _decode(self, raws: Iterable[Record]) -> DecodeFailed | None:
         """Decode records up to the first bad one, and return its error.

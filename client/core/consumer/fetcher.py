@@ -516,7 +516,7 @@ class FetchCore:
 
     def _out_of_range(self, cursor: Cursor, error: OffsetOutOfRange, wire: pb.Error) -> None:
         reset = self.settings.reset
-        start = cursor.start if cursor.handed is None and not cursor.buffered else None
+        start = cursor.start if cursor.last_taken is None and not cursor.buffered else None
         # If no record has been received yet, look up the start offset again. Do not do so for "latest", because that
         # would skip the records appended since the first lookup.
         if start is not None and start != "latest":

@@ -40,7 +40,7 @@ class TransactionalPositions:
         return {
             cursor: Offset(given.offset + 1, given.leader_epoch)
             for cursor in cursors
-            if (given := cursor.reading.given) is not None and _has_progress(cursor)
+            if (given := cursor.reading.last_delivered) is not None and _has_progress(cursor)
         }
 
     def committed(self, positions: Mapping[Cursor, Offset], cursors: Iterable[Cursor]) -> None:
@@ -76,5 +76,5 @@ def _start(cursor: Cursor) -> Offset:
 
 
 def _has_progress(cursor: Cursor) -> bool:
-    given = cursor.reading.given
+    given = cursor.reading.last_delivered
     return given is not None and given.offset + 1 != _start(cursor).offset

@@ -41,7 +41,10 @@ def _warn(cls: type, fields: str) -> None:
 
 
 def _dropped(stored: Any, value: Any, *, renamed: bool = False) -> Iterator[tuple[type, set[str]]]:
-    """Where pydantic has `renamed` the fields of dataclasses, only their number tells."""
+    """Yield each class within `value` that has no place for some keys of `stored`, with those keys.
+
+    With an alias generator (`renamed`), the names of a dataclass's fields cannot be compared, so compare the counts.
+    """
     kind: Any = type(value)
     if hasattr(kind, "model_config"):
         renamed = bool(kind.model_config.get("alias_generator"))

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.api.context import MemoryPool, RequestContext
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
 from quorumlog.node.config.settings import NodeConfig
@@ -98,7 +98,7 @@ class Connections:
     def __init__(self, pool: MemoryPool) -> None:
         self._pool = pool
         self._tcp: dict[ClientConnection, None] = {}
-        self._grpc: dict[tuple[Account, str | None], ClientConnection] = {}
+        self._grpc: dict[tuple[MemoryAccount, str | None], ClientConnection] = {}
         self._count = 0
         self._prune_at = PRUNE_MIN
 
@@ -143,5 +143,5 @@ class Connections:
         self._prune_at = PRUNE_MIN + 2 * len(self._grpc)
 
 
-def _close(account: Account, _reason: str) -> None:
+def _close(account: MemoryAccount, _reason: str) -> None:
     account.closing = True

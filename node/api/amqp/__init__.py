@@ -6,13 +6,13 @@ from quorumlog.node.api.amqp.admin import AmqpAdminApi
 from quorumlog.node.api.amqp.session import AmqpSession
 from quorumlog.node.broker.amqp.cluster import require
 from quorumlog.node.broker.amqp.publisher import FAN_OUT_BYTES_MAX
-from quorumlog.node.broker.amqp.streams.cursor import Cursor
-from quorumlog.node.broker.consuming.subscription import Action, Delivery
+from quorumlog.node.broker.amqp.streams.cursor import StreamCursor
+from quorumlog.node.broker.consuming.subscription import Action, QueueDelivery
 from quorumlog.node.broker.consuming.subscription import Subscription as QueueSubscription
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.queues.log import NotLoaded
 
-Subscription: TypeAlias = QueueSubscription | Cursor
+Subscription: TypeAlias = QueueSubscription | StreamCursor
 """What a channel reads: a partition of a queue, or a stream."""
 
 __all__ = [
@@ -20,9 +20,9 @@ __all__ = [
     "Action",
     "AmqpAdminApi",
     "AmqpSession",
-    "Delivery",
     "NotLoaded",
     "Permit",
+    "QueueDelivery",
     "QueueSubscription",
     "Subscription",
     "require",

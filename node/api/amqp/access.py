@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error, from_rejection
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, from_rejection
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.route_permissions import Source, hide_maker, is_private, routes_by_name
-from quorumlog.node.amqp.routing import REPLY_TO, Delay, Queue, Routes, Target
+from quorumlog.node.amqp.routing import REPLY_TO, Delay, Queue, Routes, RouteTarget
 from quorumlog.node.api.authorization import Authorizer, Step
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext, RequestRejected
@@ -59,7 +59,7 @@ class AmqpAccess:
         """Check several steps. An operation without steps still needs some permission in the virtual host."""
         self.check("amqp_connect")
         if not steps:
-            self.check_vhost(Code.ACCESS_REFUSED)
+            self.check_vhost(ReplyCode.ACCESS_REFUSED)
         steps = [step for step in steps if not self._may_look_up(*step)]
         try:
             self._api.access.check_all(self._context, steps)
@@ -92,7 +92,7 @@ class AmqpAccess:
         policy = self._api.access.state.policy
         return policy.rabbitmq.has_tag(policy.names(self._context.principal or ""), "impersonator")
 
-    def check_vhost(self, code: Code) -> None:
+    def check_vhost(self, code: ReplyCode) -> None:
         """Fail with this code if the user has no permission in the virtual host."""
         if not self._api.access.allows_vhost(self._context, self._vhost):
             error = self._api.access.refuse(self._context, [self._step("describe_exchange", "amq.direct")])
@@ -185,7 +185,7 @@ class AmqpAccess:
         if maker and self._context.token is not None:
             error = await Callback[pb.Error | None](partial(self._api.tokens.users.record, self._context))
             if error is not None:
-                raise from_error(error, Code.INTERNAL_ERROR if error.retriable else Code.PRECONDITION_FAILED)
+                raise from_error(error, ReplyCode.INTERNAL_ERROR if error.retriable else ReplyCode.PRECONDITION_FAILED)
 
     def destination_steps(self, binding: pb.AmqpBinding) -> list[Step]:
         """Writing to a binding's destination."""
@@ -218,13 +218,13 @@ class AmqpAccess:
                 if len(key) <= KEY_BYTES_MAX:
                     self._published.add((exchange, key))
 
-    def named_destinations(self, exchange: str, message: Message, keys: list[bytes]) -> None:
+    def named_destinations(self, exchange: str, message: AmqpMessage, keys: list[bytes]) -> None:
         """After `publish`: a user with patterns cannot borrow the ACLs of whoever made a route further on."""
         if self._has_patterns:
             for target in self._routes.named_outside_amqp(self._vhost, exchange, message, keys):
                 self.check_all(self.route_steps("" if isinstance(target, Queue) else TOPICS_EXCHANGE, target.name))
 
-    def topics(self, targets: Iterable[Target]) -> None:
+    def topics(self, targets: Iterable[RouteTarget]) -> None:
         """Check the topics that a message has reached through a binding to ql.topics."""
         for target in targets:
             if isinstance(target, Delay):

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error, refused, refusing_invalid
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, refused, refusing_invalid
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.routing import find_definition
 from quorumlog.node.api.amqp.access import AmqpAccess, visible_topology
 from quorumlog.node.api.amqp.session import AmqpSession
@@ -93,8 +93,8 @@ class AmqpAdminApi:
             try:
                 await cluster.metadata.current(TIMEOUT_SECONDS)
                 if vhost not in cluster.catalogue.amqp.vhosts:
-                    AmqpAccess(self._api, context, vhost, cluster.routes).check_vhost(Code.ACCESS_REFUSED)
-                    raise AmqpError(Code.NOT_FOUND, f"vhost {vhost!r} not found")
+                    AmqpAccess(self._api, context, vhost, cluster.routes).check_vhost(ReplyCode.ACCESS_REFUSED)
+                    raise AmqpError(ReplyCode.NOT_FOUND, f"vhost {vhost!r} not found")
                 return await operation(session, cluster)
             finally:
                 await session.close()
@@ -167,7 +167,7 @@ async def _publish(request: pb.PublishAmqpRequest, session: AmqpSession, cluster
         raise refused(f"a body has at most {session.body_bytes_max} bytes, and its properties {TABLE_BYTES_MAX}")
     with refusing_invalid():
         properties = decode_properties(encoded)
-    message = Message(_short(request.exchange.encode()), _short(request.routing_key), encoded, properties, body)
+    message = AmqpMessage(_short(request.exchange.encode()), _short(request.routing_key), encoded, properties, body)
     message.accept_from(session.sender_of(message), keys := message.routing_keys())
     while (targets := session.route(message, keys, began)) is None:
         await session.sync(began)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.contact import CUT_OFF_SECONDS
@@ -67,4 +67,4 @@ class CutOffGuard:
             self._send_away(self._error())
 
     def _error(self) -> AmqpError:
-        return AmqpError(Code.CONNECTION_FORCED, f"{self._contact.explain()}: connect to another node")
+        return AmqpError(ReplyCode.CONNECTION_FORCED, f"{self._contact.explain()}: connect to another node")

@@ -10,10 +10,10 @@ from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.arguments import log_unapplied, set_exchange_arguments, set_queue_arguments
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.equivalence import check_same_queue
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error, not_found
-from quorumlog.node.amqp.message import BODY_BYTES_MAX, OLD_BODY_BYTES_MAX, Message
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, not_found
+from quorumlog.node.amqp.message import BODY_BYTES_MAX, OLD_BODY_BYTES_MAX, AmqpMessage
 from quorumlog.node.amqp.policies import check_policy
-from quorumlog.node.amqp.routing import REPLY_TO, Queue, Target, vhost_tag
+from quorumlog.node.amqp.routing import REPLY_TO, Queue, RouteTarget, vhost_tag
 from quorumlog.node.amqp.stream_consumers import StreamOptions
 from quorumlog.node.api.activity.connections import holder_name
 from quorumlog.node.api.amqp.access import AmqpAccess
@@ -24,7 +24,7 @@ from quorumlog.node.api.quotas import UserLimiter, limiter_of
 from quorumlog.node.broker.amqp.cluster import Abandoned
 from quorumlog.node.broker.amqp.direct import DirectConsumer, DirectSubscription, Take, Write
 from quorumlog.node.broker.amqp.publisher import RunDone
-from quorumlog.node.broker.amqp.streams.cursor import Cursor
+from quorumlog.node.broker.amqp.streams.cursor import StreamCursor
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
@@ -55,7 +55,7 @@ def _request(
     """Give each call a permit of its own. The checks that the method makes then follow it through every wait."""
 
     def run(session: AmqpSession, /, *arguments: P.args, **keywords: P.kwargs) -> Awaitable[T]:
-        permit = session._access.permit(partial(session._access.check_vhost, Code.ACCESS_REFUSED))
+        permit = session._access.permit(partial(session._access.check_vhost, ReplyCode.ACCESS_REFUSED))
         return session._cluster.within(permit, method(session, *arguments, **keywords))
 
     return run
@@ -99,7 +99,7 @@ class AmqpSession:
         if not self._api.access.is_current(self._context):
             self._access.check("amqp_connect")
         if self._reply_addresses:
-            self._access.check_vhost(Code.NOT_ALLOWED)
+            self._access.check_vhost(ReplyCode.NOT_ALLOWED)
 
     def check_consumer(self, queue: Queue) -> None:
         """Fail if a running consumer has lost its permission."""
@@ -155,10 +155,10 @@ class AmqpSession:
             self._context, self.vhost
         ):
             await self._cluster.metadata.current(TIMEOUT_SECONDS)
-        self._access.check_vhost(Code.NOT_ALLOWED)
+        self._access.check_vhost(ReplyCode.NOT_ALLOWED)
         if self.vhost not in self._catalogue.amqp.vhosts:
             hint = with_name("create it: quorumlog amqp create-vhost NAME", self.vhost)
-            raise AmqpError(Code.NOT_ALLOWED, f"vhost {self.vhost!r} not found; {hint}")
+            raise AmqpError(ReplyCode.NOT_ALLOWED, f"vhost {self.vhost!r} not found; {hint}")
 
     async def close(self) -> None:
         """Delete the connection's exclusive queues."""
@@ -176,7 +176,7 @@ class AmqpSession:
 
     def _check_upgraded(self, feature: str, level: FeatureLevel = FeatureLevel.AMQP_EXTENSIONS) -> None:
         if (error := self._catalogue.require(level, feature)) is not None:
-            raise from_error(error, Code.PRECONDITION_FAILED)
+            raise from_error(error, ReplyCode.PRECONDITION_FAILED)
 
     @_request
     async def set_policy(self, policy: pb.AmqpPolicy) -> None:
@@ -271,7 +271,9 @@ class AmqpSession:
 
     def _locked(self, name: str) -> AmqpError:
         message = f"cannot obtain exclusive access to locked queue {name!r} in vhost {self.vhost!r}"
-        return AmqpError(Code.RESOURCE_LOCKED, f"{message}: another connection owns it, or the exclusive flag differs")
+        return AmqpError(
+            ReplyCode.RESOURCE_LOCKED, f"{message}: another connection owns it, or the exclusive flag differs"
+        )
 
     def _with_default_type(self, wanted: pb.AmqpQueue, arguments: bytes, exclusive: bool) -> bytes:
         """The virtual host's default is only for queues that can be quorum queues."""
@@ -289,7 +291,7 @@ class AmqpSession:
         If `wanted` has no name, it is given one.
         """
         if wanted.name.startswith("amq."):
-            raise AmqpError(Code.ACCESS_REFUSED, f"queue name {wanted.name!r} contains reserved prefix 'amq.*'")
+            raise AmqpError(ReplyCode.ACCESS_REFUSED, f"queue name {wanted.name!r} contains reserved prefix 'amq.*'")
         cluster = self._cluster
         name = wanted.name or self.new_name(SERVER_NAMED)
         wanted.vhost = self.vhost
@@ -379,16 +381,16 @@ class AmqpSession:
             return 0
         if (if_unused and counts.consumers) or (if_empty and counts.messages):
             why = "in use" if if_unused and counts.consumers else "not empty"
-            raise AmqpError(Code.PRECONDITION_FAILED, f"queue {name!r} in vhost {self.vhost!r} {why}")
+            raise AmqpError(ReplyCode.PRECONDITION_FAILED, f"queue {name!r} in vhost {self.vhost!r} {why}")
         await self._cluster.change(AmqpRequest(delete_queues=pb.AmqpTopology(queues=[queue.definition])))
         return counts.messages
 
-    def sender_of(self, message: Message) -> str | None:
+    def sender_of(self, message: AmqpMessage) -> str | None:
         """The user-id that the message may carry."""
         claimed = message.properties.get("user-id")
         return to_text(claimed) if claimed is not None and self._access.may_impersonate() else self._context.principal
 
-    def route(self, message: Message, keys: list[bytes], received_at: float) -> list[Target] | None:
+    def route(self, message: AmqpMessage, keys: list[bytes], received_at: float) -> list[RouteTarget] | None:
         """A message's targets. None if they may be out of date: `sync`, then ask again."""
         name = to_text(message.exchange)
         self._access.publish(name, keys, self._catalogue)
@@ -397,7 +399,7 @@ class AmqpSession:
         exchange = self._catalogue.amqp.exchanges.get((self.vhost, name))
         if exchange is not None and exchange.definition.internal:
             raise AmqpError(
-                Code.ACCESS_REFUSED, f"cannot publish to internal exchange {name!r} in vhost {self.vhost!r}"
+                ReplyCode.ACCESS_REFUSED, f"cannot publish to internal exchange {name!r} in vhost {self.vhost!r}"
             )
         if targets := self._cluster.routes.route(self.vhost, name, message, keys):
             self._check_targets(name, message, keys, targets)
@@ -410,15 +412,17 @@ class AmqpSession:
             raise not_found("exchange", self.vhost, name)
         return []
 
-    def _check_targets(self, exchange: str, message: Message, keys: list[bytes], targets: list[Target]) -> None:
+    def _check_targets(
+        self, exchange: str, message: AmqpMessage, keys: list[bytes], targets: list[RouteTarget]
+    ) -> None:
         if exchange and exchange != TOPICS_EXCHANGE and self._api.access.enabled:
             self._access.topics(targets)
             self._access.named_destinations(exchange, message, keys)
 
-    def publish_permit(self, message: Message, keys: list[bytes], targets: list[Target]) -> Permit:
+    def publish_permit(self, message: AmqpMessage, keys: list[bytes], targets: list[RouteTarget]) -> Permit:
         """The permit of a publish. Call it right after `route`."""
         # A copy of the body waits in the record, and only that one is counted.
-        head = Message(message.exchange, message.routing_key, b"", message.properties, b"")
+        head = AmqpMessage(message.exchange, message.routing_key, b"", message.properties, b"")
 
         def check() -> None:
             self._access.publish(exchange := to_text(head.exchange), keys, self._catalogue)
@@ -435,19 +439,19 @@ class AmqpSession:
             self.cut_off.waiting_publishes -= 1
 
     def publish(
-        self, targets: list[Target], record: pb.Record, channel: int, permit: Permit, done: Reply[pb.Error | None]
+        self, targets: list[RouteTarget], record: pb.Record, channel: int, permit: Permit, done: Reply[pb.Error | None]
     ) -> None:
         """Store a record in the targets that `route` gave. `done` is called later, after the commits."""
         drained = {target for target in targets if target.node_id and self._drains(target)}
         self._service.publisher.publish(targets, record, self.connection_id + channel, done, drained, permit)
 
     def publish_run(
-        self, target: Target, records: list[pb.Record], channel: int, permit: Permit, done: RunDone
+        self, target: RouteTarget, records: list[pb.Record], channel: int, permit: Permit, done: RunDone
     ) -> None:
         """Like `publish`, for several small records to one replicated target."""
         self._service.publisher.publish_run(target, records, self.connection_id + channel, done, permit)
 
-    def _drains(self, target: Target) -> bool:
+    def _drains(self, target: RouteTarget) -> bool:
         return isinstance(target, Queue) and (
             target.definition.connection_id == self.connection_id or target.definition.queue_id in self._transient_read
         )
@@ -510,17 +514,21 @@ class AmqpSession:
             self._transient_read = (existing & self._transient_read) | {queue.definition.queue_id}
         return added
 
-    def read_stream(self, queue: Queue, options: StreamOptions, notify: Reply[Cursor]) -> Cursor:
+    def read_stream(self, queue: Queue, options: StreamOptions, notify: Reply[StreamCursor]) -> StreamCursor:
         """Like `subscribe`, for a stream."""
-        cursor = Cursor(self._cluster, self._service.stream_fetches, queue, options, self._context.reservation, notify)
+        cursor = StreamCursor(
+            self._cluster, self._service.stream_fetches, queue, options, self._context.reservation, notify
+        )
         self._broker.parts.subscriptions.readers.append(cursor)
         return cursor
 
-    def allow_direct_delivery(self, source: Subscription | Cursor, no_ack: bool, take: Take, write: Write) -> None:
+    def allow_direct_delivery(
+        self, source: Subscription | StreamCursor, no_ack: bool, take: Take, write: Write
+    ) -> None:
         """Let messages bypass the inbox, where the source can do that."""
         if isinstance(source, DirectSubscription):
             self._service.direct.add(DirectConsumer(source, no_ack, take, write))
-        elif isinstance(source, Cursor):
+        elif isinstance(source, StreamCursor):
             source.send_direct = partial(self._service.direct.send, take, write)
 
     def add_unread(self, size_bytes: int) -> None:
@@ -541,7 +549,7 @@ class AmqpSession:
     def open_reply_address(self, deliver: Reply[pb.Record]) -> str:
         """Receive direct replies at a new address."""
         self._access.check("inbox")
-        self._access.check_vhost(Code.ACCESS_REFUSED)
+        self._access.check_vhost(ReplyCode.ACCESS_REFUSED)
         address = self.new_name(f"{REPLY_TO}.{self._cluster.node_id}.") + f".{vhost_tag(self.vhost)}"
         self._reply_addresses.add(address)
         self._service.server.reply_consumers[address] = deliver

@@ -21,7 +21,7 @@ class _Redirect(NamedTuple):
     at: float
 
 
-class Redirects:
+class FollowerRedirects:
     """Which partitions the leader has sent one connection to a follower for.
 
     Only the consumer knows whether it can reach that follower. Redirecting it on every return could stop it for good.

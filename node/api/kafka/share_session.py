@@ -160,7 +160,7 @@ class ShareSession:
             elif stream.dispatcher.closed:
                 on_result(pb.WorkResponse(error=make_error(pb.NOT_YET_AVAILABLE, "the queue has failed")))
             else:
-                call = calls.Call(stream.dispatcher, pb.WorkResponse(), on_result)
+                call = calls.DispatcherCall(stream.dispatcher, pb.WorkResponse(), on_result)
                 call.after_commit(call.answer)
 
     def begin_fetch(self, fetcher: object, records_max: int, bytes_max: int, on_news: Callable[[], None]) -> None:

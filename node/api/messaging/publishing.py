@@ -8,7 +8,7 @@ from math import inf
 from quorumlog.node.api.client_api import Cancel, ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.dead_letters import refuse_false_origin
-from quorumlog.node.broker.produce.publishing import Publisher
+from quorumlog.node.broker.produce.publishing import PublishCaller
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.messaging_pb2 import PublishRequest
 
@@ -27,5 +27,5 @@ def publish(
     """
     with api.serving(context, "produce", request.topic) as broker:
         check = partial(refuse_false_origin, api.access, context, broker.catalogue)
-        publisher = Publisher(context.principal or "", check, traceparent)
+        publisher = PublishCaller(context.principal or "", check, traceparent)
         return broker.parts.publishing.publish(request, publisher, seconds, done)

@@ -17,7 +17,7 @@ from quorumlog.node.api.messaging.responses import numbers_of, response_for
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import Action, Subscription
-from quorumlog.node.broker.consuming.window import Unsettled, Window
+from quorumlog.node.broker.consuming.window import UnsettledMessage, Window
 from quorumlog.node.broker.core.resources.request_memory import no_room
 from quorumlog.node.broker.share_groups.stream_members import HEARTBEAT_SECONDS as MEMBER_SECONDS
 from quorumlog.node.containment import RequestOwner
@@ -395,7 +395,7 @@ class ConsumeStream:
             consumer.timeout_ms = self._timeout_ms(window.partitions[0].queue)
             yield consumer, map(self._job, window.unsettled.values())
 
-    def _job(self, one: Unsettled) -> ap.Job:
+    def _job(self, one: UnsettledMessage) -> ap.Job:
         job = ap.Job(partition=one.source.partition, offset=one.delivery.offset, attempt=one.delivery.attempt)
         job.held_seconds = self._broker.clock.now() - one.since
         return job

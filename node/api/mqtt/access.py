@@ -8,7 +8,6 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.api.refusals import Refusal
 from quorumlog.node.broker.mqtt.uplink import explain
-from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt.windows import is_bridge_state
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.security.mqtt_rights import ALL, NONE, mqtt_acls, rights_of
@@ -17,6 +16,7 @@ from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, overlap, shared_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.oidc.names import group_principal
 
 OPERATION: Final = "mqtt_connect"
@@ -71,8 +71,10 @@ class TopicAccess:
         if not access.enabled or context.login == RECOVERY_LOGIN:
             self.read = self.write = ALL
         else:
-            self.read = rights_of(access.state.policy, context.principal or "", "read", MESSAGES, self._client_id)
-            self.write = rights_of(access.state.policy, context.principal or "", "write", MESSAGES, self._client_id)
+            self.read = rights_of(access.state.policy, context.principal or "", "read", MQTT_MESSAGES, self._client_id)
+            self.write = rights_of(
+                access.state.policy, context.principal or "", "write", MQTT_MESSAGES, self._client_id
+            )
 
     def groups(self) -> list[str]:
         """Those of the client's token that have ACLs."""
@@ -108,7 +110,7 @@ class TopicAccess:
         access.audit.refusal(
             self._context, "denied", operation=operation, resource=f"{MQTT_TOPIC}:{shown}", needs=needs
         )
-        denies = policy.denies(principal, needs, "topic", MESSAGES) + [
+        denies = policy.denies(principal, needs, "topic", MQTT_MESSAGES) + [
             acl
             for acl, its in mqtt_acls(policy, principal, needs, self._client_id)
             if acl.deny and (acl.name == WILDCARD or overlap(its, name))

@@ -10,13 +10,14 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.mqtt.reading import ask_leader
 from quorumlog.node.broker.mqtt.retained_admin import clear_retained, list_retained
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.mqtt_topics import MESSAGES, is_marked, refuse_use
+from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_use
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.mqtt_filters import is_filter
 from quorumlog.node.util.tasks import Refused, check, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.relay_pb2 import Request
 
 
@@ -69,7 +70,7 @@ class MqttAdminApi:
                 return ma.ListRetainedResponse()
             return await list_retained(await broker.parts.mqtt.current_hub(), request)
 
-        with self._api.serving(context, "list_mqtt_retained", MESSAGES) as broker:
+        with self._api.serving(context, "list_mqtt_retained", MQTT_MESSAGES) as broker:
             broker.answer(ma.ListRetainedResponse, answer(), reply)
 
     def clear_retained(
@@ -89,7 +90,7 @@ class MqttAdminApi:
                 self._audit(context, "mqtt_retained_cleared", request.selector, response.cleared)
             return response
 
-        with self._api.serving(context, "clear_mqtt_retained", MESSAGES) as broker:
+        with self._api.serving(context, "clear_mqtt_retained", MQTT_MESSAGES) as broker:
             broker.answer(ma.ClearRetainedResponse, answer(), reply)
 
     def _audit(
@@ -103,14 +104,14 @@ async def _topic_with_sessions(broker: Broker) -> Topic | None:
     """None if the cluster has no sessions: before its first client, and as a mirror. Raises Refused."""
     await broker.context.metadata.current()
     check(broker.catalogue.require(FeatureLevel.MQTT_FLEETS, "listing or ending MQTT sessions"))
-    topic = broker.catalogue.topics.get(MESSAGES)
+    topic = broker.catalogue.topics.get(MQTT_MESSAGES)
     return topic if topic is not None and refuse_use(topic) is None else None
 
 
 async def _has_retained(broker: Broker) -> bool:
     """Whether the cluster may have retained messages. Raises Refused if they cannot be read yet."""
     await broker.context.metadata.current()
-    topic = broker.catalogue.topics.get(MESSAGES)
+    topic = broker.catalogue.topics.get(MQTT_MESSAGES)
     if topic is None or not is_marked(topic):
         return False
     if (refusal := refuse_use(topic)) is not None:  # that lasts too long to retry

@@ -16,7 +16,7 @@ from quorumlog.node.mqtt.wire import MqttError
 
 
 @dataclass(slots=True, eq=False)
-class Client:
+class MqttClientState:
     """`wake` asks the listener for a turn. It must not call back."""
 
     api: ClientApi

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.api.mqtt.client import Client
-from quorumlog.node.api.mqtt.line import Line, Place
+from quorumlog.node.api.mqtt.client import MqttClientState
+from quorumlog.node.api.mqtt.ordered_replies import OrderedReplies, PendingReply
 from quorumlog.node.api.quotas import limiter_of
-from quorumlog.node.broker.mqtt.shares import Member
+from quorumlog.node.broker.mqtt.shares import SharedSubscriber
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
-from quorumlog.node.metadata.mqtt_topics import MESSAGES
-from quorumlog.node.mqtt.flights import Delivery, Flights
+from quorumlog.node.mqtt.flights import Flights, MqttDelivery
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Ack
 from quorumlog.node.mqtt.walks import WALK_BYTES
 from quorumlog.node.mqtt.wire import V5, MqttError, Reason, protocol_error, unknown_packet_id
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import mqtt_pb2 as mq
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.quotas import FETCH_BYTES
 
 TURN_BYTES: Final = 64 << 10
@@ -33,15 +33,15 @@ _DUP: Final = 8
 class Deliverer:
     """For QoS 2, a persistent session stores each step before the client learns of it."""
 
-    def __init__(self, client: Client, window: int, progress: mq.Progress) -> None:
+    def __init__(self, client: MqttClientState, window: int, progress: mq.Progress) -> None:
         is_level_12 = client.is_persistent and not client.resumes_exactly
         self.flights = Flights(window, progress, is_level_12=is_level_12)
         self.subscriber = Subscriber(client.hub, client.key, self.flights, client.wake)
-        self.members: dict[bytes, Member] = {}
+        self.members: dict[bytes, SharedSubscriber] = {}
         """The client's shared subscriptions by name, the one that has waited longest first."""
         self._client = client
-        self._line = Line(client.output)
-        self._unsaved: list[Place] | None = None
+        self._replies = OrderedReplies(client.output)
+        self._unsaved: list[PendingReply] | None = None
         """What waits for the next report of progress; None while none is queued."""
         self._released: list[int] = []
         """Packet ids of the client's own messages, which the next report tells the session to forget."""
@@ -50,7 +50,7 @@ class Deliverer:
         self._counted_bytes = 0
         """What the connection's reservation holds for deliveries."""
         for packet_id in self.flights.releasing:
-            self._line.send(client.encoder.ack(PUBREL, packet_id))
+            self._replies.send(client.encoder.ack(PUBREL, packet_id))
 
     def send(self, *, writable: bool) -> bool:
         """Add to the client's output. Returns whether it waits for memory or its quota, which must be polled."""
@@ -69,7 +69,7 @@ class Deliverer:
                 limiter.charge(FETCH_BYTES, sent_bytes)
         for packet_id in flights.give_up_below(self.subscriber.next_offset) if flights.inherited else ():
             self._send_after_save(client.encoder.ack(PUBREL, packet_id))
-        self._line.flush()
+        self._replies.flush()
         self._count_memory()
         return polls
 
@@ -79,7 +79,7 @@ class Deliverer:
         sent_bytes = 0
         now_ms = self._client.hub.context.clock.wall_ms()
         for _ in range(TURN_MESSAGES):
-            if self._line.size_bytes >= HELD_BYTES_MAX or not (flights.room or subscriber.owed_bytes):
+            if self._replies.size_bytes >= HELD_BYTES_MAX or not (flights.room or subscriber.owed_bytes):
                 return sent_bytes
             if (delivery := subscriber.peek()) is not None:
                 delivery.qos = 2 if flights.was_begun(delivery.offset) else delivery.qos
@@ -96,14 +96,14 @@ class Deliverer:
         self._client.wake()
         return sent_bytes
 
-    def _next_shared(self) -> Delivery | None:
+    def _next_shared(self) -> MqttDelivery | None:
         for name, member in self.members.items() if self.flights.room else ():
             if (delivery := member.take()) is not None:
                 self.members[name] = self.members.pop(name)  # the others come first next time
                 return delivery
         return None
 
-    def _deliver(self, delivery: Delivery, packet_id: int, now_ms: int) -> int:
+    def _deliver(self, delivery: MqttDelivery, packet_id: int, now_ms: int) -> int:
         """Returns the bytes that it has sent."""
         client = self._client
         message = delivery.message
@@ -125,8 +125,8 @@ class Deliverer:
         else:
             self._note_progress()
         if packet:
-            client.hub.context.delivered[MESSAGES] += delivery.on_done is None  # a queue counts its own
-            (self._send_after_save if delivery.qos == 2 else self._line.send)(packet)
+            client.hub.context.delivered[MQTT_MESSAGES] += delivery.on_done is None  # a queue counts its own
+            (self._send_after_save if delivery.qos == 2 else self._replies.send)(packet)
         return len(packet)
 
     def _is_short_of_memory(self) -> bool:
@@ -138,7 +138,7 @@ class Deliverer:
         memory = self._client.context.reservation
         if subscriber.owed_bytes and self._is_short_of_memory():
             subscriber.shed()
-        waiting_bytes = subscriber.owed_bytes + WALK_BYTES * subscriber.walks + self._line.size_bytes
+        waiting_bytes = subscriber.owed_bytes + WALK_BYTES * subscriber.walks + self._replies.size_bytes
         if added_bytes := waiting_bytes + self.flights.size_bytes - self._counted_bytes:
             self._counted_bytes += added_bytes
             memory.hold(added_bytes)
@@ -156,7 +156,7 @@ class Deliverer:
         if kind == PUBCOMP:
             self.flights.releasing.pop(packet_id, None)
         elif kind == PUBREC and not failed and not self.flights.knows(packet_id):  # so that the client frees the id
-            self._line.send(self._client.encoder.ack(PUBREL, packet_id, unknown_packet_id(packet_id)))
+            self._replies.send(self._client.encoder.ack(PUBREL, packet_id, unknown_packet_id(packet_id)))
         elif self.flights.on_ack(packet_id, failed=failed) and (packet_id in self.flights.releasing):
             self._send_after_save(self._client.encoder.ack(PUBREL, packet_id))
             if self.flights.is_overfull:
@@ -170,16 +170,16 @@ class Deliverer:
 
     def _send_after_save(self, packet: bytes) -> None:
         if self._client.is_persistent:
-            self._save(self._line.hold(packet))
+            self._save(self._replies.hold(packet))
         else:
-            self._line.send(packet)
+            self._replies.send(packet)
 
-    def save_release(self, place: Place, packet_id: int) -> None:
-        """See `Publisher`."""
+    def save_release(self, reply: PendingReply, packet_id: int) -> None:
+        """See `MqttPublisher`."""
         self._released.append(packet_id)
-        self._save(place)
+        self._save(reply)
 
-    def _save(self, place: Place | None = None) -> None:
+    def _save(self, reply: PendingReply | None = None) -> None:
         """One report covers all that happens until it is sent."""
         client = self._client
 
@@ -190,17 +190,17 @@ class Deliverer:
         def on_saved(answer: Answer) -> None:
             if answer.outcome != mq.DONE:
                 client.end(taken_over())
-            elif places:
-                for one in places:
+            elif pending:
+                for one in pending:
                     one.is_ready = True
                 client.wake()
 
-        places: list[Place] = [] if place is None else [place]
+        pending: list[PendingReply] = [] if reply is None else [reply]
         if self._unsaved is None:
-            self._unsaved = places
+            self._unsaved = pending
             client.hub.uplink.call(make, on_saved)
         else:
-            self._unsaved += places
+            self._unsaved += pending
 
     def _progress(self) -> mq.Progress:
         if self._last_progress is not None:

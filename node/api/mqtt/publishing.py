@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from quorumlog.node.api.mqtt.client import Client
-from quorumlog.node.api.mqtt.line import Line, Place
-from quorumlog.node.broker.mqtt.uplink import RECORD_BYTES, Write
+from quorumlog.node.api.mqtt.client import MqttClientState
+from quorumlog.node.api.mqtt.ordered_replies import OrderedReplies, PendingReply
+from quorumlog.node.broker.mqtt.uplink import RECORD_BYTES, HubWrite
 from quorumlog.node.mqtt.messages import checksum_of, sender_tag, to_record
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, Publish
 from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_error, unknown_packet_id
@@ -29,22 +29,24 @@ class _Unanswered(NamedTuple):
 
     qos: int
     packet_id: int
-    places: list[Place]
+    pending: list[PendingReply]
     """Its acknowledgement, and those of its repeats."""
 
 
-class Publisher:
-    """`save(place, packet_id)` makes a packet ready once the session has forgotten that id."""
+class MqttPublisher:
+    """`save(reply, packet_id)` makes a packet ready once the session has forgotten that id."""
 
-    def __init__(self, client: Client, received: dict[int, int], save: Callable[[Place, int], None]) -> None:
+    def __init__(
+        self, client: MqttClientState, received: dict[int, int], save: Callable[[PendingReply, int], None]
+    ) -> None:
         self.marks_own = False
         """Whether its messages get a header for No Local: it has subscribed with that, or is a bridge."""
-        self.replies = Line(client.output)
+        self.replies = OrderedReplies(client.output)
         self._client = client
         self._save = save
         self._received = received
         """By packet id: the checksum of each message with QoS 2 that awaits PUBREL, or 0 if it is unknown."""
-        self._writes: dict[Write, _Unanswered] = {}
+        self._writes: dict[HubWrite, _Unanswered] = {}
         """Oldest first."""
         self._pending_bytes = 0
         """The size of the records in `_writes`."""
@@ -73,9 +75,9 @@ class Publisher:
         sender = sender_tag(client.key, publish.topic) if self.marks_own else b""
         record = to_record(publish, sender, owner=client.owner if publish.retain else b"")
         stored_id = packet_id if qos == 2 and client.is_persistent else 0
-        write = Write(client.number, record, record.ByteSize(), stored_id, checksum, self._on_done)
-        places = [self.replies.hold(client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id))] if qos else []
-        self._writes[write] = _Unanswered(qos, packet_id, places)
+        write = HubWrite(client.number, record, record.ByteSize(), stored_id, checksum, self._on_done)
+        pending = [self.replies.hold(client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id))] if qos else []
+        self._writes[write] = _Unanswered(qos, packet_id, pending)
         self._add_pending(write, 1)
         if qos == 2:
             self._received[packet_id] = checksum
@@ -92,7 +94,7 @@ class Publisher:
         packet = self._client.encoder.ack(PUBREC, packet_id)
         for unanswered in reversed(self._writes.values()):
             if unanswered.qos == 2 and unanswered.packet_id == packet_id:
-                unanswered.places.append(self.replies.hold(packet))
+                unanswered.pending.append(self.replies.hold(packet))
                 return
         self.replies.send(packet)
 
@@ -110,20 +112,20 @@ class Publisher:
         for write in self._writes:
             write.refusal = write.refusal or self._client.access.refuse_publish(write.record.key)
 
-    def _add_pending(self, write: Write, sign: int) -> None:
+    def _add_pending(self, write: HubWrite, sign: int) -> None:
         self._pending_bytes += sign * write.size_bytes
         self._client.context.reservation.hold(sign * (WRITE_BYTES + 2 * write.size_bytes))
 
-    def _on_done(self, write: Write, error: MqttError | None) -> None:
+    def _on_done(self, write: HubWrite, error: MqttError | None) -> None:
         is_oldest = write is next(iter(self._writes))
         client = self._client
-        qos, packet_id, places = self._writes.pop(write)
+        qos, packet_id, pending = self._writes.pop(write)
         self._add_pending(write, -1)
         if error is not None and qos == 2 and self._received.get(packet_id) == write.checksum:
             del self._received[packet_id]
         if error is None:
-            for place in places:
-                place.is_ready = True
+            for reply in pending:
+                reply.is_ready = True
         elif not qos or client.encoder.version != V5 or error.reason not in _IN_PUBACK:
             client.end(error)  # the only way to tell it
             for later in self._writes if is_oldest else ():  # they would overtake its resend
@@ -131,9 +133,9 @@ class Publisher:
         else:
             client.count_refusal("publish", error)
             packet = client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id, error)
-            for place in places:
-                place.packet = packet
-                place.is_ready = True
+            for reply in pending:
+                reply.packet = packet
+                reply.is_ready = True
         client.wake()
 
     def release(self, packet_id: int) -> None:
@@ -148,18 +150,20 @@ class Publisher:
             self.replies.send(packet)
 
 
-def refuse_message(client: Client, publish: Publish, size_bytes: int) -> MqttError | None:
+def refuse_message(client: MqttClientState, publish: Publish, size_bytes: int) -> MqttError | None:
     """Why a message or a will is not taken. `size_bytes` is that of its record."""
     hub = client.hub
     if (denial := client.access.refuse_publish(publish.topic)) is not None:
         return denial
     if size_bytes + RECORD_BYTES > hub.uplink.size_bytes_max:
         text = f"a message of {size_bytes} bytes to {publish.topic[:60].decode(errors='replace')!r} is too large"
-        return MqttError(Reason.PACKET_TOO_LARGE, f"{text}: raise max.message.bytes of topic {hub.topics[0].name!r}")
+        return MqttError(
+            Reason.PACKET_TOO_LARGE, f"{text}: raise max.message.bytes of topic {hub.messages_topic.name!r}"
+        )
     return None
 
 
-def _refuse_publish(client: Client, publish: Publish, size_bytes: int) -> MqttError | None:
+def _refuse_publish(client: MqttClientState, publish: Publish, size_bytes: int) -> MqttError | None:
     """Like `refuse_message`, but for no will: a retained message also needs memory."""
     refusal = refuse_message(client, publish, size_bytes)
     if refusal is not None or not publish.retain:

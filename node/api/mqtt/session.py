@@ -10,17 +10,16 @@ from quorumlog.node.api.authorization import StreamGuard
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.mqtt.access import OPERATION, TopicAccess, from_error
-from quorumlog.node.api.mqtt.client import Client
+from quorumlog.node.api.mqtt.client import MqttClientState
 from quorumlog.node.api.mqtt.delivering import Deliverer
-from quorumlog.node.api.mqtt.publishing import ALIASES_MAX, RECEIVE_MAX, Publisher, refuse_message
+from quorumlog.node.api.mqtt.publishing import ALIASES_MAX, RECEIVE_MAX, MqttPublisher, refuse_message
 from quorumlog.node.api.quotas import admit_connection
-from quorumlog.node.broker.mqtt.shares import Shares
+from quorumlog.node.broker.mqtt.shares import SharedSubscriptions
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.filter_memory import FREE_FILTERS, FilterRoom
 from quorumlog.node.mqtt.messages import to_record
@@ -42,6 +41,7 @@ from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_filter, shared_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
+from quorumlog.proto.names import MQTT_MESSAGES
 
 CLIENT_ID_BYTES_MAX: Final = 1024
 STEP_FILTERS: Final = 1000
@@ -84,16 +84,16 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
         expiry_seconds = 0 if connect.clean else broker.config.mqtt_session_expiry_seconds
     encoder = Encoder(connect.version, connect.properties)
     access = TopicAccess(api, context, client_id.decode())
-    client = Client(api, context, hub, number, client_id, key, expiry_seconds > 0, encoder, access, wake)
+    client = MqttClientState(api, context, hub, number, client_id, key, expiry_seconds > 0, encoder, access, wake)
     return MqttSession(client, expiry_seconds, broker.parts.mqtt.shares)
 
 
 class MqttSession:
     """The listener calls it within `ClientApi.working`, and awaits one of its coroutines at a time."""
 
-    def __init__(self, client: Client, expiry_seconds: int, shares: Shares) -> None:
+    def __init__(self, client: MqttClientState, expiry_seconds: int, shares: SharedSubscriptions) -> None:
         self.client = client
-        self.publisher: Publisher | None = None
+        self.publisher: MqttPublisher | None = None
         self.deliverer: Deliverer | None = None
         """Both are set once the session is claimed."""
         self._expiry_seconds = expiry_seconds
@@ -189,7 +189,7 @@ class MqttSession:
         """The largest packet in bytes, by each setting that limits it."""
         hub = self.client.hub
         return {
-            f"max.message.bytes of topic {MESSAGES!r}": max(packets.PACKET_BYTES_MIN, hub.uplink.size_bytes_max),
+            f"max.message.bytes of topic {MQTT_MESSAGES!r}": max(packets.PACKET_BYTES_MIN, hub.uplink.size_bytes_max),
             "request_bytes_max": max(packets.PACKET_BYTES_MIN, budgets_of(hub.context.config).request_bytes),
         }
 
@@ -227,7 +227,7 @@ class MqttSession:
         is_raised |= bool(self._last_walk or progress.done_bounds or progress.displaced)
         client.resumes_exactly = client.is_persistent and is_raised
         self.deliverer = Deliverer(client, window, progress)
-        self.publisher = Publisher(client, received_in(stored), self.deliverer.save_release)
+        self.publisher = MqttPublisher(client, received_in(stored), self.deliverer.save_release)
         self.publisher.marks_own = self._is_bridge
         if answer.session is not None:
             self.deliverer.subscriber.resume(stored, progress, answer.matched, answer.end_offset)

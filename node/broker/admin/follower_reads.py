@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.broker.core.peers.relay import Session
+from quorumlog.node.broker.core.peers.relay import RelaySession
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto.relay_pb2 import Request, Response
 
@@ -31,7 +31,7 @@ class FollowerReads:
         )
         await context.conditions.until(lambda: replica.applied >= asked.read_index, deadline - context.clock.now())
 
-    def _serve(self, session: Session, request: Request) -> None:
+    def _serve(self, session: RelaySession, request: Request) -> None:
         def reply(index: int) -> None:
             self._context.relay.send(session, Response(id=request.id, read_index=index))
 

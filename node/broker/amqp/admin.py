@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.decisions import decide
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
@@ -33,14 +33,14 @@ class TopologyAdmin:
         return deleted_by(self._catalogue, pb.DeleteQueueRequest(name=queue.stored_as, queue_id=queue.queue_id))
 
     def _on_forwarded(self, forwarded: AdminRequest, done: AdminReply) -> None:
-        request, code = AmqpRequest.FromString(forwarded.request), Code.PRECONDITION_FAILED
+        request, code = AmqpRequest.FromString(forwarded.request), ReplyCode.PRECONDITION_FAILED
 
         def deletes() -> list[pb.Queue]:
             return [queue for one in request.delete_queues.queues for queue in self._deleted_with(one)]
 
         def decide_change() -> Decision:
             nonlocal code
-            code = Code.INTERNAL_ERROR  # from here on, an error is not about pending dead letters
+            code = ReplyCode.INTERNAL_ERROR  # from here on, an error is not about pending dead letters
             try:
                 change = decide(self._catalogue, request, self._place)
             except AmqpError as error:

@@ -10,7 +10,7 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.amqp.decisions import is_declared
-from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, unavailable
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
@@ -80,7 +80,7 @@ class Cluster(QueueLocator):
         waited = await self._declarations.take(next(self._places))
         try:
             if waited and abandoned():
-                raise AmqpError(Code.CONNECTION_FORCED, "the client has left")
+                raise AmqpError(ReplyCode.CONNECTION_FORCED, "the client has left")
             # The timeout is for a missing leader, not for a long line.
             await self._request(request, max(began, self._answered_at) + TIMEOUT_SECONDS - self.clock.now())
         finally:
@@ -96,7 +96,7 @@ class Cluster(QueueLocator):
         if response.error.code in DENIALS:
             raise from_rejection(response.error)
         if response.reply_code:
-            raise AmqpError(Code(response.reply_code), response.error.message)
+            raise AmqpError(ReplyCode(response.reply_code), response.error.message)
         if self.metadata_group.applied < response.index:
             await uninterrupted(self.metadata.try_current(TIMEOUT_SECONDS))
         if self.metadata_group.applied < response.index:
@@ -138,7 +138,7 @@ class Cluster(QueueLocator):
         try:
             return await self.call(queue, Request(describe=True), COUNT_SECONDS)
         except AmqpError as error:
-            if error.code != Code.INTERNAL_ERROR:
+            if error.code != ReplyCode.INTERNAL_ERROR:
                 raise
             return Response()
 

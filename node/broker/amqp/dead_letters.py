@@ -7,14 +7,14 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
-from quorumlog.node.amqp.message import KEYS_BYTES_MAX, Message, from_record
-from quorumlog.node.amqp.routing import Queue, Target
+from quorumlog.node.amqp.message import KEYS_BYTES_MAX, AmqpMessage, from_record
+from quorumlog.node.amqp.routing import Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
 from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.queues.dead_letters import Progress
+from quorumlog.node.queues.dead_letters import LetterProgress
 from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback
@@ -26,8 +26,10 @@ from quorumlog.proto.errors import RECORD_ERRORS, make_error
 REFUSALS: Final = (pb.QUEUE_FULL, *RECORD_ERRORS)
 """The target does not want the letter. After any other error it could not be asked, so the letter waits."""
 
-Results = list[tuple[Target, pb.Error | None]]
-Write = Callable[[list[Target], pb.Record, MoveId | None, Callable[[Target], Exempt], Callable[[Results], None]], None]
+Results = list[tuple[RouteTarget, pb.Error | None]]
+Write = Callable[
+    [list[RouteTarget], pb.Record, MoveId | None, Callable[[RouteTarget], Exempt], Callable[[Results], None]], None
+]
 
 
 class DeadLetterRouter:
@@ -37,11 +39,11 @@ class DeadLetterRouter:
         self._cluster = cluster
         self._write = write
 
-    def send(self, queue: Queue, record: pb.Record, reason: str, progress: Progress, done: Done) -> None:
+    def send(self, queue: Queue, record: pb.Record, reason: str, progress: LetterProgress, done: Done) -> None:
         """Store the letter in the targets that do not have it yet. After an error it must be sent again."""
         self._cluster.answer(lambda error: error, self._send(queue, record, reason, progress), done)
 
-    async def _send(self, queue: Queue, record: pb.Record, reason: str, progress: Progress) -> pb.Error | None:
+    async def _send(self, queue: Queue, record: pb.Record, reason: str, progress: LetterProgress) -> pb.Error | None:
         cluster = self._cluster
         message = from_record(record, queue.name.encode())
         visited = make_dead_letter(message, queue, reason, cluster.clock.wall_ms())
@@ -74,7 +76,7 @@ class DeadLetterRouter:
             cluster.drops[Drop.DEAD_LETTER_CYCLE] += len(routed) - len(targets)
         return failure
 
-    async def _targets(self, queue: Queue, message: Message) -> list[Target]:
+    async def _targets(self, queue: Queue, message: AmqpMessage) -> list[RouteTarget]:
         """Raises Refused if this node's topology may be out of date."""
         cluster = self._cluster
         began = self._cluster.clock.now()
@@ -88,7 +90,7 @@ class DeadLetterRouter:
         await cluster.metadata.current(since=began - PROPAGATION_SECONDS if exchange else began)
         return route()
 
-    def _exemptions(self, queue: Queue, forced: bool, can_wait: bool, target: Target) -> Exempt:
+    def _exemptions(self, queue: Queue, forced: bool, can_wait: bool, target: RouteTarget) -> Exempt:
         find = self._cluster.catalogue.topic_by_id
         if not (target.topic_id or can_wait):
             return Exempt.HEADROOM
@@ -96,7 +98,9 @@ class DeadLetterRouter:
             return Exempt.ALL
         return Exempt.DISK | size_exemption(find(target.topic_id), size_limit(find(queue.topic_id)))
 
-    async def _give_up(self, target: Target, letter: pb.Record, error: pb.Error, progress: Progress) -> pb.Error | None:
+    async def _give_up(
+        self, target: RouteTarget, letter: pb.Record, error: pb.Error, progress: LetterProgress
+    ) -> pb.Error | None:
         """Drop the target's copy where RabbitMQ would. Otherwise return why the letter must wait."""
         if error.code == pb.QUEUE_FULL and isinstance(target, Queue) and dead_letters_overflow(target):
             return await self._send(target, letter, "overflow", progress.onward(_identity(target)))
@@ -115,5 +119,5 @@ def dead_letters_overflow(queue: Queue) -> bool:
     return queue.arguments.get("x-overflow") == "reject-publish-dlx" and "x-dead-letter-exchange" in queue.arguments
 
 
-def _identity(target: Target) -> bytes | str:
+def _identity(target: RouteTarget) -> bytes | str:
     return target.topic_id or target.name

@@ -5,13 +5,13 @@ from __future__ import annotations
 from functools import partial
 
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, from_record
-from quorumlog.node.amqp.routing import Queue, Target
+from quorumlog.node.amqp.routing import Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, Write, dead_letters_overflow
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.queues.dead_letters import Progress, Route
+from quorumlog.node.queues.dead_letters import LetterProgress, Route
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
@@ -33,7 +33,7 @@ class DelayedRouter:
             lambda error: error, self._send(holder, record, progress), done
         )
 
-    async def _send(self, holder: pb.AmqpQueue, record: pb.Record, progress: Progress) -> pb.Error | None:
+    async def _send(self, holder: pb.AmqpQueue, record: pb.Record, progress: LetterProgress) -> pb.Error | None:
         cluster = self._cluster
         catalogue = self._cluster.catalogue
         await cluster.metadata.current(since=cluster.clock.now() - PROPAGATION_SECONDS)
@@ -59,17 +59,19 @@ class DelayedRouter:
                 failure = error
         return failure
 
-    async def _overflow(self, target: Target, due: pb.Record, error: pb.Error, progress: Progress) -> pb.Error | None:
+    async def _overflow(
+        self, target: RouteTarget, due: pb.Record, error: pb.Error, progress: LetterProgress
+    ) -> pb.Error | None:
         """With `reject-publish-dlx`, a full queue dead-letters the message."""
         if not (error.code == pb.QUEUE_FULL and isinstance(target, Queue) and dead_letters_overflow(target)):
             return error
         onward = progress.onward(target.topic_id or target.name)
         return await Callback[pb.Error | None](partial(self._dead_letters.send, target, due, "overflow", onward))
 
-    def _exemptions(self, target: Target) -> Exempt:
+    def _exemptions(self, target: RouteTarget) -> Exempt:
         return Exempt.DISK | size_exemption(self._cluster.catalogue.topic_by_id(target.topic_id), MESSAGE_BYTES_MAX)
 
-    def _gives_up(self, target: Target, error: pb.Error, progress: Progress) -> bool:
+    def _gives_up(self, target: RouteTarget, error: pb.Error, progress: LetterProgress) -> bool:
         if progress.last_chance:
             self._cluster.drops[Drop.QUEUE_DELETED] += 1
         elif error.code in RECORD_ERRORS:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.broker.amqp.sized_log import RECORD_OVERHEAD_BYTES, SizedLog
-from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, Delivery, Subscription
+from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, QueueDelivery, Subscription
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.limits import rejects_when_full
 from quorumlog.node.queues.memory import DeliveryMemory
@@ -25,7 +25,7 @@ UNSTORED_MAX: Final = 256
 """The most unstored messages of one queue, because they are all stored in one step."""
 _PRIORITY: Final = attrgetter("priority")
 
-Take = Callable[[SharedMessage, Delivery | None], bool]
+Take = Callable[[SharedMessage, QueueDelivery | None], bool]
 """Adds a message to the connection's output, or returns False."""
 Write = Callable[[], None]
 """Sends that output."""
@@ -43,7 +43,7 @@ class DirectSubscription(Subscription):
         """See Subscription."""
         super().want(count if count > CREDIT_MAX else count + self.unstored)
 
-    def settle(self, delivery: Delivery, action: Action) -> None:
+    def settle(self, delivery: QueueDelivery, action: Action) -> None:
         """See Subscription."""
         if not (action == pb.Settlement.ACK and self.bypass is not None and self.bypass.ack(delivery)):
             self._store_unacked()
@@ -63,7 +63,7 @@ class DirectSubscription(Subscription):
         if self.bypass is not None:
             self.bypass.store_unacked()
 
-    def on_leased(self, delivery: Delivery) -> None:
+    def on_leased(self, delivery: QueueDelivery) -> None:
         """One of its unstored messages has become an ordinary delivery."""
         delivery.stream_id = self._link.request_id
         self._held[delivery] = None
@@ -95,12 +95,12 @@ class DirectConsumers:
         """Offer it messages until its subscription ends."""
         self.by_worker_id[consumer.subscription.worker_id] = consumer
 
-    def offer(self, consumer: DirectConsumer, shared: SharedMessage, delivery: Delivery | None) -> bool:
+    def offer(self, consumer: DirectConsumer, shared: SharedMessage, delivery: QueueDelivery | None) -> bool:
         """Returns whether the node has memory for the message, and the consumer has taken it."""
         return self.send(consumer.take, consumer.write, shared, delivery, idle=not consumer.subscription.unstored)
 
     def send(
-        self, take: Take, write: Write, shared: SharedMessage, delivery: Delivery | None, *, idle: bool = False
+        self, take: Take, write: Write, shared: SharedMessage, delivery: QueueDelivery | None, *, idle: bool = False
     ) -> bool:
         """`offer` for any consumer, such as a stream's. An `idle` one holds no message, and may use more memory."""
         if not (self._memory.allows(shared.size_bytes, 0, idle=idle) and take(shared, delivery)):
@@ -140,7 +140,7 @@ class Bypass:
         self._dispatcher = dispatcher
         self._log = log
         self._consumers = consumers
-        self._unstored: dict[Delivery, _Unstored] = {}
+        self._unstored: dict[QueueDelivery, _Unstored] = {}
         self.follow_policy()
 
     def follow_policy(self) -> None:
@@ -176,7 +176,7 @@ class Bypass:
         log = self._log
         if subscription.unstored >= worker.credit or len(self._unstored) >= UNSTORED_MAX:
             return False
-        delivery = Delivery(0, log.end + len(self._unstored), log.term, serial=0, attempt=1, redelivered=False)
+        delivery = QueueDelivery(0, log.end + len(self._unstored), log.term, serial=0, attempt=1, redelivered=False)
         if not self._consumers.offer(consumer, shared, delivery):
             return False
         size_bytes = shared.size_bytes + RECORD_OVERHEAD_BYTES
@@ -187,7 +187,7 @@ class Bypass:
         subscription.unstored += 1
         return True
 
-    def ack(self, delivery: Delivery) -> bool:
+    def ack(self, delivery: QueueDelivery) -> bool:
         """Settle a message, if it is still unstored."""
         if (one := self._unstored.pop(delivery, None)) is None:
             return False

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.amqp.message import OLD_BODY_BYTES_MAX
-from quorumlog.node.amqp.routing import Delay, Queue, Target
+from quorumlog.node.amqp.routing import Delay, Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, dead_letters_overflow
 from quorumlog.node.broker.amqp.delayed import DelayedRouter
@@ -17,7 +17,7 @@ from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.queues.dead_letters import Progress, Route
+from quorumlog.node.queues.dead_letters import LetterProgress, Route
 from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
@@ -32,7 +32,7 @@ RunDone = Callable[[slice, pb.Error | None], None]
 """Gets the outcome of some records of a run, until each has had one."""
 
 
-class Publisher:
+class AmqpPublisher:
     """Replicated queues are written by the node's idempotent producer, which batches across connections."""
 
     def __init__(self, cluster: Cluster, producer: InternalProducer) -> None:
@@ -43,11 +43,11 @@ class Publisher:
 
     def publish(
         self,
-        targets: list[Target],
+        targets: list[RouteTarget],
         record: pb.Record,
         sender: int,
         done: Done,
-        drained: Container[Target] = (),
+        drained: Container[RouteTarget] = (),
         permit: Permit | None = None,
     ) -> None:
         """Call `done` when all targets have answered, with the worst error. There must be a target.
@@ -67,7 +67,9 @@ class Publisher:
             on_written = partial(self._on_written, record, done)
             self._write(targets, record, sender, partial(exemptions, drained), on_written, permit)
 
-    def publish_run(self, target: Target, records: list[pb.Record], sender: int, done: RunDone, permit: Permit) -> None:
+    def publish_run(
+        self, target: RouteTarget, records: list[pb.Record], sender: int, done: RunDone, permit: Permit
+    ) -> None:
         """Like `publish` for each of several small records to one replicated target, but usually as one write."""
 
         def on_one(index: int, error: pb.Error | None) -> None:
@@ -90,7 +92,7 @@ class Publisher:
                 target.topic_id, sender % target.partitions, records, on_all, permit=permit, done_alone=on_one
             )
 
-    def _for_largest(self, drained: Container[Target], target: Target) -> Exempt:
+    def _for_largest(self, drained: Container[RouteTarget], target: RouteTarget) -> Exempt:
         """Exempt a very large message from its topic's size limit, if that is the highest that a topic can have.
 
         Together with its properties, the largest allowed body would exceed even that limit.
@@ -108,10 +110,10 @@ class Publisher:
 
     def _move(
         self,
-        targets: list[Target],
+        targets: list[RouteTarget],
         record: pb.Record,
         move: MoveId | None,
-        exempt: Callable[[Target], Exempt],
+        exempt: Callable[[RouteTarget], Exempt],
         done: Callable[[Results], None],
     ) -> None:
         """Every node counts as sender 0, so that a later leader sends the letter to the same partitions."""
@@ -120,18 +122,18 @@ class Publisher:
 
     def _write(
         self,
-        targets: list[Target],
+        targets: list[RouteTarget],
         record: pb.Record,
         sender: int,
-        exempt: Callable[[Target], Exempt],
+        exempt: Callable[[RouteTarget], Exempt],
         done: Callable[[Results], None],
         permit: Permit | None = None,
-        earlier: Sequence[tuple[Target, pb.Error | None]] = (),
+        earlier: Sequence[tuple[RouteTarget, pb.Error | None]] = (),
         move: MoveId | None = None,
     ) -> None:
         """No closure here may refer to itself: the cycle would keep the record until the next garbage collection."""
 
-        def on_stored(target: Target, error: pb.Error | None) -> None:
+        def on_stored(target: RouteTarget, error: pb.Error | None) -> None:
             on_results([(target, error)])
 
         def on_results(some: Results) -> None:
@@ -158,7 +160,7 @@ class Publisher:
         self,
         queues: list[Queue],
         record: pb.Record,
-        exempt: Callable[[Target], Exempt],
+        exempt: Callable[[RouteTarget], Exempt],
         done: Callable[[Results], None],
         move: MoveId | None,
     ) -> None:
@@ -180,7 +182,7 @@ class Publisher:
 
     def _store(
         self,
-        target: Target,
+        target: RouteTarget,
         record: pb.Record,
         sender: int,
         exempt: Exempt,
@@ -215,12 +217,12 @@ class Publisher:
         for target, error in failures:
             self._on_stored(target, record, done, error)
 
-    def _on_stored(self, target: Target, record: pb.Record, done: Done, error: pb.Error | None) -> None:
+    def _on_stored(self, target: RouteTarget, record: pb.Record, done: Done, error: pb.Error | None) -> None:
         drops = self._cluster.drops
         if error is None:
             done(None)
         elif error.code == pb.QUEUE_FULL and isinstance(target, Queue) and dead_letters_overflow(target):
-            self._dead_letters.send(target, record, "overflow", Progress(), lambda worse: done(worse or error))
+            self._dead_letters.send(target, record, "overflow", LetterProgress(), lambda worse: done(worse or error))
         elif error.code == pb.QUEUE_FULL:
             drops[Drop.QUEUE_FULL] += 1
             done(error)
@@ -234,7 +236,7 @@ class Publisher:
             done(error)
 
 
-def _headroom(drained: Container[Target], target: Target) -> Exempt:
+def _headroom(drained: Container[RouteTarget], target: RouteTarget) -> Exempt:
     return Exempt.HEADROOM if target in drained else Exempt.NONE
 
 

@@ -29,8 +29,8 @@ class ServedQueue:
     def __init__(self, queue: Queue, dispatcher: Dispatcher, clock: Clock) -> None:
         self.queue = queue
         self.dispatcher = dispatcher
-        self.streams: dict[Stream, None] = {}
-        self.consumers: list[Stream] = []
+        self.streams: dict[ServedConsumer, None] = {}
+        self.consumers: list[ServedConsumer] = []
         """In the order in which they become the single active consumer."""
         self.had_consumer = queue.definition.had_consumer
         self.deleting = False
@@ -80,7 +80,7 @@ class ServedQueue:
         return not (self.consumer_count if request.exclusive else self.consumers and self.consumers[0].exclusive)
 
 
-class Stream:
+class ServedConsumer:
     """A consumer, or the holder of a channel's basic.get messages."""
 
     def __init__(

@@ -9,10 +9,10 @@ from typing import Final
 from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
-from quorumlog.node.broker.amqp.served_queue import ServedQueue, Stream
+from quorumlog.node.broker.amqp.served_queue import ServedConsumer, ServedQueue
 from quorumlog.node.broker.amqp.streams.server import StreamServer
 from quorumlog.node.broker.amqp.transient import Arrival, TransientQueues
-from quorumlog.node.broker.core.peers.relay import OnResponse, Session, failure
+from quorumlog.node.broker.core.peers.relay import OnResponse, RelaySession, failure
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.queues.dispatcher import Dispatcher
@@ -45,11 +45,11 @@ class QueueServer:
         self._stream_queues = stream_queues
         self.bypassed = transient.bypassed
         self._served: dict[tuple[int, int], ServedQueue] = {}
-        self._streams: dict[tuple[Session, int], Stream] = {}
+        self._streams: dict[tuple[RelaySession, int], ServedConsumer] = {}
         self._sweeping = False
         cluster.relay.servers[None], cluster.relay.on_broken = self.serve, self.on_broken
 
-    def serve(self, session: Session, request: Request) -> None:
+    def serve(self, session: RelaySession, request: Request) -> None:
         """Handle a request of any node."""
         key = (session, request.id)
         operation = request.WhichOneof("operation")
@@ -81,7 +81,7 @@ class QueueServer:
         elif operation == "purge":
             calls.purge(served.dispatcher, partial(_on_purged, reply))
         elif served.admits(request.consume):
-            self._streams[key] = Stream(served, request.consume, reply, session.memory)
+            self._streams[key] = ServedConsumer(served, request.consume, reply, session.memory)
             self._streams[key].on_request(request.consume)
         else:
             reply(failure(make_error(pb.NOT_AUTHORIZED, f"queue {served.queue.name!r} in exclusive use")))
@@ -123,7 +123,7 @@ class QueueServer:
         else:
             self._transient.append(source.queue_id, arrival)
 
-    def _reply(self, session: Session, request_id: int, response: Response) -> None:
+    def _reply(self, session: RelaySession, request_id: int, response: Response) -> None:
         response.id = request_id
         if response.work.HasField("error"):
             self._streams.pop((session, request_id), None)
@@ -132,7 +132,7 @@ class QueueServer:
     def _not_here(self) -> Response:
         return failure(make_error(pb.NOT_YET_AVAILABLE, f"node {self._cluster.node_id} does not serve the queue now"))
 
-    def on_broken(self, session: Session) -> None:
+    def on_broken(self, session: RelaySession) -> None:
         """End the streams of a caller that is gone."""
         self._stream_queues.on_broken(session)
         for key in [key for key in self._streams if key[0] is session]:
@@ -142,7 +142,7 @@ class QueueServer:
                 stream.release_all()
             self._close(stream)
 
-    def _close(self, stream: Stream) -> None:
+    def _close(self, stream: ServedConsumer) -> None:
         self._transient.store_unacked(stream.served.queue)
         stream.close()
 

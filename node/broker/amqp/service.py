@@ -9,11 +9,11 @@ from typing import Final
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.direct import DirectConsumers
 from quorumlog.node.broker.amqp.findings import unread_findings
-from quorumlog.node.broker.amqp.publisher import Publisher
+from quorumlog.node.broker.amqp.publisher import AmqpPublisher
 from quorumlog.node.broker.amqp.server import QueueServer
-from quorumlog.node.broker.amqp.streams.cursor import Cursor
+from quorumlog.node.broker.amqp.streams.cursor import StreamCursor
 from quorumlog.node.broker.amqp.streams.server import StreamServer
-from quorumlog.node.broker.amqp.streams.shared_fetch import Place, SharedFetch
+from quorumlog.node.broker.amqp.streams.shared_fetch import ReadPosition, SharedFetch
 from quorumlog.node.broker.amqp.transient import TransientQueues
 from quorumlog.node.broker.consuming.service import Subscriptions
 from quorumlog.node.broker.core.context import BrokerContext
@@ -48,7 +48,7 @@ class AmqpService(Service):
     ) -> None:
         self.cluster = cluster = Cluster(context, process_id)
         memory_bytes = budgets_of(context.config).memory_bytes
-        self.publisher = Publisher(cluster, producer)
+        self.publisher = AmqpPublisher(cluster, producer)
         self.direct = DirectConsumers(context.relay.memory)
         self._transient = TransientQueues(
             context, files, cluster, self.publisher, self.direct, memory_bytes // TRANSIENT_SHARE
@@ -56,7 +56,7 @@ class AmqpService(Service):
         self.spiller = self._transient.spiller
         self.server = QueueServer(cluster, queues, self._transient, streams)
         self._subscriptions = subscriptions
-        self.stream_fetches: dict[Place, SharedFetch] = {}
+        self.stream_fetches: dict[ReadPosition, SharedFetch] = {}
         self.refuses_until = 0.0
         """See `CutOffGuard`."""
         context.registry.dead_letter_routes.append(self._dead_letter_route)
@@ -99,6 +99,6 @@ class AmqpService(Service):
             self._transient.recount()
             self._transient.forget_deleted_sources(now)
             for subscription in self._subscriptions.readers if self.cluster.catalogue.amqp.streams else ():
-                if isinstance(subscription, Cursor):
+                if isinstance(subscription, StreamCursor):
                     subscription.sweep()
             self.server.sweep()

@@ -8,7 +8,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, Protocol
 
-from quorumlog.node.broker.amqp.spill_files import Page, SpillFiles
+from quorumlog.node.broker.amqp.spill_files import SpillFiles, SpillPage
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, MemoryLog, NotLoaded
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import SpilledRecords
@@ -40,7 +40,7 @@ class SizedLog(MemoryLog):
         self._total = total
         self._files = files
         self._sizes: dict[int, int] = {}
-        self._pages: list[Page] = []
+        self._pages: list[SpillPage] = []
         self._spilled_end = 0
         """The unsettled records below this offset are in pages, and the others in memory."""
         self._loading = False
@@ -120,12 +120,12 @@ class SizedLog(MemoryLog):
                     break
         return offsets, rows
 
-    def _on_read(self, page: Page, error: str) -> None:
+    def _on_read(self, page: SpillPage, error: str) -> None:
         self.problem = error if page.unsettled else ""
         self._loading = False
         self.wake()
 
-    def _page_of(self, offset: int) -> Page | None:
+    def _page_of(self, offset: int) -> SpillPage | None:
         """The page that holds an offset; None if the record is settled."""
         if not (position := bisect_right(self._pages, offset, key=_FIRST)):
             return None
@@ -140,7 +140,7 @@ class SizedLog(MemoryLog):
         elif (page := self._page_of(offset)) is not None:
             self._settle(page, 1 << (offset - page.first))
 
-    def _settle(self, page: Page, bits: int) -> None:
+    def _settle(self, page: SpillPage, bits: int) -> None:
         page.unsettled &= ~bits
         if not page.unsettled:
             del self._pages[bisect_left(self._pages, page.first, key=_FIRST)]
@@ -153,7 +153,7 @@ class SizedLog(MemoryLog):
         """A purge may pass millions of spilled records, so they are freed by the page."""
         if start < min(stop, self._spilled_end):
             opened = self.state.open
-            kept = dict[Page, int]()
+            kept = dict[SpillPage, int]()
             for offset in range(start, stop) if stop - start < len(opened) else opened:
                 if offset in opened and (page := self._page_of(offset)):
                     kept[page] = kept.get(page, 0) | 1 << (offset - page.first)

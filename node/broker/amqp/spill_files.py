@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
-class Page:
+class SpillPage:
     """A file with records of one queue. Its content is a series of `SpilledRecords`, which parses as one."""
 
     name: str
@@ -50,7 +50,7 @@ class SpillFiles:
     """The spill files of one node. It keeps up to `cache_bytes` of the pages that were read last."""
 
     def __init__(self, context: BrokerContext, files: FileSystem, cache_bytes: int) -> None:
-        self.unwritten: dict[Page, bytes] = {}
+        self.unwritten: dict[SpillPage, bytes] = {}
         """The ends of pages that are not in their files yet."""
         self.is_writing = False
         self.write_error = ""
@@ -59,7 +59,7 @@ class SpillFiles:
         self._cold = context.cold
         self._later = context.tasks.later
         self._files = files
-        self._cache: dict[Page, tuple[SpilledRecords, int]] = {}
+        self._cache: dict[SpillPage, tuple[SpilledRecords, int]] = {}
         self._cache_room = cache_bytes
         self._jobs: deque[Callable[[], None]] = deque()
         self._garbage: list[str] = []
@@ -67,11 +67,11 @@ class SpillFiles:
         if files.exists(FOLDER):
             self._submit(lambda: _remove(files, [f"{FOLDER}/{name}" for name in files.list_names(FOLDER)]), _log_error)
 
-    def new_page(self, first: int) -> Page:
+    def new_page(self, first: int) -> SpillPage:
         """An empty page for the records from an offset on."""
-        return Page(f"{FOLDER}/{next(self._numbers)}", first)
+        return SpillPage(f"{FOLDER}/{next(self._numbers)}", first)
 
-    def append(self, page: Page, data: bytes) -> None:
+    def append(self, page: SpillPage, data: bytes) -> None:
         """Extend a page, while no write is under way. Call `write` next."""
         assert not self.is_writing
         self.unwritten[page] = self.unwritten.get(page, b"") + data
@@ -96,7 +96,7 @@ class SpillFiles:
         writes = [(page.name, page.size_bytes - len(data), data) for page, data in self.unwritten.items()]
         self._submit(partial(_write, self._files, writes), on_written)
 
-    def cached(self, page: Page, offset: int) -> tuple[pb.Record, int] | None:
+    def cached(self, page: SpillPage, offset: int) -> tuple[pb.Record, int] | None:
         """A record of the page and its append time, or None if the page must be loaded first."""
         if page not in self._cache:
             return None
@@ -105,7 +105,7 @@ class SpillFiles:
             return None  # the page has grown since
         return pb.Record.FromString(rows.records[position]), rows.appended_ms[position]
 
-    def load(self, page: Page, done: Callable[[str], None]) -> None:
+    def load(self, page: SpillPage, done: Callable[[str], None]) -> None:
         """Read a page into the cache. After a failure, `done` gets its cause, late enough to try again at once."""
 
         def on_read(rows: SpilledRecords | StorageFailed) -> None:
@@ -123,11 +123,11 @@ class SpillFiles:
         tail = self.unwritten.get(page, b"")
         self._submit(partial(_read, self._files, page.name, page.size_bytes - len(tail), tail, page.crc), on_read)
 
-    def _uncache(self, page: Page) -> None:
+    def _uncache(self, page: SpillPage) -> None:
         if page in self._cache:
             self._cache_room += self._cache.pop(page)[1]
 
-    def delete(self, page: Page) -> None:
+    def delete(self, page: SpillPage) -> None:
         """Free a page's memory now, and its file soon."""
         self._uncache(page)
         self.unwritten.pop(page, None)

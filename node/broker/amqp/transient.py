@@ -13,7 +13,7 @@ from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.direct import Bypass, DirectConsumers
 from quorumlog.node.broker.amqp.findings import transient_finding
-from quorumlog.node.broker.amqp.publisher import Publisher
+from quorumlog.node.broker.amqp.publisher import AmqpPublisher
 from quorumlog.node.broker.amqp.sized_log import RECORD_OVERHEAD_BYTES, SizedLog
 from quorumlog.node.broker.amqp.spill import Spiller
 from quorumlog.node.broker.amqp.spill_files import SpillFiles
@@ -86,7 +86,7 @@ class TransientQueues:
         context: BrokerContext,
         files: FileSystem,
         cluster: Cluster,
-        publisher: Publisher,
+        publisher: AmqpPublisher,
         direct: DirectConsumers,
         size_bytes_max: int,
     ) -> None:

@@ -21,7 +21,7 @@ from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, is_marked
 from quorumlog.node.metadata.topics import Topic
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
@@ -95,8 +95,8 @@ class RestoreHandler(Service):
             return
         (found, leader), replica = led, led[1].replica
 
-        def on_result(result: Committed | pb.Error) -> None:
-            reply(_progress(replica) if isinstance(result, Committed) else bp.ImportLogResponse(error=result))
+        def on_result(result: CommittedEntry | pb.Error) -> None:
+            reply(_progress(replica) if isinstance(result, CommittedEntry) else bp.ImportLogResponse(error=result))
 
         progress = _progress(replica)
         if request.HasField("seal"):
@@ -137,8 +137,8 @@ class RestoreHandler(Service):
             reply(response)
             return
 
-        def on_result(result: Committed | pb.Error) -> None:
-            reply(response if isinstance(result, Committed) else bp.ImportLogResponse(error=result))
+        def on_result(result: CommittedEntry | pb.Error) -> None:
+            reply(response if isinstance(result, CommittedEntry) else bp.ImportLogResponse(error=result))
 
         entry = leader.propose(EntryKind.CONTROL, ControlRecord(seal=True).SerializeToString(), on_result)
         if isinstance(entry, pb.Error):

@@ -30,7 +30,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import with_default_configs
 from quorumlog.node.queues.unsettled import keeps_unsettled
 from quorumlog.node.replica.records import Extent, dirty_bytes, extent_of
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.replica.searches import Missed
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.entry import decode_header
@@ -355,7 +355,7 @@ class Compactor(Service):
             self._cold.submit(*self._timers.containment.bind_read(run.step, on_step))
 
     def _on_step(self, run: _Pass, began: float, result: Segment | Exception | None) -> None:
-        def pause(committed: Committed | None = None) -> None:
+        def pause(committed: CommittedEntry | None = None) -> None:
             if committed is not None:
                 run.segments[-1].index = committed.header.index
             now = self._clock.now()
@@ -393,7 +393,7 @@ class Compactor(Service):
             self._checked[replica].empty_below = run.plan.dirty.limit_offset if run.cleaner.reached_limit else 0
 
     def _commit(self, run: _Pass, up_to_date: bool) -> None:
-        def finish(_: Committed) -> None:
+        def finish(_: CommittedEntry) -> None:
             checked = self._checked[run.leader.replica]
             self._running = None
             checked.finished_at = self._clock.now()
@@ -413,9 +413,9 @@ class Compactor(Service):
         control.compacted.segments.extend(run.segments)
         self._propose(run, EntryKind.CONTROL, control.SerializeToString(), finish)
 
-    def _propose(self, run: _Pass, kind: EntryKind, payload: bytes, done: Callable[[Committed], None]) -> None:
+    def _propose(self, run: _Pass, kind: EntryKind, payload: bytes, done: Callable[[CommittedEntry], None]) -> None:
         def on_result(result: object) -> None:
-            if isinstance(result, Committed):
+            if isinstance(result, CommittedEntry):
                 done(result)
             else:
                 self._running = None

@@ -10,7 +10,7 @@ from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import refuse_direct_change
-from quorumlog.node.replica.replica import Committed
+from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
 from quorumlog.proto import client_pb2 as pb
@@ -81,7 +81,7 @@ class DeleteRecordsHandler:
             return max(offset, start)
         control = internal_pb2.ControlRecord(log_start=internal_pb2.LogStart(log_start_offset=offset))
         commit = partial(leader.commit, EntryKind.CONTROL, control.SerializeToString())
-        if isinstance(result := await uninterrupted(Callback[Committed | pb.Error](commit)), pb.Error):
+        if isinstance(result := await uninterrupted(Callback[CommittedEntry | pb.Error](commit)), pb.Error):
             raise Refused(result)
         self._drops[Drop.RECORDS_DELETED] += offset - start
         return replica.log_start_offset

@@ -5,7 +5,7 @@ from __future__ import annotations
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator
 from quorumlog.node.broker.core.peers.leader_calls import retry_seconds
-from quorumlog.node.broker.core.peers.relay import OnResponse, Session
+from quorumlog.node.broker.core.peers.relay import OnResponse, RelaySession
 from quorumlog.proto.relay_pb2 import Request
 
 
@@ -13,7 +13,7 @@ class LeaderLink:
     """Its owner sends requests with `request_id` over `session`, and resets `failures` when one succeeds."""
 
     def __init__(self, locator: QueueLocator, queue: Queue, partition: int) -> None:
-        self.session: Session | None = None
+        self.session: RelaySession | None = None
         self.request_id = 0
         self.failures = 0
         self._locator = locator
@@ -21,7 +21,7 @@ class LeaderLink:
         self._partition = partition
         self._failing_since = 0.0
 
-    def open(self, first: Request, on_response: OnResponse) -> Session:
+    def open(self, first: Request, on_response: OnResponse) -> RelaySession:
         """Choose a node, and name the partition in the first request to it."""
         node_id = self._locator.choose_node(self._queue, self._partition, self.failures)
         self.session, self.request_id = self._locator.relay.open(node_id, on_response)

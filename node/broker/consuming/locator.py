@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.routing import Queue, Routes
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.proto import client_pb2 as pb
@@ -15,7 +15,7 @@ TIMEOUT_SECONDS: Final = 30.0
 
 def unavailable(what: str) -> AmqpError:
     """The error after TIMEOUT_SECONDS. It closes the connection, so that the client can try another node."""
-    return AmqpError(Code.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
+    return AmqpError(ReplyCode.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
 
 
 class QueueLocator:

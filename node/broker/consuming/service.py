@@ -13,7 +13,7 @@ from quorumlog.node.broker.core.service import Service
 SWEEP_SECONDS: Final = 1.0
 
 
-class Reader(Protocol):
+class RelayedReader(Protocol):
     """A `Subscription`, or the cursor of an AMQP stream."""
 
     ended: bool
@@ -27,7 +27,7 @@ class Subscriptions(Service):
 
     def __init__(self, context: BrokerContext) -> None:
         self.locator = QueueLocator(context)
-        self.readers: list[Reader] = []
+        self.readers: list[RelayedReader] = []
         self.stream_windows: dict[Window, None] = {}
         """The windows of this node's `Consume` streams, each until its last settlement is committed."""
         self._catalogue = context.catalogue

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.consuming.leader_link import LeaderLink
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, unavailable
-from quorumlog.node.broker.core.peers.relay import Session
+from quorumlog.node.broker.core.peers.relay import RelaySession
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
@@ -42,7 +42,7 @@ Action: TypeAlias = pb.Settlement.Action.ValueType
 
 
 @dataclass(slots=True, eq=False)
-class Delivery:
+class QueueDelivery:
     """A leased message."""
 
     stream_id: int
@@ -69,10 +69,10 @@ class _SentRequest(NamedTuple):
     """A request whose commit the leader will confirm."""
 
     sequence: int
-    settlements: list[tuple[Delivery, Action]]
+    settlements: list[tuple[QueueDelivery, Action]]
 
 
-class _Waiter(NamedTuple):
+class _ResponseWaiter(NamedTuple):
     """A task that waits for a response of the leader."""
 
     is_ready: Callable[[], bool]
@@ -118,7 +118,7 @@ class Subscription:
     ) -> None:
         self.queue = queue
         """The queue as it was when the subscription began."""
-        self.inbox: deque[tuple[Delivery, pb.Record]] = deque()
+        self.inbox: deque[tuple[QueueDelivery, pb.Record]] = deque()
         """Messages that have arrived and that the client has not been given yet, oldest first."""
         self.holder_name = ""
         """How operators see the client when they peek at a message that it holds."""
@@ -155,19 +155,19 @@ class Subscription:
         self._link = LeaderLink(locator, queue, partition)
         self._opening: pb.WorkOpen | None = None
         """The claims for the next attach. Kept between attempts: only a leader's answer changes what to claim."""
-        self._to_claim: list[Delivery] = []
+        self._to_claim: list[QueueDelivery] = []
         """The deliveries that `_opening` must list before it is sent."""
         self._scheduled = False
         """A timer will run `_send`."""
         self._report: Timer | None = None
         """Sends credit and `_unwritten` after REPORT_SECONDS, unless another request takes them along first."""
-        self._waiters: list[_Waiter] = []
+        self._waiters: list[_ResponseWaiter] = []
         """The calls of `flush` and `get` that wait."""
 
         # Settlements, which are numbered from 1 in the order of the calls of `settle`.
-        self._held: dict[Delivery, None] = {}
+        self._held: dict[QueueDelivery, None] = {}
         """The deliveries that are not settled: those in the inbox, and those that the client has."""
-        self._unsent: list[tuple[Delivery, Action]] = []
+        self._unsent: list[tuple[QueueDelivery, Action]] = []
         """Settlements that the current leader has not been sent, oldest first."""
         self._uncommitted: deque[_SentRequest] = deque()
         """Requests that the current leader has been sent and has not confirmed, oldest first."""
@@ -270,7 +270,7 @@ class Subscription:
     def _next_spare(self) -> int:
         return max(0, self._wanted - CREDIT_MAX)
 
-    def settle(self, delivery: Delivery, action: Action) -> None:
+    def settle(self, delivery: QueueDelivery, action: Action) -> None:
         """Acknowledge, requeue or reject a message."""
         if not self.ended:
             del self._held[delivery]
@@ -306,7 +306,7 @@ class Subscription:
         if self.refusal:
             raise self.refusal
 
-    async def get(self) -> tuple[Delivery, pb.Record] | None:
+    async def get(self) -> tuple[QueueDelivery, pb.Record] | None:
         """Lease the next message, if one is ready. Raises AmqpError."""
         self._getting = True
         self._get_sent = False
@@ -321,7 +321,7 @@ class Subscription:
         if self.ended or condition():
             return
         timer = self._locator.later(TIMEOUT_SECONDS, partial(self.end, orderly=False))
-        in_time = await Callback[bool](lambda done: self._waiters.append(_Waiter(condition, done)))
+        in_time = await Callback[bool](lambda done: self._waiters.append(_ResponseWaiter(condition, done)))
         timer.cancel()
         if not in_time:
             raise unavailable(f"queue {self.queue.name!r}")
@@ -418,7 +418,7 @@ class Subscription:
         listed.extend(one.lease() for one in self._to_claim[len(listed) : len(listed) + CLAIMS_STEP_MAX])
         return len(listed) == len(self._to_claim)
 
-    def _attach(self, request: Request) -> Session:
+    def _attach(self, request: Request) -> RelaySession:
         assert self._opening is not None
         self._unsent[:0] = [one for sent in self._uncommitted for one in sent.settlements]
         self._uncommitted.clear()
@@ -470,7 +470,7 @@ class Subscription:
     def _on_error(self, error: pb.Error) -> None:
         self._detach()
         if error.code == pb.NOT_AUTHORIZED:
-            self.refusal = AmqpError(Code.ACCESS_REFUSED, error.message)
+            self.refusal = AmqpError(ReplyCode.ACCESS_REFUSED, error.message)
             self.end()
         else:
             self._send_soon(max(self._link.count_failure(), len(self._to_claim) / CLAIMS_PER_SECOND_MAX))
@@ -481,7 +481,7 @@ class Subscription:
         epoch = deliveries.leader_epoch
         size_bytes = deliveries.ByteSize()
         for serial, (record, attempt, redelivered) in enumerate(rows, deliveries.first_serial):
-            delivery = Delivery(self._link.request_id, record.offset, epoch, serial, attempt, redelivered)
+            delivery = QueueDelivery(self._link.request_id, record.offset, epoch, serial, attempt, redelivered)
             self._held[delivery] = None
             self.inbox.append((delivery, record))
         if deliveries.alone:  # it is always the last of its response

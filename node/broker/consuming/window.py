@@ -16,7 +16,7 @@ from math import ceil
 from typing import Final, TypeAlias
 
 from quorumlog.node.broker.consuming.locator import QueueLocator
-from quorumlog.node.broker.consuming.subscription import Action, Delivery, Subscription
+from quorumlog.node.broker.consuming.subscription import Action, QueueDelivery, Subscription
 from quorumlog.node.timers import Timer
 from quorumlog.proto import client_pb2 as pb
 
@@ -31,18 +31,18 @@ OVERTAKEN_SECONDS: Final = 0.005
 
 
 @dataclass(slots=True)
-class Unsettled:
+class UnsettledMessage:
     """A message that the client has."""
 
     number: int
     """Counts the window's deliveries, from 1."""
     source: Subscription
-    delivery: Delivery
+    delivery: QueueDelivery
     since: float
     """When it was taken for the client, in seconds of the monotonic clock."""
 
 
-Taken: TypeAlias = tuple[Unsettled, pb.Record]
+Taken: TypeAlias = tuple[UnsettledMessage, pb.Record]
 
 
 class Window:
@@ -68,7 +68,7 @@ class Window:
         """The most messages that the client may hold. After the first `add`, it may only grow."""
         self.partitions: list[Subscription] = []
         """A subscription for each partition, in the order in which they were added."""
-        self.unsettled: OrderedDict[int, Unsettled] = OrderedDict()
+        self.unsettled: OrderedDict[int, UnsettledMessage] = OrderedDict()
         """The messages that the client holds, by the number of the delivery, oldest first."""
         self.taken = 0
         """The number of the latest delivery."""
@@ -84,7 +84,7 @@ class Window:
         """The partitions that have got credit and not yet delivered, and since when. Each counts as one message."""
         self._skips_line = False
         """The whole line gets credit next, since many may be empty: a partition is new, or has missed its turn."""
-        self._settled: list[tuple[Unsettled, Action]] = []
+        self._settled: list[tuple[UnsettledMessage, Action]] = []
         """What the client has settled, and the partitions do not know yet. It still takes room."""
         self._gathering: Timer | None = None
         """Passes `_settled` on to the partitions."""
@@ -156,7 +156,7 @@ class Window:
             delivery.redelivered = True  # the client may have seen it
             self.taken += 1
             self._taken_at = now
-            one = Unsettled(self.taken, source, delivery, now)
+            one = UnsettledMessage(self.taken, source, delivery, now)
             self.unsettled[one.number] = one
             taken.append((one, record))
             if delivery.alone:

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.clock import Clock
 from quorumlog.node.containment import Containment, Owner
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.storage.log.entry import EntryHeader
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
@@ -23,7 +23,7 @@ REVOKED: Final = -1
 
 T = TypeVar("T")
 
-Done = Callable[[Committed | pb.Error], None]
+Done = Callable[[CommittedEntry | pb.Error], None]
 """Gets an appended entry's result. An error has OUTCOME_UNKNOWN, because the next leader may still commit the entry."""
 
 
@@ -129,7 +129,7 @@ class LeaderTerm:
         self.replica.await_entry(index, partial(self._on_result, self._containment.current, done))
 
     def _on_result(self, caller: Owner | None, done: Done, result: object) -> None:
-        if isinstance(result, Committed) and self.term != REVOKED:
+        if isinstance(result, CommittedEntry) and self.term != REVOKED:
             self._call(caller, self._borrower, done, result)
         else:
             self._call(caller, self._borrower, done, self.not_leader(pb.OUTCOME_UNKNOWN))

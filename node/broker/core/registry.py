@@ -10,7 +10,7 @@ from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.queues.dead_letters import Route
-from quorumlog.node.replica.machine import Machine
+from quorumlog.node.replica.machine import LogMachine
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand, Receipt
@@ -26,7 +26,7 @@ class Registry:
     """Callbacks that services register. Receivers of peer messages register with `Mailbox` instead."""
 
     def __init__(self) -> None:
-        self.internal_topics: dict[str, Callable[[], Machine]] = {}
+        self.internal_topics: dict[str, Callable[[], LogMachine]] = {}
         """Factories for the state machines of internal topics' partitions, by topic name."""
         self.admin_requests: dict[int, Callable[[AdminRequest, AdminReply], None]] = {}
         """Handlers by request kind, run on the leader of `__cluster`. They may raise DecodeError."""

@@ -11,7 +11,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.recoding import inflated
-from quorumlog.node.util.conversions import Conversions, Slice
+from quorumlog.node.util.conversions import Conversions, ConvertedSlice
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import (
     SEQUENCES,
@@ -66,7 +66,7 @@ def down_convert(fetched: pb.FetchedPartition, offset: int, limit: int, cache: C
     return fetched
 
 
-def _to_columns(batch: pb.RecordBatch, offset: int, size_bytes_max: int) -> Iterator[Slice]:
+def _to_columns(batch: pb.RecordBatch, offset: int, size_bytes_max: int) -> Iterator[ConvertedSlice]:
     """Columns cannot have gaps, so each run of consecutive offsets becomes a batch."""
     values, keys, _, headers = records = open_batch(batch, OPEN_LIMITS)
     offsets = offsets_of(batch, OPEN_LIMITS)
@@ -83,7 +83,7 @@ def _to_columns(batch: pb.RecordBatch, offset: int, size_bytes_max: int) -> Iter
             stop += 1
         converted = _encode(batch, records, start, stop, offsets[start])
         converted.merged_from = min(batch.merged_from, converted.count)
-        yield Slice(offsets[stop - 1] + 1, (converted.SerializeToString(),))
+        yield ConvertedSlice(offsets[stop - 1] + 1, (converted.SerializeToString(),))
 
 
 def _encode(batch: pb.RecordBatch, records: RecordColumns, start: int, stop: int, base_offset: int) -> pb.RecordBatch:

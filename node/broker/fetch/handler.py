@@ -11,7 +11,7 @@ from quorumlog.node.broker.core.resources.request_memory import UNLIMITED, Reser
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader
 from quorumlog.node.broker.fetch.results import Results
-from quorumlog.node.broker.fetch.session import Position, ReadSet, Session
+from quorumlog.node.broker.fetch.session import FetchSessionState, Position, ReadSet
 from quorumlog.node.broker.fetch.watchers import Watchers, key_of
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.timers import Timer
@@ -61,16 +61,16 @@ class FetchHandler(Service):
         self._reading: dict[_Poll, None] = {}
         self._first = 0
 
-    def open_session(self, reservation: Reservation) -> Session:
+    def open_session(self, reservation: Reservation) -> FetchSessionState:
         """Return an empty session. Its owner clears it at the end."""
-        return Session(self._watchers, reservation)
+        return FetchSessionState(self._watchers, reservation)
 
     def fetch(
         self,
         request: client_pb2.FetchRequest,
         reply: Reply,
         reservation: Reservation = UNLIMITED,
-        session: Session | None = None,
+        session: FetchSessionState | None = None,
     ) -> Callable[[], None]:
         """Answer `request` through `reply`, once. Returns a function that cancels it.
 

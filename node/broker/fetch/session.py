@@ -29,7 +29,7 @@ class ReadSet:
         """Set while a fetch is under way."""
 
 
-class Session(ReadSet):
+class FetchSessionState(ReadSet):
     """Must not be changed while a fetch is under way."""
 
     def __init__(self, watchers: Watchers[Position], reservation: Reservation) -> None:

@@ -43,7 +43,7 @@ class _Position:
 
     __slots__ = ("behind_since", "failed", "key", "owner", "size_bytes", "wanted", "watched")
 
-    def __init__(self, owner: Subscription, wanted: client_pb2.FetchPartition) -> None:
+    def __init__(self, owner: LogSubscription, wanted: client_pb2.FetchPartition) -> None:
         self.owner = owner
         self.watched = key_of(wanted)
         self.key = _key(wanted)
@@ -54,7 +54,7 @@ class _Position:
         self.behind_since: float | None = None
 
 
-class Subscription:
+class LogSubscription:
     """One subscriber. Bytes are sent while credit is positive: one batch may overdraw it, so that a large batch cannot
     stall the stream.
 
@@ -275,18 +275,18 @@ class SubscribeHandler(Service):
 
     def open(
         self, request: client_pb2.SubscribeRequest, send: Send, reservation: Reservation = UNLIMITED
-    ) -> Subscription | None:
+    ) -> LogSubscription | None:
         """Open a subscription. If the first message is invalid, send an error and return None."""
         if request.WhichOneof("message") != "open":
             error = make_error(client_pb2.INVALID_REQUEST, "the first message of a subscription must be `open`")
             send(client_pb2.FetchResponse(error=error))
             return None
-        subscription = Subscription(
+        subscription = LogSubscription(
             self._reader, self._watchers, self._clock, self._timers, request.open, send, reservation
         )
         return subscription if self._took(subscription, subscription.add(request.open.partitions), send) else None
 
-    def on_request(self, subscription: Subscription, request: client_pb2.SubscribeRequest, send: Send) -> bool:
+    def on_request(self, subscription: LogSubscription, request: client_pb2.SubscribeRequest, send: Send) -> bool:
         """Handle a later message. If it is invalid, send an error and return False, which ends the stream."""
         match request.WhichOneof("message"):
             case "credit_bytes":
@@ -299,7 +299,7 @@ class SubscribeHandler(Service):
                 message = "a subscription is opened once; after that it takes `change` and `credit_bytes`"
                 return self._took(subscription, make_error(client_pb2.INVALID_REQUEST, message), send)
 
-    def _took(self, subscription: Subscription, error: client_pb2.Error | None, send: Send) -> bool:
+    def _took(self, subscription: LogSubscription, error: client_pb2.Error | None, send: Send) -> bool:
         if error is None:
             return True
         subscription.close()

@@ -10,7 +10,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
-from quorumlog.node.compaction.key_index import STEP_RECORDS, Progress, Removed, Step, read_progress
+from quorumlog.node.compaction.key_index import STEP_RECORDS, IndexProgress, RemovedBelow, Step, read_progress
 from quorumlog.node.errors import EntryDamaged, StorageBusy, StorageCorrupt
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
@@ -66,12 +66,12 @@ class KeyIndex:
         self._storage = storage
         self._reclaim = reclaim
         self._partition = replica.partition
-        self._progress: Progress | None = None
+        self._progress: IndexProgress | None = None
         self._loaded_at: int | None = None  # the replica's `index_resets` when `_progress` was read
         self._damaged = False
         self._retry_at = self._sweep_at = -inf
         self._sweep_after = b""
-        self._sweep_below = Removed(0, 0)
+        self._sweep_below = RemovedBelow(0, 0)
         self._sweep_steps = 0
 
     @property
@@ -93,9 +93,9 @@ class KeyIndex:
         return self.replica.log_start_offset, self._partition.compaction.passes, self.replica.index_resets
 
     @property
-    def removed(self) -> Removed:
+    def removed(self) -> RemovedBelow:
         """Rows of these records are ignored."""
-        return Removed(self.replica.log_start_offset, self._partition.compaction.tombstones_removed_below)
+        return RemovedBelow(self.replica.log_start_offset, self._partition.compaction.tombstones_removed_below)
 
     @property
     def lag(self) -> float | None:
@@ -115,7 +115,7 @@ class KeyIndex:
     def has_only_own_keys(self, partitions: int) -> bool:
         """Whether the default partitioner puts every indexed key here, among this many partitions."""
         progress = self._progress
-        return progress is not None and progress.partitions == partitions and not progress.has_foreign_keys
+        return progress is not None and progress.partitions == partitions and not progress.has_misplaced_keys
 
     def _is_wanted(self, topic: Topic) -> bool:
         partition = self._partition
@@ -175,7 +175,7 @@ class KeyIndex:
             term = replica.log.term(replica.applied) or 0
             partitions = self._partitions_to_record(topic)
             swept = self.removed.tombstones_below
-            self._progress = Progress(start, partition.compaction.offset, start, term, partitions, False, swept)
+            self._progress = IndexProgress(start, partition.compaction.offset, start, term, partitions, False, swept)
             self.wake([ANY_STEP])
         elif self._progress.offset < start:
             self._progress = self._progress._replace(offset=start)
@@ -186,7 +186,7 @@ class KeyIndex:
         return self.replica.raft.leader_id not in (NO_NODE, self.replica.node_id)
 
     def _load(self, resets: int, _: LogView) -> Callable[[], None]:
-        def finish(progress: Progress | None, *, damaged: bool) -> None:
+        def finish(progress: IndexProgress | None, *, damaged: bool) -> None:
             self._progress = progress
             self._damaged = damaged
             self._loaded_at = resets
@@ -212,7 +212,7 @@ class KeyIndex:
             self.problem = None
         return batch.written
 
-    def _plan_step(self, progress: Progress, start: int, end: int) -> Job | None:
+    def _plan_step(self, progress: IndexProgress, start: int, end: int) -> Job | None:
         replica, now, resets = self.replica, self._context.clock.now(), self._loaded_at
         if (full := self._context.gate.disk_full) is not None and end - progress.offset > FULL_DISK_LAG_MAX:
             self._pause(make_error(pb.NOT_YET_AVAILABLE, f"cannot index the keys: {full}", hint="free disk space"))

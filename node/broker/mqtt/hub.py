@@ -25,7 +25,7 @@ from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.filter_memory import FilterMemory
 from quorumlog.node.mqtt.flights import NOT_IN_LOG
 from quorumlog.node.mqtt.lag import LagWatch
-from quorumlog.node.mqtt.messages import Message, messages_of
+from quorumlog.node.mqtt.messages import MqttMessage, messages_of
 from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
@@ -60,10 +60,10 @@ class Listening(Protocol):
 
     wake: Callable[[], None]
 
-    def offer(self, message: Message, subscription: Filter) -> None: ...
+    def offer(self, message: MqttMessage, subscription: Filter) -> None: ...
 
 
-class _Waiter(NamedTuple):
+class _OffsetWaiter(NamedTuple):
     """A caller of `Hub.reach`."""
 
     offset: int
@@ -81,8 +81,10 @@ class Hub:
     def __init__(self, context: BrokerContext, messages: Topic, retained: Topic) -> None:
         budgets = budgets_of(context.config)
         self.context = context
-        self.topics = messages, retained
-        """`mqtt` and `mqtt.retained`, as they were when the hub started."""
+        self.messages_topic = messages
+        """The topic `mqtt`, as it was when the hub started."""
+        self.retained_topic = retained
+        """The topic `mqtt.retained`, as it was when the hub started."""
         self.part = context.supervisor.part("the MQTT hub", drop=self._on_bug)
         self.hub_id = context.rng.getrandbits(63) + 1
         """Random, and never 0, which stands for the keeper."""
@@ -106,7 +108,7 @@ class Hub:
         self.lag = LagWatch()
         self.uplink = Uplink(context, messages, self.hub_id, self.part, self.end)
         self._claims = Turns(CLAIMS_MAX)
-        self._waiting: list[_Waiter] = []
+        self._waiting: list[_OffsetWaiter] = []
         """A heap. Each waits for an offset above `position`."""
         self._offered: dict[Listening, None] = {}
         """Subscribers that were offered a message, and are not woken yet."""
@@ -142,7 +144,7 @@ class Hub:
         """Wait until `position` is there. Raises MqttError."""
         if self.position < offset and self.error is None:
             number = next(self.numbers)
-            await Callback[None](lambda done: heapq.heappush(self._waiting, _Waiter(offset, number, done)))
+            await Callback[None](lambda done: heapq.heappush(self._waiting, _OffsetWaiter(offset, number, done)))
         if self.error is not None:
             raise MqttError(self.error.reason, str(self.error))
 
@@ -187,14 +189,14 @@ class Hub:
         except Refused as refused:
             self.end(MqttError(Reason.SERVER_UNAVAILABLE, explain(refused.error)))
 
-    async def _load_retained(self, keep: Callable[[Message], None]) -> None:
+    async def _load_retained(self, keep: Callable[[MqttMessage], None]) -> None:
         """What is newer than the keeper's copy comes from the log afterwards."""
         clock = self.context.clock
         offset = 0
         end = 1
         heard_at = clock.now()
         while offset < end and self.error is None:
-            fetched = await read(self.context, self.topics[1], offset)
+            fetched = await read(self.context, self.retained_topic, offset)
             if is_trimmed(fetched, offset):
                 offset = fetched.error.log_start_offset
                 end = offset + 1
@@ -215,7 +217,7 @@ class Hub:
     async def _load_left_out(self) -> None:
         """Add the retained messages that it had no memory for, as of `position`. Meanwhile no message is offered."""
 
-        def keep(message: Message) -> None:
+        def keep(message: MqttMessage) -> None:
             if self.retained.has_left_out(message.topic):
                 self._retain(loaded, message)
 
@@ -228,17 +230,17 @@ class Hub:
         start = (await self.call(mq.Call())).copied
         await self._load_retained(keep)
         if self.error is None:
-            await read_to_end(self.context, self.topics[0], start, take_from_log)
+            await read_to_end(self.context, self.messages_topic, start, take_from_log)
             self.retained.take_over(loaded)
 
-    def _retain(self, retained: Retained, message: Message) -> None:
+    def _retain(self, retained: Retained, message: MqttMessage) -> None:
         if message.expires_ms is not None and message.has_expired(self.context.clock.wall_ms()):
             retained.remove(message.topic)
         elif not retained.apply(message):
             self.context.drops[Drop.MQTT_NOT_RETAINED] += 1
 
     async def _follow(self) -> None:
-        topic = self.topics[0]
+        topic = self.messages_topic
         evictions = 0
         while self.error is None:
             if self.retained.can_load_more:
@@ -267,7 +269,7 @@ class Hub:
         for record in records:
             found = self.index.of_filters(record.key)
             if (found or record.headers) and is_topic(record.key):
-                if (message := Message(record)).retain:
+                if (message := MqttMessage(record)).retain:
                     self._retain(self.retained, message)
                 for subscribers in found:
                     self._work += len(subscribers)

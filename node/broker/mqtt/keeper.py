@@ -21,11 +21,10 @@ from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.config.budgets import budgets_of
-from quorumlog.node.metadata.mqtt_topics import MESSAGES
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.expiry import ExpiryLimits
-from quorumlog.node.mqtt.session import Session
-from quorumlog.node.mqtt.state import HubState, Sessions
+from quorumlog.node.mqtt.session import StoredSession
+from quorumlog.node.mqtt.state import HubState, StoredSessions
 from quorumlog.node.security.devices import is_device_name
 from quorumlog.node.security.mqtt_rights import rights_of
 from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal
@@ -35,6 +34,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ControlRecord, Receipt
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.relay_pb2 import Response
 from quorumlog.raft import EntryKind
 
@@ -78,7 +78,7 @@ class Keeper:
         self.context = context
         self._producing = producing
         self._topic = topic
-        self._empty = Sessions()
+        self._empty = StoredSessions()
         """Stands for the state until the log has a first step."""
         self._size_bytes_max = budgets_of(context.config).mqtt_sessions_bytes
         """The memory that all sessions may take. Each step carries it, so that all replicas use the same."""
@@ -102,7 +102,7 @@ class Keeper:
         self.state.forget_deadlines()
 
     @property
-    def state(self) -> Sessions:
+    def state(self) -> StoredSessions:
         assert self.leader.replica.partition is not None
         return self.leader.replica.partition.mqtt or self._empty
 
@@ -311,7 +311,7 @@ class Keeper:
         if denied := len(step.wills_sent) - len(wills):
             self.context.drops[Drop.MQTT_WILL_DENIED] += denied
 
-    def _is_permitted(self, session: Session, will: pb.Record) -> bool:
+    def _is_permitted(self, session: StoredSession, will: pb.Record) -> bool:
         """A deleted user has no will. A hub checks the permission while its client is connected, but not later."""
         security = self.context.catalogue.security
         user, _, client_id = session.key.decode().partition("\0")
@@ -321,7 +321,7 @@ class Keeper:
             return True
         is_device = is_device_name(user, security.policy, has_device_ca=self.context.config.mqtt_client_ca is not None)
         principal = DevicePrincipal(user) if is_device else TokenPrincipal(user, session.will_groups)
-        return rights_of(security.policy, principal, "write", MESSAGES, client_id).allow(will.key)
+        return rights_of(security.policy, principal, "write", MQTT_MESSAGES, client_id).allow(will.key)
 
 
 def _on_produced(done: Done, result: pb.ProduceResult) -> None:

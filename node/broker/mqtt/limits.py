@@ -8,12 +8,13 @@ from typing import Final, NamedTuple
 
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper
-from quorumlog.node.metadata.mqtt_topics import MESSAGES, SHARES_MAX
+from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
 from quorumlog.node.mqtt.filter_memory import CLIENT_BYTES_MAX, FilterMemory
 from quorumlog.node.mqtt.reserve import UserShare
 from quorumlog.node.mqtt.usage import SESSIONS_MAX, client_id_of, user_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.quotas import ANONYMOUS
 
 NEARLY_FULL: Final = 0.8
@@ -76,11 +77,11 @@ def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iter
             fix = f"see quorumlog mqtt sessions {whose}, and end unused ones"
             if use.number <= NEARLY_FULL * SESSIONS_MAX:  # no setting raises their number
                 fix += "; or raise memory_bytes"
-            yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MESSAGES!r}", text, fix)
+            yield finding(pb.WARNING, "MQTT_SESSIONS_FULL", f"topic {MQTT_MESSAGES!r}", text, fix)
         else:
             text = f"{use.number} shared MQTT subscriptions {taken}"
             fix = f"see quorumlog mqtt sessions {whose}, and end those with unused ones"
-            yield finding(pb.WARNING, "MQTT_SHARES_FULL", f"topic {MESSAGES!r}", text, fix)
+            yield finding(pb.WARNING, "MQTT_SHARES_FULL", f"topic {MQTT_MESSAGES!r}", text, fix)
 
 
 def _more_memory_helps(filters: FilterMemory) -> bool:

@@ -14,11 +14,11 @@ from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mirror.mqtt import retained_offset
-from quorumlog.node.mqtt.backlog import Backlog
+from quorumlog.node.mqtt.backlog import SessionBacklog
 from quorumlog.node.mqtt.messages import qos_and_retain
 from quorumlog.node.mqtt.pending_matches import PendingMatches, finished_matches
-from quorumlog.node.mqtt.session import Session
-from quorumlog.node.mqtt.state import Sessions
+from quorumlog.node.mqtt.session import StoredSession
+from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.mqtt_filters import is_topic
 from quorumlog.node.util.tasks import Refused, pause
@@ -49,7 +49,7 @@ class Matcher:
         context: BrokerContext,
         topic: Topic,
         replica: Replica,
-        state: Callable[[], Sessions],
+        state: Callable[[], StoredSessions],
         commit: Callable[[mq.Step], Awaitable[None]],
         copy: Callable[[list[pb.Record]], Awaitable[None]],
     ) -> None:
@@ -84,11 +84,11 @@ class Matcher:
         """Whether the feature level is MQTT_FLEETS. The state may know that before this node's metadata does."""
         return self._state().serves_fleets or self._context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
 
-    def backlog_of(self, session: Session) -> Backlog:
+    def backlog_of(self, session: StoredSession) -> SessionBacklog:
         """The stored backlog with what no checkpoint has yet. It is complete below `position`."""
         return self._pending.backlog_of(self._state(), session, as_ranges=self.serves_fleets)
 
-    def count_owed(self, session: Session) -> int:
+    def count_owed(self, session: StoredSession) -> int:
         """The most messages that a session is owed below `position`, and that the log still has."""
         backlog = self.backlog_of(session)
         return backlog.count(max(backlog.cursor, self._replica.log_start_offset), self.position, self.position)

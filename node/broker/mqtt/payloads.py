@@ -8,7 +8,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.reading import BatchCache, ask_leader
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.flights import NOT_IN_LOG
-from quorumlog.node.mqtt.messages import Message
+from quorumlog.node.mqtt.messages import MqttMessage
 from quorumlog.node.mqtt.retained import Stub
 from quorumlog.node.util.tasks import Turns
 from quorumlog.proto import client_pb2 as pb
@@ -26,10 +26,10 @@ class Payloads:
         self._retained = retained
         self._turns = Turns(READS_MAX)
         self._asked = 0
-        self._last: tuple[Stub, Message | None] | None = None
+        self._last: tuple[Stub, MqttMessage | None] | None = None
         """A whole fleet may want the same one."""
 
-    async def load(self, stub: Stub) -> Message | None:
+    async def load(self, stub: Stub) -> MqttMessage | None:
         """None if a newer message has replaced it, which subscribers get from the log. Raises Refused."""
         self._asked += 1
         await self._turns.take(self._asked)
@@ -40,7 +40,7 @@ class Payloads:
         finally:
             self._turns.release()
 
-    async def _read(self, message: Message) -> bytes:
+    async def _read(self, message: MqttMessage) -> bytes:
         if message.offset != NOT_IN_LOG and (batch := await self._cache.load(message.offset, alone=True)) is not None:
             return b"".join(one.value for one in batch.take(message.offset, 1)[0])
         wanted = pb.LookupRequest(topic_id=self._retained.topic_id, keys=[message.topic])

@@ -21,13 +21,13 @@ STEP_NODES: Final = 1024
 """How much of the trie is walked before yielding to the event loop."""
 
 
-class _Page(NamedTuple):
+class _RetainedPage(NamedTuple):
     messages: list[Kept]
     next: bytes
     """The last topic, if more may follow."""
 
 
-async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_max: int) -> _Page:
+async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_max: int) -> _RetainedPage:
     if selector.HasField("filter"):
         walk = hub.retained.matching_in_order(selector.filter.encode(), after)
     else:
@@ -46,8 +46,8 @@ async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_m
             found.append(kept)
             size_bytes += len(message.topic)
             if len(found) >= count_max or size_bytes >= PAGE_BYTES:
-                return _Page(found, message.topic)
-    return _Page(found, b"")
+                return _RetainedPage(found, message.topic)
+    return _RetainedPage(found, b"")
 
 
 async def list_retained(hub: Hub, request: ma.ListRetainedRequest) -> ma.ListRetainedResponse:
@@ -76,6 +76,6 @@ async def clear_retained(
     if page.messages and not request.dry_run:
         retain = pb.Header(name=RETAIN_HEADER, value=b"1")
         records = [pb.Record(key=message_of(kept).topic, value=b"", headers=[retain]) for kept in page.messages]
-        send = partial(producer.send, hub.topics[0].topic_id, 0, records, exempt=Exempt.ALL)  # it frees space
+        send = partial(producer.send, hub.messages_topic.topic_id, 0, records, exempt=Exempt.ALL)  # it frees space
         check(await uninterrupted(Callback[pb.Error | None](send)))
     return ma.ClearRetainedResponse(cleared=len(page.messages), next=page.next)

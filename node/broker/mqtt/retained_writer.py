@@ -9,11 +9,12 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.reading import read_to_end
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
-from quorumlog.node.metadata.mqtt_topics import RETAINED, refuse_use
+from quorumlog.node.metadata.mqtt_topics import refuse_use
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.messages import expiry_of
 from quorumlog.node.util.tasks import Refused, Turns
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.names import MQTT_RETAINED
 
 PAUSE_SECONDS_MIN: Final = 5.0
 RECORDS_PER_SECOND: Final = 2000
@@ -81,7 +82,7 @@ class RetainedWriter:
     def tick(self, now: float) -> None:
         if now < self._sweep_at or self._context.clock.earlier_wall_ms() < self._next_expiry_ms:
             return
-        topic = self._context.catalogue.topics.get(RETAINED)
+        topic = self._context.catalogue.topics.get(MQTT_RETAINED)
         if topic is not None and refuse_use(topic) is None:
             self._sweep_at = inf
             self._context.tasks.spawn(self._sweep(topic))

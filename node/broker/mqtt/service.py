@@ -11,7 +11,7 @@ from quorumlog.node.backup.sealing import being_replaced, is_sealed
 from quorumlog.node.broker.admin.forwarding import TopicForwarder
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.peers.relay import Session, failure
+from quorumlog.node.broker.core.peers.relay import RelaySession, failure
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.core.service import Service
@@ -24,13 +24,13 @@ from quorumlog.node.broker.mqtt.keeper import Keeper, not_the_keeper
 from quorumlog.node.broker.mqtt.limits import lag_findings, limit_findings
 from quorumlog.node.broker.mqtt.session_admin import end_sessions, list_sessions
 from quorumlog.node.broker.mqtt.session_review import SessionReview
-from quorumlog.node.broker.mqtt.shares import Shares
+from quorumlog.node.broker.mqtt.shares import SharedSubscriptions
 from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.produce.exemptions import size_limit
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.metadata.changes import CatalogueChange
-from quorumlog.node.metadata.mqtt_topics import MESSAGES, NEW_CONFIGS, RETAINED, is_marked, new_topic, refuse_use
+from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, is_marked, new_topic, refuse_use
 from quorumlog.node.mirror.mqtt import has_lost_its_mark
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
@@ -40,7 +40,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.batch import TRANSACTIONAL
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.findings import finding
-from quorumlog.proto.names import MQTT_MARK
+from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED
 from quorumlog.proto.relay_pb2 import Request, Response
 
 SWEEP_SECONDS: Final = 2.0
@@ -58,7 +58,7 @@ class MqttService(Service):
         fetching: FetchHandler,
         forwarder: TopicForwarder,
         indexer: Indexer,
-        shares: Shares,
+        shares: SharedSubscriptions,
     ) -> None:
         self.hub: Hub | None = None
         self.keeper: Keeper | None = None
@@ -101,7 +101,7 @@ class MqttService(Service):
         if (error := self._why_closed()) is not None:
             raise error
         if self.hub is None or self.hub.error is not None:
-            self.hub = Hub(context, context.catalogue.topics[MESSAGES], context.catalogue.topics[RETAINED])
+            self.hub = Hub(context, context.catalogue.topics[MQTT_MESSAGES], context.catalogue.topics[MQTT_RETAINED])
         return self.hub
 
     async def current_hub(self) -> Hub:
@@ -149,15 +149,15 @@ class MqttService(Service):
     async def _copy_retained(self, leader: LeaderTerm, records: list[pb.Record]) -> None:
         """Other producers may write retained messages before the first client has come. Raises Refused."""
         catalogue = self._context.catalogue
-        if RETAINED not in catalogue.topics:
+        if MQTT_RETAINED not in catalogue.topics:
             await self._context.metadata.current()
-        if RETAINED not in catalogue.topics and MESSAGES in catalogue.topics:
+        if MQTT_RETAINED not in catalogue.topics and MQTT_MESSAGES in catalogue.topics:
             check(await Callback[pb.Error | None](self._create_topics))
-        if (topic := catalogue.topics.get(RETAINED)) is not None and is_marked(topic):
+        if (topic := catalogue.topics.get(MQTT_RETAINED)) is not None and is_marked(topic):
             await self._copier.copy(leader, topic, records)
 
     def on_leader(self, leader: LeaderTerm) -> None:
-        if leader.replica.descriptor.topic == MESSAGES:
+        if leader.replica.descriptor.topic == MQTT_MESSAGES:
             self._start_keeper()
 
     def on_resigned(self, leader: LeaderTerm) -> None:
@@ -168,15 +168,19 @@ class MqttService(Service):
         """A topic may have been marked, promoted, resized or deleted."""
         self._start_keeper()
         if (hub := self.hub) is not None:
-            for topic in hub.topics:
+            for topic in (hub.messages_topic, hub.retained_topic):
                 if (current := self._context.catalogue.topic_by_id(topic.topic_id)) is None:
                     hub.end(MqttError(Reason.ADMINISTRATIVE_ACTION, f"topic {topic.name!r} was deleted"))
-                elif topic.name == MESSAGES:
+                elif topic.name == MQTT_MESSAGES:
                     hub.uplink.size_bytes_max = size_limit(current)
 
     def _start_keeper(self) -> None:
         context = self._context
-        if self.keeper is not None or (topic := context.catalogue.topics.get(MESSAGES)) is None or refuse_use(topic):
+        if (
+            self.keeper is not None
+            or (topic := context.catalogue.topics.get(MQTT_MESSAGES)) is None
+            or refuse_use(topic)
+        ):
             return
         if (leader := context.leaders.serving.get(topic.partitions[0].group_id)) is None or leader is self._failed:
             return
@@ -219,7 +223,7 @@ class MqttService(Service):
                 self._sweep_at = now + SWEEP_SECONDS
                 keeper.part.run(self._context.tasks.spawn, self.shares.delete_unused(keeper))
 
-    def _reply(self, session: Session, request_id: int, response: Response) -> None:
+    def _reply(self, session: RelaySession, request_id: int, response: Response) -> None:
         """A deposed keeper does not know the newest hubs, so it confirms its leadership before it gives one up."""
 
         def send(is_certain: bool) -> None:
@@ -232,16 +236,16 @@ class MqttService(Service):
         else:
             send(True)
 
-    def _serve_step(self, session: Session, request: Request) -> None:
+    def _serve_step(self, session: RelaySession, request: Request) -> None:
         reply = partial(self._reply, session, request.id)
         if (keeper := self.keeper) is None or not keeper.is_active:
             reply(failure(not_the_keeper()))
         elif keeper.leader.has_proposed_seal or is_sealed(keeper.leader.replica):
-            reply(failure(being_replaced(MESSAGES)))
+            reply(failure(being_replaced(MQTT_MESSAGES)))
         else:
             keeper.part.run(keeper.serve, request.mqtt_step, reply)
 
-    def _serve_read(self, session: Session, request: Request) -> None:
+    def _serve_read(self, session: RelaySession, request: Request) -> None:
         read, reply = request.mqtt_read, partial(self._reply, session, request.id)
         keeper = self.keeper if read.hub else None
 
@@ -271,10 +275,11 @@ class MqttService(Service):
         wanted = pb.FetchRequest(max_bytes=read.max_bytes, kafka_batches=True)
         wanted.partitions.add(topic_id=read.topic_id, offset=read.offset, merging=pb.MERGE_SMALL)
         if keeper is not None:
-            keeper.polls[interrupt], wanted.max_wait_ms = read, int(1000 * HEARTBEAT_SECONDS)
+            keeper.polls[interrupt] = read
+            wanted.max_wait_ms = int(1000 * HEARTBEAT_SECONDS)
         cancel = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
 
-    def _serve_operator(self, session: Session, request: Request) -> None:
+    def _serve_operator(self, session: RelaySession, request: Request) -> None:
         async def answer(keeper: Keeper) -> None:
             try:
                 if request.HasField("mqtt_list_sessions"):
@@ -290,7 +295,7 @@ class MqttService(Service):
         else:
             self._reply(session, request.id, failure(not_the_keeper()))
 
-    def _serve_lookup(self, session: Session, request: Request) -> None:
+    def _serve_lookup(self, session: RelaySession, request: Request) -> None:
         def answer(found: pb.LookupResponse) -> None:
             self._reply(session, request.id, failure(found.error) if found.error.code else Response(mqtt_lookup=found))
 
@@ -301,7 +306,7 @@ class MqttService(Service):
         subject = self._context.node_id
         if self._context.clock.now() < self._missed_at + REPORTED_SECONDS:
             text = f"retention has deleted up to {self._missed} messages before their MQTT subscribers got them"
-            fix = f"raise retention.ms or retention.bytes: quorumlog topic alter {MESSAGES}"
+            fix = f"raise retention.ms or retention.bytes: quorumlog topic alter {MQTT_MESSAGES}"
             yield finding(pb.WARNING, "MQTT_MESSAGES_MISSED", subject, text, fix)
         yield from limit_findings(subject, self.hub, self.keeper)
         if self.hub is not None:

@@ -6,7 +6,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.mqtt.keeper import STEP_SESSIONS, Keeper
-from quorumlog.node.mqtt.session import NEVER, Session
+from quorumlog.node.mqtt.session import NEVER, StoredSession
 from quorumlog.node.mqtt.usage import client_id_of, user_of
 from quorumlog.node.util.tasks import pause
 from quorumlog.proto import client_pb2 as pb
@@ -23,8 +23,8 @@ STEP_EXAMINED: Final = 128
 FILTERS_LISTED: Final = 100
 
 
-class _Page(NamedTuple):
-    sessions: list[Session]
+class _SessionPage(NamedTuple):
+    sessions: list[StoredSession]
     next: bytes
     """The last key that was looked at, if more may follow."""
 
@@ -59,7 +59,7 @@ async def end_sessions(keeper: Keeper, request: ma.EndSessionsRequest) -> ma.End
     return ma.EndSessionsResponse(ended=len(sessions), next=page.next)
 
 
-async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, count_max: int) -> _Page:
+async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, count_max: int) -> _SessionPage:
     await keeper.leader.confirmed()
     keys = await _next_keys(keeper, selector, after)
     now_ms = keeper.context.clock.wall_ms()
@@ -69,10 +69,10 @@ async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, co
         if session is not None and _is_selected(keeper, session, selector, now_ms):
             found.append(session)
         if len(found) == count_max:
-            return _Page(found, key)
+            return _SessionPage(found, key)
         if not number % STEP_EXAMINED:
             await pause()
-    return _Page(found, keys[-1] if len(keys) == EXAMINED_MAX else b"")
+    return _SessionPage(found, keys[-1] if len(keys) == EXAMINED_MAX else b"")
 
 
 async def _next_keys(keeper: Keeper, selector: ma.SessionSelector, after: bytes) -> list[bytes]:
@@ -94,7 +94,7 @@ async def _next_keys(keeper: Keeper, selector: ma.SessionSelector, after: bytes)
     return first
 
 
-def _is_selected(keeper: Keeper, session: Session, selector: ma.SessionSelector, now_ms: int) -> bool:
+def _is_selected(keeper: Keeper, session: StoredSession, selector: ma.SessionSelector, now_ms: int) -> bool:
     """Whether a session meets the conditions that its key does not decide. One that has ended never does."""
     is_online = bool(session.hub)
     if keeper.expiry_limits.has_expired(session, now_ms):
@@ -106,7 +106,7 @@ def _is_selected(keeper: Keeper, session: Session, selector: ma.SessionSelector,
     return not selector.filter or selector.filter.encode() in session.filters
 
 
-def _describe(keeper: Keeper, session: Session) -> ma.SessionInfo:
+def _describe(keeper: Keeper, session: StoredSession) -> ma.SessionInfo:
     hub = keeper.state.hubs.get(session.hub)
     expiry_seconds = keeper.expiry_limits.seconds_for(session)
     return ma.SessionInfo(

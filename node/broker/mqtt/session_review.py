@@ -6,7 +6,7 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.broker.mqtt.keeper import STEP_SESSIONS, Keeper
-from quorumlog.node.mqtt.session import Session
+from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.node.mqtt.usage import user_of
 from quorumlog.node.util.tasks import Refused, pause
 from quorumlog.proto import mqtt_pb2 as mq
@@ -53,7 +53,7 @@ class SessionReview:
             await pause()
         self._review_at = clock.now() + max(PAUSE_SECONDS_MIN, len(keys) / SESSIONS_PER_SECOND)
 
-    def _ending_of(self, session: Session, now_ms: int) -> mq.Ending | None:
+    def _ending_of(self, session: StoredSession, now_ms: int) -> mq.Ending | None:
         deleted_ms = self._security.deletions_ms.get(user_of(session.key).decode(), 0)
         if deleted_ms > session.user_deleted_ms:
             return mq.Ending(key=session.key, user_deleted_ms=deleted_ms)

@@ -19,15 +19,16 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.metadata.mqtt_topics import MESSAGES, is_share_queue
-from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery
-from quorumlog.node.mqtt.messages import Message
+from quorumlog.node.metadata.mqtt_topics import is_share_queue
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, MqttDelivery
+from quorumlog.node.mqtt.messages import MqttMessage
 from quorumlog.node.mqtt.packets import QOS, RETAIN_AS_PUBLISHED
 from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.mqtt_filters import is_topic, shared_filter
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.queue_headers import KEY_TAG
 
 CREATE_RETRY_SECONDS: Final = 0.5
@@ -44,7 +45,7 @@ def queue_name(name: bytes, since: int) -> str:
     return f"mqtt.share.{sha256(name).hexdigest()[:16]}.{since}"
 
 
-class Member:
+class SharedSubscriber:
     """One connection's part in a shared subscription."""
 
     def __init__(self, subscription: Filter, window: Window, clock: Clock) -> None:
@@ -57,7 +58,7 @@ class Member:
         self._batch_until = 0.0
         """By when all of it must be acknowledged, in seconds of the monotonic clock."""
 
-    def take(self) -> Delivery | None:
+    def take(self) -> MqttDelivery | None:
         """The next message. It goes to another member unless its `on_done` is called. Raises MqttError."""
         window = self._window
         options = self.subscription.options
@@ -68,10 +69,10 @@ class Member:
         while (taken := window.take()) is not None:
             settle = partial(self._settle, window.taken)
             if is_topic(taken[1].key):
-                message = Message(taken[1])
+                message = MqttMessage(taken[1])
                 ids = (subscription_id,) if subscription_id else ()
                 retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
-                return Delivery(message, NOT_IN_LOG, min(message.qos, options & QOS), retain, ids, on_done=settle)
+                return MqttDelivery(message, NOT_IN_LOG, min(message.qos, options & QOS), retain, ids, on_done=settle)
             settle()
         return None
 
@@ -93,7 +94,7 @@ class Member:
         self._window.close(crashed=False)
 
 
-class Shares:
+class SharedSubscriptions:
     """Creates, joins and deletes the queues."""
 
     def __init__(self, context: BrokerContext, queue_admin: QueueAdminHandler, subscriptions: Subscriptions) -> None:
@@ -105,7 +106,7 @@ class Shares:
 
     async def join(
         self, subscription: Filter, memory: Reservation, holder: str, window_size: int, wake: Callable[[], None]
-    ) -> Member:
+    ) -> SharedSubscriber:
         """The session must have the subscription already, or the keeper would delete the queue. Raises MqttError."""
         name = queue_name(subscription.name, subscription.since)
         locator = self._subscriptions.locator
@@ -124,7 +125,7 @@ class Shares:
         reader.holder_name = holder
         self._subscriptions.readers.append(reader)
         window.add(reader)
-        return Member(subscription, window, self._context.clock)
+        return SharedSubscriber(subscription, window, self._context.clock)
 
     async def _ensure_queue(self, name: str, subscription: Filter) -> pb.Error:
         """Create the queue unless it exists. Returns the error to report if this node still does not know it.
@@ -153,7 +154,7 @@ class Shares:
             tag = KEY_TAG + (shared_filter(subscription.name) or b"").decode()
             policy = pb.QueuePolicy(tags=[tag], follows_retention=True, dead_letters="", max_attempts=0)
             request = pb.CreateQueueRequest(
-                name=name, topic=MESSAGES, policy=policy, start_offsets=[subscription.since]
+                name=name, topic=MQTT_MESSAGES, policy=policy, start_offsets=[subscription.since]
             )
             self._part.run(self._queue_admin.change, request, on_created)
 

@@ -12,9 +12,9 @@ from typing import Final
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.reading import STEP_RECORDS, Batch
 from quorumlog.node.broker.mqtt.uplink import explain
-from quorumlog.node.mqtt.backlog import Backlog
-from quorumlog.node.mqtt.flights import NOT_IN_LOG, Delivery, Flights
-from quorumlog.node.mqtt.messages import Message, sender_tag
+from quorumlog.node.mqtt.backlog import SessionBacklog
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, Flights, MqttDelivery
+from quorumlog.node.mqtt.messages import MqttMessage, sender_tag
 from quorumlog.node.mqtt.packets import NO_LOCAL, QOS, RETAIN_AS_PUBLISHED
 from quorumlog.node.mqtt.retained import Kept, Stub, message_of, payload_crc
 from quorumlog.node.mqtt.session import Filter, filter_bytes
@@ -57,13 +57,13 @@ class Subscriber:
         self.key = key
         """The session's key, which tells the client's own messages."""
         self._flights = flights
-        self._owed: deque[Delivery | Walk] = deque()
+        self._owed: deque[MqttDelivery | Walk] = deque()
         """What to send next, in order."""
         self._behind: int | None = None
         """The next offset that it must read by itself; None while the hub's offers count."""
         self._later: deque[Walk] = deque()
         """Walks that wait until it has read up to their `since`, so that no older message follows a retained one."""
-        self._backlog: Backlog | None = None
+        self._backlog: SessionBacklog | None = None
         """Where a resumed session's messages are; None once it has caught up."""
         self._matched = 0
         """The offset below which `_backlog` is complete."""
@@ -79,7 +79,7 @@ class Subscriber:
 
     def resume(self, stored: mq.Session, progress: mq.Progress, matched: int, resumed_at: int) -> None:
         """Begin with a session's backlog and walks. Messages with QoS 0 from before `resumed_at` are not owed."""
-        self._backlog = Backlog.of(stored)
+        self._backlog = SessionBacklog.of(stored)
         self._behind = stored.cursor
         self._matched = matched
         self._resumed_at = resumed_at
@@ -119,7 +119,7 @@ class Subscriber:
         self.owed_bytes = 0
         self.walks = 0
 
-    def offer(self, message: Message, subscription: Filter) -> None:
+    def offer(self, message: MqttMessage, subscription: Filter) -> None:
         """Take a message from the hub, once for each filter that matches."""
         if self._behind is None:
             if self.owed_bytes < OWED_BYTES_MAX or self._last_of(message) is not None:
@@ -127,11 +127,11 @@ class Subscriber:
             else:
                 self._behind = message.offset
 
-    def _last_of(self, message: Message) -> Delivery | None:
+    def _last_of(self, message: MqttMessage) -> MqttDelivery | None:
         last = self._owed[-1] if self._owed else None
-        return last if isinstance(last, Delivery) and last.offset == message.offset else None
+        return last if isinstance(last, MqttDelivery) and last.offset == message.offset else None
 
-    def _owe(self, message: Message, subscription: Filter) -> None:
+    def _owe(self, message: MqttMessage, subscription: Filter) -> None:
         options = subscription.options
         if message.offset < subscription.since or self._is_own(message, options):
             return
@@ -144,17 +144,17 @@ class Subscriber:
             last.retain |= retain
             last.subscription_ids += ids
         elif not (is_old and (not qos or self._flights.is_done(message.offset))):
-            self._owed.append(Delivery(message, message.offset, qos, retain, ids, may_repeat=is_old))
+            self._owed.append(MqttDelivery(message, message.offset, qos, retain, ids, may_repeat=is_old))
             self.owed_bytes += message.size_bytes
 
-    def _is_own(self, message: Message, options: int) -> bool:
+    def _is_own(self, message: MqttMessage, options: int) -> bool:
         return bool(options & NO_LOCAL) and message.sender == sender_tag(self.key, message.topic)
 
     @property
     def next_offset(self) -> int:
         """The first offset that it may still have to send."""
         for one in self._owed:
-            if isinstance(one, Delivery) and one.offset != NOT_IN_LOG:
+            if isinstance(one, MqttDelivery) and one.offset != NOT_IN_LOG:
                 return one.offset
         return self._hub.position if self._behind is None else self._behind
 
@@ -164,11 +164,11 @@ class Subscriber:
             kept = list(takewhile(lambda one: isinstance(one, Walk) or one.offset == NOT_IN_LOG, self._owed))
             postponed = [one for one in islice(self._owed, len(kept), None) if isinstance(one, Walk)]
             self._later.extendleft(reversed(postponed))
-            self.owed_bytes = sum(one.message.size_bytes for one in kept if isinstance(one, Delivery))
+            self.owed_bytes = sum(one.message.size_bytes for one in kept if isinstance(one, MqttDelivery))
             self._behind = offset
             self._owed = deque(kept)
 
-    def peek(self) -> Delivery | None:
+    def peek(self) -> MqttDelivery | None:
         """The next delivery, which stays until `pop`. None if there is none just now. Raises MqttError."""
         if self._error is not None:
             raise self._error
@@ -181,7 +181,7 @@ class Subscriber:
     def pop(self) -> None:
         """Remove the delivery that `peek` has returned."""
         delivery = self._owed.popleft()
-        assert isinstance(delivery, Delivery)
+        assert isinstance(delivery, MqttDelivery)
         self.owed_bytes -= delivery.message.size_bytes
         if delivery.offset == NOT_IN_LOG:
             walk = self._owed[0]
@@ -192,7 +192,7 @@ class Subscriber:
         if walk.subscription.walk:
             self.walk_mark = WalkMark(walk.subscription.walk, topic)
 
-    def _walk(self, walk: Walk) -> Delivery | None:
+    def _walk(self, walk: Walk) -> MqttDelivery | None:
         """Go on to the walk's next message. Without one it returns None, and wakes when it can do more."""
         hub = self._hub
         now_ms = hub.context.clock.wall_ms()
@@ -226,17 +226,17 @@ class Subscriber:
             return retained.matching_in_order(walk.subscription.name, walk.after)
         return retained.matching(walk.subscription.name)
 
-    def _is_owed_by(self, walk: Walk, message: Message, now_ms: int) -> bool:
+    def _is_owed_by(self, walk: Walk, message: MqttMessage, now_ms: int) -> bool:
         # No backlog has a message with QoS 0 that replaced the retained one while the client was away.
         was_missed = walk.is_resumed and not message.qos and message.offset < self._resumed_at
         if message.offset >= walk.since and not was_missed:
             return False
         return not (message.has_expired(now_ms) or self._is_own(message, walk.subscription.options))
 
-    def _owe_retained(self, walk: Walk, message: Message) -> Delivery:
+    def _owe_retained(self, walk: Walk, message: MqttMessage) -> MqttDelivery:
         subscription_id = walk.subscription.subscription_id
         qos = min(message.qos, walk.subscription.options & QOS)
-        delivery = Delivery(message, NOT_IN_LOG, qos, True, (subscription_id,) if subscription_id else ())
+        delivery = MqttDelivery(message, NOT_IN_LOG, qos, True, (subscription_id,) if subscription_id else ())
         if walk.resend is not None:
             delivery.qos = walk.resend.qos
             delivery.retained = walk.resend
@@ -320,7 +320,7 @@ class Subscriber:
         for record in records:
             subscriptions = self._own_index.of_filters(record.key)
             if subscriptions and record.offset < self._behind and is_topic(record.key):
-                message = Message(record)
+                message = MqttMessage(record)
                 for subscription in subscriptions:
                     self._owe(message, subscription)
         if not self._owed:

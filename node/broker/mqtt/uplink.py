@@ -30,7 +30,7 @@ RECORD_BYTES: Final = 64
 
 
 @dataclass(slots=True, eq=False)
-class Write:
+class HubWrite:
     """A message to append. `done` gets None after the commit, or why it was not stored."""
 
     connection: int
@@ -40,7 +40,7 @@ class Write:
     """0 unless the session must store it, for QoS 2."""
     checksum: int
     """Of a message with QoS 2; otherwise 0."""
-    done: Callable[[Write, MqttError | None], None]
+    done: Callable[[HubWrite, MqttError | None], None]
     refusal: MqttError | None = None
     """Set to withdraw it. That has no effect once it is sent."""
 
@@ -55,7 +55,7 @@ class Answer(NamedTuple):
     session: mq.Session | None = None
 
 
-class _Call(NamedTuple):
+class _StepCall(NamedTuple):
     make: Callable[[], mq.Call]
     done: Callable[[Answer], None]
     after: int
@@ -88,15 +88,15 @@ class Uplink:
         self._owner = owner
         self._fail = fail
         self._sequence = 0
-        self._waiting_writes: deque[Write] = deque()
-        self._waiting_calls: deque[_Call] = deque()
+        self._waiting_writes: deque[HubWrite] = deque()
+        self._waiting_calls: deque[_StepCall] = deque()
         self._taken_writes = 0
-        self._writes: list[Write] = []
-        self._calls: list[_Call] = []
+        self._writes: list[HubWrite] = []
+        self._calls: list[_StepCall] = []
         self._is_sending = False
         self._is_closed = False
 
-    def write(self, write: Write) -> None:
+    def write(self, write: HubWrite) -> None:
         """If the uplink closes first, `done` is never called: the outcome is unknown."""
         if not self._is_closed:
             self._waiting_writes.append(write)
@@ -107,7 +107,7 @@ class Uplink:
         if self._is_closed:
             done(Answer(mq.NOT_OWNER))
         else:
-            self._waiting_calls.append(_Call(make, done, self._taken_writes + len(self._waiting_writes)))
+            self._waiting_calls.append(_StepCall(make, done, self._taken_writes + len(self._waiting_writes)))
             self._send_soon()
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import TopicConfig, codec_of, effective
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
-from quorumlog.node.replica.replica import Committed
+from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import (
     APPEND_TIME,
@@ -146,8 +146,8 @@ class Appender:
     ) -> pb.Error | None:
         """See `LeaderTerm.propose`."""
 
-        def on_result(result: Committed | pb.Error) -> None:
-            if isinstance(result, Committed):
+        def on_result(result: CommittedEntry | pb.Error) -> None:
+            if isinstance(result, CommittedEntry):
                 count = result.header.count
                 size_bytes = result.header.payload_length
                 self.stats.count(count, size_bytes, self._clock.now() - arrived_at)

@@ -17,10 +17,10 @@ from quorumlog.node.broker.produce.append import Appender, Checked, Reply
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.redirects import Redirects
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, RETAINED, refuse_direct_change
+from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, refuse_direct_change
 from quorumlog.node.mirror.decisions import refuse_write
 from quorumlog.node.replica.producers import Judgement, ProducedBatch, Verdict
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.timers import Timer
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import (
@@ -32,6 +32,7 @@ from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import Receipt
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.names import MQTT_RETAINED
 from quorumlog.proto.rows import batch_to_rows
 
 PRESSURE_MAX: Final = 0.6
@@ -154,7 +155,7 @@ class ProduceHandler:
         if found.topic.mirror is not None and (refusal := refuse_write(found.topic, replica)) is not None:
             # A new leader may not have applied the promotion yet.
             return _refuse(leader, refusal, answer) if replica.ready_to_decide else self._send_on(found, answer)
-        if found.topic.name == RETAINED and answer.options.exempt != Exempt.ALL:  # not the keeper's copy
+        if found.topic.name == MQTT_RETAINED and answer.options.exempt != Exempt.ALL:  # not the keeper's copy
             refusal = refuse_direct_change(found.topic, self._router.catalogue.feature_level)
             if refusal is not None:
                 return answer.fail(refusal)
@@ -284,7 +285,7 @@ class ProduceHandler:
         conflict = make_error(client_pb2.OFFSET_CONFLICT, message, log_end_offset=end)
 
         def on_result(result: object) -> None:
-            committed = isinstance(result, Committed)
+            committed = isinstance(result, CommittedEntry)
             answer.fail(conflict if committed else self._router.not_leader(found, client_pb2.NOT_APPENDED))
 
         if expected_offset < end and replica.high_watermark < end:
@@ -319,8 +320,8 @@ def _refuse(leader: LeaderTerm, refusal: client_pb2.Error, answer: _Answer) -> N
     leader.confirm(lambda leads: answer.fail(refusal if leads else leader.not_leader()))
 
 
-def _on_result(replica: Replica, answer: _Answer, result: Committed | client_pb2.Error) -> None:
-    if not isinstance(result, Committed):
+def _on_result(replica: Replica, answer: _Answer, result: CommittedEntry | client_pb2.Error) -> None:
+    if not isinstance(result, CommittedEntry):
         return answer.fail(result)
     header = result.header
     base = result.value if isinstance(result.value, int) else header.base_offset  # of a delayed batch: a timer id

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.produce.append import Appender
-from quorumlog.node.broker.produce.gathering import Gathering
 from quorumlog.node.broker.produce.internal_producer import TIMEOUT_SECONDS, InternalProducer
+from quorumlog.node.broker.produce.linger import PublishLinger
 from quorumlog.node.broker.produce.publish_chunks import Chunk, add_trace_context, check_messages, cut, digest_of
 from quorumlog.node.broker.produce.writes import Done, Write
 from quorumlog.node.metadata.features import FeatureLevel
@@ -28,7 +28,7 @@ CONTACT_SECONDS: Final = 1.0
 """How often a waiting request checks that this node is not cut off."""
 
 
-class Publisher(NamedTuple):
+class PublishCaller(NamedTuple):
     """Who sends a request."""
 
     user: str
@@ -45,10 +45,12 @@ class PublishHandler:
         self._context = context
         self._appender = appender
         self._producer = producer
-        self._gathering = Gathering(context)
-        self._open_calls: set[_Call] = set()
+        self._linger = PublishLinger(context)
+        self._open_calls: set[_PublishCall] = set()
 
-    def publish(self, request: PublishRequest, publisher: Publisher, seconds: float, done: Done) -> Callable[[], None]:
+    def publish(
+        self, request: PublishRequest, publisher: PublishCaller, seconds: float, done: Done
+    ) -> Callable[[], None]:
         """Answer within `seconds`. Returns a function that gives the request up."""
 
         def start(topic: Topic | pb.Error) -> None:
@@ -60,13 +62,13 @@ class PublishHandler:
                 call.end(chunks)
             else:
                 store = partial(call.store, topic.topic_id, chunks)
-                self._gathering.add(store, len(request.messages), len(self._open_calls))
+                self._linger.add(store, len(request.messages), len(self._open_calls))
 
         async def look_again() -> Topic | pb.Error:
             await self._context.metadata.current()
             return self._target(request)
 
-        call = _Call(self._context, self._producer, self._open_calls, min(seconds, TIMEOUT_SECONDS), done)
+        call = _PublishCall(self._context, self._producer, self._open_calls, min(seconds, TIMEOUT_SECONDS), done)
         if not request.topic:
             call.end(_invalid("the request names no topic", "set its field `topic`"))
         elif len(request.request_id.encode()) > REQUEST_ID_BYTES_MAX:
@@ -85,7 +87,9 @@ class PublishHandler:
             error = catalogue.require(FeatureLevel.QUEUES, "Publish")
         return error or catalogue.topic(request.topic) or catalogue.no_topic(request.topic)
 
-    def _place(self, request: PublishRequest, topic: Topic, publisher: Publisher) -> dict[int, deque[Chunk]] | pb.Error:
+    def _place(
+        self, request: PublishRequest, topic: Topic, publisher: PublishCaller
+    ) -> dict[int, deque[Chunk]] | pb.Error:
         """By partition, what to store. Whatever this node can tell is wrong is refused before anything is stored."""
         limits = self._appender.limits(topic)
         checked = check_messages(request, limits)
@@ -102,11 +106,16 @@ class PublishHandler:
         return chunks
 
 
-class _Call:
+class _PublishCall:
     """One request. A partition gets its next chunk only once it has the last, so that a failure leaves no gap."""
 
     def __init__(
-        self, context: BrokerContext, producer: InternalProducer, open_calls: set[_Call], seconds: float, done: Done
+        self,
+        context: BrokerContext,
+        producer: InternalProducer,
+        open_calls: set[_PublishCall],
+        seconds: float,
+        done: Done,
     ) -> None:
         self._open_calls = open_calls
         self._context = context

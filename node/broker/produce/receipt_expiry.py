@@ -58,7 +58,7 @@ class DeletedSources:
         return due
 
 
-class _Mark(NamedTuple):
+class _RequestCount(NamedTuple):
     """A partition's `requests_added` at a time, in seconds of the monotonic clock."""
 
     time: float
@@ -69,7 +69,7 @@ class _Mark(NamedTuple):
 class _Ages:
     """What this node has seen of one partition's receipts. Followers watch too, since they may lead next."""
 
-    marks: deque[_Mark] = field(default_factory=deque)
+    marks: deque[_RequestCount] = field(default_factory=deque)
     """One for each step of the last WINDOW_SECONDS, oldest first."""
     expired_below: int = 0
     """The ids with a lower number are older than WINDOW_SECONDS."""
@@ -146,7 +146,7 @@ class ReceiptExpiry(Service):
         added = receipts.requests_added
         below = max(ages.expired_below, added - share)
         if receipts.request_count >= share:
-            ages.lifetime_seconds = _age_seconds([*ages.marks, _Mark(now, added)], added - share)
+            ages.lifetime_seconds = _age_seconds([*ages.marks, _RequestCount(now, added)], added - share)
             ages.full_at = now
         deleted = ages.sources.take_due(now)
         if deleted or added - receipts.request_count < below <= added:
@@ -158,13 +158,13 @@ def _age(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> No
     if ages.marks and ages.marks[-1].requests_added > receipts.requests_added:  # an unsafe recovery has dropped some
         ages.marks.clear()
         ages.expired_below = 0
-    ages.marks.append(_Mark(now, receipts.requests_added))
+    ages.marks.append(_RequestCount(now, receipts.requests_added))
     while ages.marks and ages.marks[0].time + WINDOW_SECONDS <= now:
         ages.expired_below = ages.marks.popleft().requests_added
     ages.sources.watch(receipts.moves, queue_ids, now)
 
 
-def _age_seconds(marks: list[_Mark], number: int) -> float:
+def _age_seconds(marks: list[_RequestCount], number: int) -> float:
     """Estimate the age of the id with this number at the last mark. WINDOW_SECONDS if it came before the first."""
     for before, after in pairwise(marks):
         if before.requests_added <= number < after.requests_added:

@@ -27,7 +27,7 @@ _BASE: Final = attrgetter("base")
 
 
 @dataclass(slots=True, eq=False)
-class Segment:
+class CachedRange:
     """The decoded records from `base` to `end`, by offset, with their append times."""
 
     base: int
@@ -42,9 +42,9 @@ class LastBatch:
 
     def __init__(self) -> None:
         self._batch = b""
-        self._segment = Segment(0, 0)
+        self._segment = CachedRange(0, 0)
 
-    def remember(self, entry: Entry, segment: Segment) -> None:
+    def remember(self, entry: Entry, segment: CachedRange) -> None:
         """Keep a segment that holds exactly the entry's records."""
         if entry.kind is EntryKind.RECORDS and segment.size_bytes <= SEGMENT_BYTES_MAX:
             base, count, _, _, flags, _ = read_records_summary(entry.data)
@@ -53,14 +53,14 @@ class LastBatch:
                 self._batch = entry.data[HEADER_BYTES:]
                 self._segment = segment
 
-    def copy_for(self, entry: Entry) -> Segment | None:
+    def copy_for(self, entry: Entry) -> CachedRange | None:
         """The entry's records, if it holds the same batch."""
         data = entry.data
         batch = self._batch
         if entry.kind is not EntryKind.RECORDS or len(data) != HEADER_BYTES + len(batch) or not data.endswith(batch):
             return None
         base, count, appended_ms, *_ = read_records_summary(data)
-        copy = Segment(base, base + count, {}, list(range(base, base + count)), self._segment.size_bytes)
+        copy = CachedRange(base, base + count, {}, list(range(base, base + count)), self._segment.size_bytes)
         records = pb.Rows(records=[record for record, _ in self._segment.rows.values()]).records
         for offset, record in enumerate(records[:], base):
             record.offset, record.leader_epoch = offset, entry.term
@@ -72,7 +72,7 @@ class RecordCache:
     """What the partitions of a node share. The oldest entries come first."""
 
     def __init__(self) -> None:
-        self.segments: dict[Segment, PartitionCache] = {}
+        self.segments: dict[CachedRange, PartitionCache] = {}
         self.size_bytes = 0
         self.opened: dict[BatchRows, PartitionCache] = {}
         self.last_batch = LastBatch()
@@ -91,10 +91,10 @@ class PartitionCache:
         self.node = node
         self.latest: dict[int, tuple[pb.Record, int]] = {}
         """The rows of the segment that was found last."""
-        self._by_base: list[Segment] = []
-        self._by_use: dict[Segment, None] = {}
+        self._by_base: list[CachedRange] = []
+        self._by_use: dict[CachedRange, None] = {}
 
-    def find(self, offset: int) -> Segment | None:
+    def find(self, offset: int) -> CachedRange | None:
         """The segment that covers an offset."""
         position = bisect_right(self._by_base, offset, key=_BASE)
         if not position or (segment := self._by_base[position - 1]).end <= offset:
@@ -109,7 +109,7 @@ class PartitionCache:
         position = bisect_right(self._by_base, offset, key=_BASE)
         return self._by_base[position].base if position < len(self._by_base) else log_end
 
-    def add(self, segment: Segment, *, backlogged: bool) -> None:
+    def add(self, segment: CachedRange, *, backlogged: bool) -> None:
         """Make room among its own segments first, so that a fast queue does not evict the slow ones."""
         node = self.node
         (node.backlogged.add if backlogged else node.backlogged.discard)(self)

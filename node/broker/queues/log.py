@@ -14,13 +14,13 @@ from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.fetch.merging import append_times, merged_batches
 from quorumlog.node.broker.fetch.partition_reader import try_read_records
-from quorumlog.node.broker.queues.cache import LOADS_MAX, PartitionCache, RecordCache, Segment
+from quorumlog.node.broker.queues.cache import LOADS_MAX, CachedRange, PartitionCache, RecordCache
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
-from quorumlog.node.replica.replica import Committed
+from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.storage.log.reads import ReadPlan
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -157,7 +157,7 @@ class ReplicaQueueLog:
         assert self.replica.partition is not None
         return self.replica.partition.compaction.passes
 
-    def _segment_at(self, offset: int) -> Segment:
+    def _segment_at(self, offset: int) -> CachedRange:
         if self._cached_passes != self.passes:  # a new queue must not count records that compaction has removed
             self._cached_passes = self.passes
             self.drop_cached()
@@ -178,7 +178,7 @@ class ReplicaQueueLog:
             self._cold.submit(read, partial(self._on_read, plan, self.passes), UNLIMITED, self._wake)
         raise NotLoaded
 
-    def _decode_tail(self, offset: int, entries: Sequence[Entry]) -> Segment:
+    def _decode_tail(self, offset: int, entries: Sequence[Entry]) -> CachedRange:
         last = self._cache.node.last_batch
         end = self.end
         copy = last.copy_for(entries[0]) if entries else None
@@ -217,7 +217,7 @@ class ReplicaQueueLog:
 
     def _decode(self, offset: int, batches: Iterable[tuple[int, BatchRows | None]]) -> None:
         """Cache one segment from the offset on, or fail the offset."""
-        segment = Segment(offset, offset)
+        segment = CachedRange(offset, offset)
         why = "it is not in the log"
         limit = self._cache.gap_end(offset, self.end)
         size_bytes_max = self._cache.node.segment_bytes
@@ -274,12 +274,12 @@ class ReplicaQueueLog:
             waiting.popleft()
 
 
-def _if_committed(done: Callable[[], None], result: Committed | pb.Error) -> None:
-    if isinstance(result, Committed):
+def _if_committed(done: Callable[[], None], result: CommittedEntry | pb.Error) -> None:
+    if isinstance(result, CommittedEntry):
         done()
 
 
-def _extend(segment: Segment, batch: BatchRows, end: int, size_bytes_max: int) -> None:
+def _extend(segment: CachedRange, batch: BatchRows, end: int, size_bytes_max: int) -> None:
     """Decode the batch's next records below `end`, as far as they fit."""
     offsets = batch.offsets
     start = bisect_left(offsets, segment.end)

@@ -28,11 +28,11 @@ from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
-from quorumlog.node.queues.dead_letters import Progress, Route, dead_letter
+from quorumlog.node.queues.dead_letters import LetterProgress, Route, dead_letter
 from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
 from quorumlog.node.queues.key_scan import KeyMatches, KeyScan, can_share_scan
 from quorumlog.node.queues.limits import is_bounded, rejects_when_full
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.queues.scanner import SCAN_AT_ONCE
 from quorumlog.node.queues.watch import QueueWatch
@@ -439,7 +439,7 @@ class QueuesHandler(Service):
         return next(filter(None, (find(queue, partition) for find in self._context.registry.dead_letter_routes)), None)
 
     def _route_to_queue(self, queue: pb.Queue, partition: int) -> Route | None:
-        def route(record: pb.Record, message: Message, progress: Progress, done: Done) -> None:
+        def route(record: pb.Record, message: QueueMessage, progress: LetterProgress, done: Done) -> None:
             def on_stored(error: pb.Error | None) -> None:
                 if (
                     error is not None

@@ -19,7 +19,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.repair.incoming_snapshot import SNAPSHOT_SIZE_BYTES_MAX, IncomingSnapshot, take_chunk
 from quorumlog.node.errors import StorageCorrupt
-from quorumlog.node.replica.copy_window import WINDOW_BYTES_MIN, Copy
+from quorumlog.node.replica.copy_window import WINDOW_BYTES_MIN, CopyInFlight
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.replica.searches import LogSearches, Missed
 from quorumlog.node.replica.snapshots import StoredSnapshot
@@ -129,7 +129,7 @@ class SnapshotTransfer(Service):
         self._sending: dict[tuple[int, int], _Sending] = {}
         self._supervisor = context.supervisor
         self._reading: set[_Sending] = set()
-        self._in_flight: dict[_Sending, Copy] = {}
+        self._in_flight: dict[_Sending, CopyInFlight] = {}
         self._receiving: dict[int, IncomingSnapshot] = {}
         self._leaderless_since: dict[int, float] = {}  # of groups in `_receiving`
         self._handed_over: dict[int, float] = {}  # by Raft group: when `_hand_over` last tried a transfer

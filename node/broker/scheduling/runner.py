@@ -22,7 +22,7 @@ from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.unsettled import is_pending
-from quorumlog.node.replica.replica import Committed
+from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.owners import is_paused, owner_of_record
 from quorumlog.node.scheduling.table import DUE, ENTRY, Pending
@@ -110,7 +110,7 @@ class TimerRunner:
     ) -> EntryHeader | pb.Error:
         """`LeaderTerm.propose` for a command that `changes` an existing timer or schedule."""
 
-        def on_result(result: Committed | pb.Error) -> None:
+        def on_result(result: CommittedEntry | pb.Error) -> None:
             assert not isinstance(entry, pb.Error)
             self._changing.pop(entry.index, None)
             self._storing.pop(entry.index, None)

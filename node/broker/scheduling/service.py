@@ -17,7 +17,7 @@ from quorumlog.node.broker.scheduling.findings import half_message_findings, sch
 from quorumlog.node.broker.scheduling.runner import Loaded, TimerRunner
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX, effective
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.owners import Caller, may_write, set_owner
 from quorumlog.node.scheduling.requests import store_command
@@ -171,8 +171,8 @@ class SchedulingHandler(Service):
             fail(make_error(pb.INVALID_REQUEST, "the request names no timer and no valid schedule", hint=hint))
             return
 
-        def on_result(result: Committed | pb.Error) -> None:
-            if isinstance(result, Committed):
+        def on_result(result: CommittedEntry | pb.Error) -> None:
+            if isinstance(result, CommittedEntry):
                 assert isinstance(result.value, int)
                 reply(pb.ResolveResponse(resolution=pb.ResolveResponse.Resolution.ValueType(result.value)))
             else:
@@ -204,8 +204,8 @@ class SchedulingHandler(Service):
     def _cancel_delayed(
         self, runner: TimerRunner, caller: Caller, reply: Callable[[pb.ResolveResponse], None]
     ) -> pb.Error | None:
-        def on_result(result: Committed | pb.Error) -> None:
-            if isinstance(result, Committed):
+        def on_result(result: CommittedEntry | pb.Error) -> None:
+            if isinstance(result, CommittedEntry):
                 assert isinstance(result.value, int)
                 self._context.drops[Drop.PURGED] += result.value
                 reply(pb.ResolveResponse(cancelled=result.value, more=len(ids) == CANCELS_MAX))

@@ -9,7 +9,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.mirror.decisions import refuse_write
-from quorumlog.node.replica.replica import Committed
+from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.transactions.decisions import Target
 from quorumlog.node.transactions.markers import make_marker
 from quorumlog.node.transactions.participant import Participant, abort_of
@@ -90,4 +90,6 @@ class Participants:
             marker = make_marker(replica.partition.transactions.with_first_offset(control, replica.high_watermark))
             kind = EntryKind.RECORDS
             payload = pack_stored(header_of(marker), marker.payload)
-        leader.commit(kind, payload, lambda one: done(isinstance(one, Committed)), count=int(kind is EntryKind.RECORDS))
+        leader.commit(
+            kind, payload, lambda one: done(isinstance(one, CommittedEntry)), count=int(kind is EntryKind.RECORDS)
+        )

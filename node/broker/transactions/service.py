@@ -21,7 +21,7 @@ from quorumlog.node.metadata.decisions import create_transactions_topic
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, Partition
 from quorumlog.node.replica.machine import CommandMachine
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.transactions.coordinator import Host, Reply, TransactionCoordinator
 from quorumlog.node.transactions.decisions import (
     TARGETS_MAX,
@@ -280,7 +280,7 @@ class TransactionsHandler(Service):
         return transaction_findings((one.replica for one in self._hosted.values()), self._clock.earlier_wall_ms())
 
     def _propose(self, leader: LeaderTerm, command: TransactionsCommand, done: Callable[[bool], None]) -> None:
-        leader.commit(EntryKind.COMMAND, command.SerializeToString(), lambda one: done(isinstance(one, Committed)))
+        leader.commit(EntryKind.COMMAND, command.SerializeToString(), lambda one: done(isinstance(one, CommittedEntry)))
 
     # -- messages
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.node.groups.commits import forget_command
 from quorumlog.node.groups.coordinator import HOUR_SECONDS
-from quorumlog.node.groups.group import Committed, Group, stored_offset
+from quorumlog.node.groups.group import CommittedOffset, Group, stored_offset
 from quorumlog.node.groups.kafka.embedded import CONSUMER
 from quorumlog.node.groups.kafka.errors import GroupError, group_error
 from quorumlog.node.groups.kafka.heartbeats import Reply
@@ -131,7 +131,7 @@ class KafkaCoordinator(MixedCoordinator):
         for offset, partition in zip(offsets, checked, strict=True):
             if isinstance(partition, TopicPartition):
                 epoch = offset.leader_epoch if offset.leader_epoch >= 0 else None
-                committed = Committed(offset.offset, None, offset.metadata, self._wall_ms(), epoch)
+                committed = CommittedOffset(offset.offset, None, offset.metadata, self._wall_ms(), epoch)
                 commit.offsets.append(stored_offset(partition, committed))
 
         def answer(refused: dict[TopicPartition, GroupError]) -> None:

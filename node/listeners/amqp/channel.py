@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_rejection
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection
 from quorumlog.node.api.quotas import Ticket
-from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.codec import METHOD, Method, close_frame, decode_method
 from quorumlog.node.listeners.amqp.consuming import Consuming
 from quorumlog.node.listeners.amqp.content import Content
@@ -29,7 +29,7 @@ _PUBLISH: Final = Method.BASIC_PUBLISH
 Handler = Callable[..., Task | None]
 
 
-def as_amqp_error(client: Client, error: Exception) -> AmqpError:
+def as_amqp_error(client: AmqpClientState, error: Exception) -> AmqpError:
     """A bug closes one connection, not the node."""
     if isinstance(error, AmqpError):
         return error
@@ -37,13 +37,13 @@ def as_amqp_error(client: Client, error: Exception) -> AmqpError:
         return from_rejection(error.error)
     log.error("internal error on an AMQP connection", exc_info=error)
     client.count_bug()
-    return AmqpError(Code.INTERNAL_ERROR, "see the node's log")
+    return AmqpError(ReplyCode.INTERNAL_ERROR, "see the node's log")
 
 
 class Channel:
     """`on_ended` is called when its number is free again."""
 
-    def __init__(self, client: Client, number: int, on_ended: Callable[[Channel], None]) -> None:
+    def __init__(self, client: AmqpClientState, number: int, on_ended: Callable[[Channel], None]) -> None:
         client.keep(CHANNEL_BYTES)
         self.number = number
         self._client = client
@@ -94,7 +94,7 @@ class Channel:
                 published = content.message, content.mandatory, self._client.received_at
                 self._submit(_PUBLISH, self.publishing.publish, published, size_bytes)
         elif kind != METHOD:
-            raise AmqpError(Code.UNEXPECTED_FRAME, f"expected a method frame, got a frame of type {kind}")
+            raise AmqpError(ReplyCode.UNEXPECTED_FRAME, f"expected a method frame, got a frame of type {kind}")
         elif payload == self._last_publish[0]:
             self._content = Content(self._client, *self._last_publish[1])
         else:
@@ -112,15 +112,15 @@ class Channel:
             self._closing = True
             self._submit(method, self._close, (None, None))
         elif method is Method.CHANNEL_OPEN:
-            raise AmqpError(Code.CHANNEL_ERROR, "second 'channel.open' seen")
+            raise AmqpError(ReplyCode.CHANNEL_ERROR, "second 'channel.open' seen")
         elif method is not Method.BASIC_CANCEL_OK:  # some clients answer our basic.cancel
-            raise AmqpError(Code.COMMAND_INVALID, f"{method} is not valid on channel {self.number}")
+            raise AmqpError(ReplyCode.COMMAND_INVALID, f"{method} is not valid on channel {self.number}")
 
     def _on_method_while_closing(self, prefix: bytes) -> None:
         if prefix == Method.CHANNEL_CLOSE.prefix:
             self._close_received = True
         elif prefix == Method.CHANNEL_OPEN.prefix:
-            raise AmqpError(Code.CHANNEL_ERROR, f"channel {self.number} is not closed yet")
+            raise AmqpError(ReplyCode.CHANNEL_ERROR, f"channel {self.number} is not closed yet")
         if self._close_sent and (self._close_received or prefix == Method.CHANNEL_CLOSE_OK.prefix):
             self._end()
 
@@ -246,19 +246,19 @@ class Channel:
 
     def _flow(self, active: bool) -> None:
         if not active:
-            raise AmqpError(Code.NOT_IMPLEMENTED, "active=false")
+            raise AmqpError(ReplyCode.NOT_IMPLEMENTED, "active=false")
         self._client.send(self.number, Method.CHANNEL_FLOW_OK, True)
 
     def _select_confirms(self, no_wait: bool) -> None:
         if self.publishing.transaction is not None:
-            raise AmqpError(Code.PRECONDITION_FAILED, "cannot switch from tx to confirm mode")
+            raise AmqpError(ReplyCode.PRECONDITION_FAILED, "cannot switch from tx to confirm mode")
         self.publishing.confirming = True
         if not no_wait:
             self._client.send(self.number, Method.CONFIRM_SELECT_OK)
 
     async def _select_transactions(self) -> None:
         if self.publishing.confirming:
-            raise AmqpError(Code.PRECONDITION_FAILED, "cannot switch from confirm to tx mode")
+            raise AmqpError(ReplyCode.PRECONDITION_FAILED, "cannot switch from confirm to tx mode")
         if self.publishing.transaction is None:
             await self.publishing.flush()
             self.publishing.transaction, self.consuming.transaction = deque(), []
@@ -280,4 +280,4 @@ class Channel:
 
     def _check_transactional(self) -> None:
         if self.publishing.transaction is None:
-            raise AmqpError(Code.PRECONDITION_FAILED, "channel is not transactional")
+            raise AmqpError(ReplyCode.PRECONDITION_FAILED, "channel is not transactional")

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.api.amqp import AmqpSession
 from quorumlog.node.api.context import RequestContext, Reservation
 from quorumlog.node.api.refusals import CONNECT, ROUTINE_ERRORS, Refusal, RefusalLog
@@ -23,7 +23,7 @@ TRANSIENT_BYTES_MAX: Final = 512 << 10
 
 
 @dataclass(slots=True)
-class Client:
+class AmqpClientState:
     """One connected client."""
 
     link: Link
@@ -89,7 +89,9 @@ class Client:
 
     def count_error(self, method: Method | None, error: AmqpError) -> None:
         """Record an error that closes a channel or the connection, unless the node or an operator wanted that."""
-        routine = error.code is Code.CONNECTION_FORCED if error.cause is None else error.cause.code in ROUTINE_ERRORS
+        routine = (
+            error.code is ReplyCode.CONNECTION_FORCED if error.cause is None else error.cause.code in ROUTINE_ERRORS
+        )
         if not routine:
             self.count_refusal(method, error.code.name, error.message)
 
@@ -113,7 +115,7 @@ class Client:
         if size_bytes > 0 and self.kept_bytes > self.kept_bytes_max:
             what = "channels, consumers, incomplete messages and open transactions"
             message = f"the connection's {what} take more than {self.kept_bytes_max} bytes"
-            raise AmqpError(Code.RESOURCE_ERROR, f"{message}: use fewer, or raise the node's memory_bytes")
+            raise AmqpError(ReplyCode.RESOURCE_ERROR, f"{message}: use fewer, or raise the node's memory_bytes")
 
     async def sleep(self, seconds: float) -> None:
         """Let the event loop do other work."""

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import Any, Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.proto.amqp_fields import UINT32, Malformed, check_table, long_string, short_string
 
 PROTOCOL_HEADER: Final = b"AMQP\x00\x00\x09\x01"
@@ -129,7 +129,9 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
     """A method frame's method and arguments. Raises AmqpError."""
     if (method := _METHODS.get(payload[:4])) is None:
         ids = f"{int.from_bytes(payload[:2])}.{int.from_bytes(payload[2:4])}"
-        raise AmqpError(Code.NOT_IMPLEMENTED if len(payload) >= 4 else Code.FRAME_ERROR, f"method {ids} is not known")
+        raise AmqpError(
+            ReplyCode.NOT_IMPLEMENTED if len(payload) >= 4 else ReplyCode.FRAME_ERROR, f"method {ids} is not known"
+        )
     if method is _ACK and len(payload) == ACK_BYTES:  # the most frequent one
         return method, [int.from_bytes(payload[4:-1]), payload[-1] & 1 == 1]
     arguments: list[Any] = []
@@ -157,11 +159,11 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
     except (IndexError, struct.error):
         at = -1
     except UnicodeDecodeError:
-        raise AmqpError(Code.SYNTAX_ERROR, f"a name in {method} is not UTF-8") from None
+        raise AmqpError(ReplyCode.SYNTAX_ERROR, f"a name in {method} is not UTF-8") from None
     except Malformed as error:
-        raise AmqpError(Code.FRAME_ERROR, f"cannot decode {method}: {error}") from None
+        raise AmqpError(ReplyCode.FRAME_ERROR, f"cannot decode {method}: {error}") from None
     if at != len(payload):
-        raise AmqpError(Code.FRAME_ERROR, f"the arguments of {method} do not match the size of its frame")
+        raise AmqpError(ReplyCode.FRAME_ERROR, f"the arguments of {method} do not match the size of its frame")
     return method, arguments
 
 
@@ -213,7 +215,9 @@ def close_frame(channel: int, error: AmqpError, cause: Method | None) -> bytes:
     return method_frame(channel, method, error.code, text, *((0, 0) if cause is None else cause.ids))
 
 
-def deliver_frame(channel: int, consumer_tag: bytes, delivery_tag: int, redelivered: bool, message: Message) -> bytes:
+def deliver_frame(
+    channel: int, consumer_tag: bytes, delivery_tag: int, redelivered: bool, message: AmqpMessage
+) -> bytes:
     """basic.deliver, faster than through `method_frame`."""
     exchange = message.exchange
     key = message.routing_key
@@ -222,7 +226,7 @@ def deliver_frame(channel: int, consumer_tag: bytes, delivery_tag: int, redelive
     return frame(METHOD, channel, b"%b%c%b%b%c%b%c%b" % fields)
 
 
-def add_content(frames: list[bytes], channel: int, message: Message, frame_max: int) -> None:
+def add_content(frames: list[bytes], channel: int, message: AmqpMessage, frame_max: int) -> None:
     """Append the header and body frames of a message."""
     body = message.body
     step = frame_max - FRAME_OVERHEAD

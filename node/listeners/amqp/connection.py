@@ -9,7 +9,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.message import BODY_BYTES_MAX
 from quorumlog.node.api.activity.connections import ClientConnection, DescribedConsumer
 from quorumlog.node.api.amqp import AmqpSession
@@ -17,9 +17,9 @@ from quorumlog.node.api.context import RequestContext, Reservation
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.listeners.amqp import codec
 from quorumlog.node.listeners.amqp.channel import Channel, as_amqp_error
-from quorumlog.node.listeners.amqp.client import TRANSIENT_BYTES_MAX, Client
+from quorumlog.node.listeners.amqp.client import TRANSIENT_BYTES_MAX, AmqpClientState
 from quorumlog.node.listeners.amqp.codec import ACK_BYTES, ACK_FRAME_BYTES, FRAME_HEADER, PROTOCOL_HEADER, Method
-from quorumlog.node.listeners.amqp.handshake import Handshake
+from quorumlog.node.listeners.amqp.handshake import AmqpHandshake
 from quorumlog.node.listeners.amqp.throttling import BLOCKED_BYTES, BLOCKED_SECONDS
 from quorumlog.node.listeners.amqp.unsent import UnsentOutput
 from quorumlog.node.net.connection import TIME_SLICE_SECONDS, BaseConnection, ListenerContext
@@ -58,10 +58,10 @@ class _State(IntEnum):
 
 def amqp_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
     """Return the factory for a node's AMQP connections."""
-    return partial(Connection, shared)
+    return partial(AmqpConnection, shared)
 
 
-class Connection(BaseConnection):
+class AmqpConnection(BaseConnection):
     """The `StreamHandler` for AMQP clients."""
 
     def __init__(self, shared: ListenerContext, link: Link) -> None:
@@ -73,7 +73,7 @@ class Connection(BaseConnection):
         memory = Reservation(api.pool, link.account, BASE_BYTES)
         body_bytes_max = min(BODY_BYTES_MAX, budgets.request_bytes)
         kept_bytes_max = max(budgets.clients_bytes // 4, 2 * body_bytes_max)
-        self._client = Client(
+        self._client = AmqpClientState(
             link,
             clock,
             memory,
@@ -87,7 +87,7 @@ class Connection(BaseConnection):
         )
         self._api = api
         self._context = RequestContext(link.listener, link.principal, memory)
-        self._handshake = Handshake(api, config, self._client)
+        self._handshake = AmqpHandshake(api, config, self._client)
         self._session: AmqpSession | None = None
         self._listed: ClientConnection | None = None
         self._state = _State.NEW
@@ -155,7 +155,9 @@ class Connection(BaseConnection):
         """See StreamHandler."""
         if _State.NEW < self._state < _State.CLOSING:
             self._client.sent_away = True
-            self._fail(AmqpError(Code.CONNECTION_FORCED, "the node is shutting down: connect to another one"), None)
+            self._fail(
+                AmqpError(ReplyCode.CONNECTION_FORCED, "the node is shutting down: connect to another one"), None
+            )
 
     def is_drained(self, silent_seconds: float) -> bool:
         """Whether its acks are committed, the messages that it held are back in their queues, and all is sent."""
@@ -250,7 +252,7 @@ class Connection(BaseConnection):
             self.link.write(PROTOCOL_HEADER)
             other = None if header.startswith(b"AMQP") else other_protocol(header[:4])
             message = other or f"the client sent {header!r}; this port speaks AMQP 0-9-1"
-            self._client.count_refusal(None, Code.FRAME_ERROR.name, message)
+            self._client.count_refusal(None, ReplyCode.FRAME_ERROR.name, message)
             self.link.close(message)
             self._failed = True
             self._finish()
@@ -265,12 +267,12 @@ class Connection(BaseConnection):
             kind, number, size = FRAME_HEADER.unpack_from(data, self._position)
             if size > client.frame_max:  # like RabbitMQ, allow for clients that do not count the frame's own bytes
                 raise AmqpError(
-                    Code.FRAME_ERROR, f"a frame of {size} bytes is larger than frame_max {client.frame_max}"
+                    ReplyCode.FRAME_ERROR, f"a frame of {size} bytes is larger than frame_max {client.frame_max}"
                 )
             if (end := start + size) >= len(data):
                 break
             if data[end] != codec.FRAME_END[0]:
-                raise AmqpError(Code.FRAME_ERROR, f"a frame ends with {data[end]:#04x} instead of 0xce")
+                raise AmqpError(ReplyCode.FRAME_ERROR, f"a frame ends with {data[end]:#04x} instead of 0xce")
             if kind == codec.METHOD and (disk_full or self._awaits_transient) and data.startswith(_PUBLISH, start):
                 self._publish_waits = True
                 if disk_full:
@@ -305,9 +307,9 @@ class Connection(BaseConnection):
         if kind == codec.HEARTBEAT and not number:
             return
         if kind not in (codec.METHOD, codec.HEADER, codec.BODY, codec.HEARTBEAT):
-            raise AmqpError(Code.FRAME_ERROR, f"frame type {kind} is not known")
+            raise AmqpError(ReplyCode.FRAME_ERROR, f"frame type {kind} is not known")
         if kind != codec.METHOD or (number and self._state is not _State.OPEN):
-            raise AmqpError(Code.UNEXPECTED_FRAME, f"a frame of type {kind} is not expected on channel {number}")
+            raise AmqpError(ReplyCode.UNEXPECTED_FRAME, f"a frame of type {kind} is not expected on channel {number}")
         method, arguments = codec.decode_method(payload)
         if number:
             self._open_channel(number, method)
@@ -316,7 +318,7 @@ class Connection(BaseConnection):
         elif self._state is _State.OPEN and method is Method.CONNECTION_UPDATE_SECRET:
             self._handshake.update_secret(arguments[0])
         elif self._state is _State.OPEN:
-            raise AmqpError(Code.CHANNEL_ERROR, f"{method} is not valid on channel 0 of an open connection")
+            raise AmqpError(ReplyCode.CHANNEL_ERROR, f"{method} is not valid on channel 0 of an open connection")
         elif (session := self._handshake.on_method(method, arguments)) is not None:
             self._client.session = self._session = session
             session.watch_permissions(self._on_permissions_changed)
@@ -351,7 +353,7 @@ class Connection(BaseConnection):
         listed.add_details, listed.consumers = self._add_details, {self._consumers: None}
 
     def _force_close(self, reason: str) -> None:
-        self._fail(AmqpError(Code.CONNECTION_FORCED, reason), None)
+        self._fail(AmqpError(ReplyCode.CONNECTION_FORCED, reason), None)
 
     def _add_details(self, described: ap.Connection) -> None:
         client = self._client
@@ -372,9 +374,9 @@ class Connection(BaseConnection):
         if method is Method.CHANNEL_CLOSE_OK:  # both sides have closed it at once
             return
         if method is not Method.CHANNEL_OPEN:
-            raise AmqpError(Code.CHANNEL_ERROR, f"expected 'channel.open' on channel {number}, got {method}")
+            raise AmqpError(ReplyCode.CHANNEL_ERROR, f"expected 'channel.open' on channel {number}, got {method}")
         if number > self._client.channel_max:
-            raise AmqpError(Code.NOT_ALLOWED, f"channel {number} is above channel_max {self._client.channel_max}")
+            raise AmqpError(ReplyCode.NOT_ALLOWED, f"channel {number} is above channel_max {self._client.channel_max}")
         self._channels[number] = Channel(self._client, number, self._on_channel_ended)
         self._client.send(number, Method.CHANNEL_OPEN_OK, b"")
 
@@ -468,7 +470,7 @@ class Connection(BaseConnection):
     def _fail(self, error: AmqpError, cause: Method | None) -> None:
         if not self._failed:
             self._client.count_error(cause, error)
-            if error.code is not Code.CONNECTION_FORCED:
+            if error.code is not ReplyCode.CONNECTION_FORCED:
                 self.link.warn(f"closing the connection: {error}")
             self._client.output.append(codec.close_frame(0, error, cause))
             self._write()

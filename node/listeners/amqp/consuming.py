@@ -8,21 +8,21 @@ from functools import partial
 from itertools import islice, takewhile
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code, not_found
-from quorumlog.node.amqp.message import Message, SharedMessage, from_record
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, not_found
+from quorumlog.node.amqp.message import AmqpMessage, SharedMessage, from_record
 from quorumlog.node.amqp.routing import REPLY_TO, Queue
 from quorumlog.node.amqp.stream_consumers import STREAM_OPTIONS, check_flow_control, stream_message, stream_options
 from quorumlog.node.amqp.streams import not_supported
 from quorumlog.node.api.activity.connections import DescribedConsumer
 from quorumlog.node.api.amqp import (
     Action,
-    Delivery,
     Permit,
+    QueueDelivery,
     QueueSubscription,
     Subscription,
     require,
 )
-from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.codec import Method, add_content, deliver_frame
 from quorumlog.node.listeners.amqp.delivering import Consumer, Delivering
 from quorumlog.node.util.drops import Drop
@@ -40,7 +40,7 @@ STEP_SECONDS: Final = 0.001
 _ACK = pb.Settlement.ACK
 _NACK = pb.Settlement.NACK
 _REJECT = pb.Settlement.REJECT
-_Unacked = tuple[Consumer, Subscription, Delivery]
+_Unacked = tuple[Consumer, Subscription, QueueDelivery]
 _Settlement = tuple[int, _Unacked, Action]
 
 
@@ -48,7 +48,11 @@ class Consuming:
     """`queue_name` resolves an empty name, and `flush_publishes` waits for the channel's earlier publishes."""
 
     def __init__(
-        self, client: Client, channel: int, queue_name: Callable[[str], str], flush_publishes: Callable[[], Task]
+        self,
+        client: AmqpClientState,
+        channel: int,
+        queue_name: Callable[[str], str],
+        flush_publishes: Callable[[], Task],
     ) -> None:
         self.reply_address = ""
         self.transaction: list[_Settlement] | None = None
@@ -81,7 +85,7 @@ class Consuming:
 
     def _qos(self, size: int, count: int, is_global: bool) -> None:
         if size:
-            raise AmqpError(Code.NOT_IMPLEMENTED, f"prefetch_size!=0 ({size})")
+            raise AmqpError(ReplyCode.NOT_IMPLEMENTED, f"prefetch_size!=0 ({size})")
         if is_global:
             self.delivering.global_prefetch = count
         else:
@@ -98,20 +102,22 @@ class Consuming:
     ) -> None:
         arguments = decode_table(table)
         if type(priority := arguments.pop("x-priority", 0)) is not int or priority >= 2**63:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"invalid arg 'x-priority': {priority!r:.60} is not an integer")
+            raise AmqpError(
+                ReplyCode.PRECONDITION_FAILED, f"invalid arg 'x-priority': {priority!r:.60} is not an integer"
+            )
         timeout_ms = arguments.pop("x-consumer-timeout", None)
         if timeout_ms is not None and (type(timeout_ms) is not int or not 0 < timeout_ms < 2**63):
             problem = f"{timeout_ms!r:.60} is not a positive number of milliseconds"
-            raise AmqpError(Code.PRECONDITION_FAILED, f"invalid arg 'x-consumer-timeout': {problem}")
+            raise AmqpError(ReplyCode.PRECONDITION_FAILED, f"invalid arg 'x-consumer-timeout': {problem}")
         for argument in (*sorted(arguments.keys() - STREAM_OPTIONS), *["no-local"] * no_local):
             log_ignored("consumer argument", argument)
         tag = tag or self._session.new_name("amq.ctag-").encode()
         if tag in self._consumers or tag == self._reply_tag:
-            raise AmqpError(Code.NOT_ALLOWED, f"attempt to reuse consumer tag {to_text(tag)!r}")
+            raise AmqpError(ReplyCode.NOT_ALLOWED, f"attempt to reuse consumer tag {to_text(tag)!r}")
         if name == REPLY_TO:
             if self.reply_address or not no_ack:
                 why = "reply consumer already set" if no_ack else "reply consumer cannot acknowledge"
-                raise AmqpError(Code.PRECONDITION_FAILED, why)
+                raise AmqpError(ReplyCode.PRECONDITION_FAILED, why)
             self._reply_tag, self.reply_address = tag, self._session.open_reply_address(self._on_reply)
         else:
             queue = await self._session.readable_queue(self._queue_name(name))
@@ -240,8 +246,8 @@ class Consuming:
         return len(message.body) + len(message.encoded)
 
     def _hand_out(
-        self, consumer: Consumer, source: Subscription, delivery: Delivery, record: pb.Record, now: float
-    ) -> Message:
+        self, consumer: Consumer, source: Subscription, delivery: QueueDelivery, record: pb.Record, now: float
+    ) -> AmqpMessage:
         self._last_tag += 1
         if consumer.no_ack:
             source.settle(delivery, _ACK)
@@ -254,17 +260,17 @@ class Consuming:
         self._client.delivered_bytes += len(message.body) + len(message.encoded)
         return message
 
-    def _await_ack(self, consumer: Consumer, source: Subscription, delivery: Delivery, now: float) -> None:
+    def _await_ack(self, consumer: Consumer, source: Subscription, delivery: QueueDelivery, now: float) -> None:
         self._unacked[self._last_tag], consumer.unacked[self._last_tag] = (consumer, source, delivery), now
         self.delivering.prefetched += bool(consumer.tag)
 
-    def _send_delivery(self, consumer_tag: bytes, redelivered: bool, message: Message) -> None:
+    def _send_delivery(self, consumer_tag: bytes, redelivered: bool, message: AmqpMessage) -> None:
         client = self._client
         client.output.append(deliver_frame(self._channel, consumer_tag, self._last_tag, redelivered, message))
         add_content(client.output, self._channel, message, client.frame_max)
 
     def _send_direct(
-        self, consumer: Consumer, source: Subscription, shared: SharedMessage, unacked: Delivery | None
+        self, consumer: Consumer, source: Subscription, shared: SharedMessage, unacked: QueueDelivery | None
     ) -> bool:
         client = self._client
         channel = self._channel
@@ -308,7 +314,7 @@ class Consuming:
 
     def _on_settlement(self, action: Action, last: int, multiple: bool) -> Task | None:
         if last not in self._unacked and (last or not multiple):
-            raise AmqpError(Code.PRECONDITION_FAILED, f"unknown delivery tag {last}")
+            raise AmqpError(ReplyCode.PRECONDITION_FAILED, f"unknown delivery tag {last}")
         if multiple:
             return self._settle_up_to(last or self._last_tag, action, self._settle_or_defer)
         self._settle_or_defer([(last, self._unacked.pop(last), action)])
@@ -362,7 +368,7 @@ class Consuming:
 
     async def _recover(self, requeue: bool, *, no_wait: bool) -> None:
         if not requeue:
-            raise AmqpError(Code.NOT_IMPLEMENTED, "requeue=false")
+            raise AmqpError(ReplyCode.NOT_IMPLEMENTED, "requeue=false")
         if (rest := self._settle_up_to(self._last_tag, _NACK, self._settle)) is not None:
             await rest
         if not no_wait:
@@ -437,7 +443,7 @@ class Consuming:
             elif now - next(iter(consumer.unacked.values()), now) > timeout_ms / 1000:
                 message = f"delivery acknowledgement on channel {self._channel} timed out after {timeout_ms} ms"
                 fix = "raise consumer-timeout with quorumlog amqp set-policy; a queue's lower x-consumer-timeout wins"
-                raise AmqpError(Code.PRECONDITION_FAILED, f"{message}: {fix}")
+                raise AmqpError(ReplyCode.PRECONDITION_FAILED, f"{message}: {fix}")
 
     def _forget(self, subscription: Subscription) -> None:
         self._client.keep(-SUBSCRIPTION_BYTES)

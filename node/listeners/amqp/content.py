@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from quorumlog.node.amqp.errors import AmqpError, Code
-from quorumlog.node.amqp.message import OLD_BODY_BYTES_MAX, Message
-from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
+from quorumlog.node.amqp.message import OLD_BODY_BYTES_MAX, AmqpMessage
+from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.codec import BASIC, BODY, CONTENT_HEADER, HEADER
 from quorumlog.proto.amqp_fields import Malformed, decode_properties
 
@@ -14,10 +14,12 @@ class Content:
 
     __slots__ = ("_body", "_client", "_kept_bytes", "_missing_bytes", "mandatory", "message", "size_bytes")
 
-    def __init__(self, client: Client, exchange: bytes, routing_key: bytes, mandatory: bool, immediate: bool) -> None:
+    def __init__(
+        self, client: AmqpClientState, exchange: bytes, routing_key: bytes, mandatory: bool, immediate: bool
+    ) -> None:
         if immediate:
-            raise AmqpError(Code.NOT_IMPLEMENTED, "immediate=true")
-        self.message = Message(exchange, routing_key, b"", {}, b"")
+            raise AmqpError(ReplyCode.NOT_IMPLEMENTED, "immediate=true")
+        self.message = AmqpMessage(exchange, routing_key, b"", {}, b"")
         self.mandatory = mandatory
         self.size_bytes = 0
         self._missing_bytes = 0
@@ -30,7 +32,7 @@ class Content:
         message = self.message
         if kind != (BODY if message.encoded else HEADER):
             expected = "body" if message.encoded else "header"
-            raise AmqpError(Code.UNEXPECTED_FRAME, f"expected a content {expected}, got a frame of type {kind}")
+            raise AmqpError(ReplyCode.UNEXPECTED_FRAME, f"expected a content {expected}, got a frame of type {kind}")
         if kind == HEADER:
             self._read_header(payload)
             if len(payload) > 1024 and self._missing_bytes:  # a smaller one is covered by the channel's own share
@@ -38,7 +40,7 @@ class Content:
             return not self._missing_bytes
         self._missing_bytes -= len(payload)
         if self._missing_bytes < 0:
-            raise AmqpError(Code.FRAME_ERROR, f"the body is longer than the {self.size_bytes} bytes of its header")
+            raise AmqpError(ReplyCode.FRAME_ERROR, f"the body is longer than the {self.size_bytes} bytes of its header")
         if self._missing_bytes:
             self._body += payload
             self._keep(len(payload))
@@ -52,15 +54,17 @@ class Content:
         try:
             self.message.properties = decode_properties(self.message.encoded)
         except Malformed as error:
-            raise AmqpError(Code.FRAME_ERROR, f"cannot decode the content header: {error}") from None
+            raise AmqpError(ReplyCode.FRAME_ERROR, f"cannot decode the content header: {error}") from None
         class_id, _, self.size_bytes = CONTENT_HEADER.unpack_from(payload)
         if class_id != BASIC:
-            raise AmqpError(Code.UNEXPECTED_FRAME, f"expected a content header for class {BASIC}, got {class_id}")
+            raise AmqpError(ReplyCode.UNEXPECTED_FRAME, f"expected a content header for class {BASIC}, got {class_id}")
         limit = self._client.body_bytes_max
         if self.size_bytes > OLD_BODY_BYTES_MAX:
             limit = min(limit, self._client.session.body_bytes_max)
         if self.size_bytes > limit:
-            raise AmqpError(Code.PRECONDITION_FAILED, f"message size {self.size_bytes} is larger than max size {limit}")
+            raise AmqpError(
+                ReplyCode.PRECONDITION_FAILED, f"message size {self.size_bytes} is larger than max size {limit}"
+            )
         self._missing_bytes = self.size_bytes
 
     def _keep(self, size_bytes: int) -> None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.routing import REPLY_TO
-from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.util.tasks import Task
 from quorumlog.proto import client_pb2 as pb
@@ -19,7 +19,9 @@ class Declarations:
     `is_last` says whether the connection ends, and no command follows the running one.
     """
 
-    def __init__(self, client: Client, channel: int, flush: Callable[[], Task], is_last: Callable[[], bool]) -> None:
+    def __init__(
+        self, client: AmqpClientState, channel: int, flush: Callable[[], Task], is_last: Callable[[], bool]
+    ) -> None:
         self._client = client
         self._session = client.session
         self._channel = channel
@@ -41,7 +43,7 @@ class Declarations:
     def queue_name(self, given: str) -> str:
         """An empty name means the queue that the channel declared last."""
         if not (given or self._last_queue):
-            raise AmqpError(Code.NOT_FOUND, "no previously declared queue")
+            raise AmqpError(ReplyCode.NOT_FOUND, "no previously declared queue")
         return given or self._last_queue
 
     def _abandoned(self, no_wait: bool) -> Callable[[], bool]:

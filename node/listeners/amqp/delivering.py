@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
 from quorumlog.node.api.amqp import Permit, Subscription
 from quorumlog.node.api.quotas import UserLimiter
-from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.throttling import POLL_SECONDS
 from quorumlog.proto.quotas import FETCH_BYTES
 
@@ -60,7 +60,7 @@ class Delivering:
 
     def __init__(
         self,
-        client: Client,
+        client: AmqpClientState,
         send_next: Callable[[Consumer, Subscription, float], int],
         on_queue_lost: Callable[[Consumer], None],
     ) -> None:
@@ -94,7 +94,7 @@ class Delivering:
             self._scheduled = True
             self._client.defer(self._run)
 
-    def admit_direct(self, subscription: Subscription, consumer: Consumer, message: Message) -> bool:
+    def admit_direct(self, subscription: Subscription, consumer: Consumer, message: AmqpMessage) -> bool:
         """Count a message that bypasses its queue. False if the consumer cannot take it now."""
         client = self._client
         size_bytes = len(message.body) + len(message.encoded)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error
 from quorumlog.node.api.activity.connections import shown
 from quorumlog.node.api.amqp import AmqpSession
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.quotas import admit_connection
 from quorumlog.node.config.settings import NodeConfig
-from quorumlog.node.listeners.amqp.client import CHANNEL_MAX, FRAME_MAX, Client
+from quorumlog.node.listeners.amqp.client import CHANNEL_MAX, FRAME_MAX, AmqpClientState
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.listeners.amqp.login import authenticate, mechanisms, renew
 from quorumlog.proto.amqp import RABBITMQ_VERSION
@@ -27,10 +27,10 @@ CAPABILITIES: Final = (
 )
 
 
-class Handshake:
-    """Fills in a `Client`."""
+class AmqpHandshake:
+    """Fills in a `AmqpClientState`."""
 
-    def __init__(self, api: ClientApi, config: NodeConfig, client: Client) -> None:
+    def __init__(self, api: ClientApi, config: NodeConfig, client: AmqpClientState) -> None:
         self._api = api
         self._config = config
         self._client = client
@@ -52,7 +52,7 @@ class Handshake:
     def on_method(self, method: Method, arguments: list[Any]) -> AmqpSession | None:
         """Take the next step. The last one returns the session, which is not open yet. Raises AmqpError."""
         if method is not self._expected:
-            raise AmqpError(Code.COMMAND_INVALID, f"expected {self._expected or 'nothing yet'}, got {method}")
+            raise AmqpError(ReplyCode.COMMAND_INVALID, f"expected {self._expected or 'nothing yet'}, got {method}")
         if method is Method.CONNECTION_START_OK:
             self._expected = None
             self._log_in(*arguments[:3])
@@ -60,7 +60,7 @@ class Handshake:
             self._tune(*arguments)
             self._expected = Method.CONNECTION_OPEN
         elif (too_many := admit_connection(self._api, self._context)) is not None:
-            raise from_error(too_many, Code.NOT_ALLOWED)
+            raise from_error(too_many, ReplyCode.NOT_ALLOWED)
         else:
             return AmqpSession(self._api, self._context, arguments[0])
         return None
@@ -88,8 +88,10 @@ class Handshake:
         channel_max = channel_max or CHANNEL_MAX
         frame_max = frame_max or FRAME_MAX
         if not FRAME_MIN <= frame_max <= FRAME_MAX:
-            raise AmqpError(Code.NOT_ALLOWED, f"frame_max = {frame_max} is not between {FRAME_MIN} and {FRAME_MAX}")
+            raise AmqpError(
+                ReplyCode.NOT_ALLOWED, f"frame_max = {frame_max} is not between {FRAME_MIN} and {FRAME_MAX}"
+            )
         if channel_max > CHANNEL_MAX:
-            raise AmqpError(Code.NOT_ALLOWED, f"channel_max = {channel_max} is more than {CHANNEL_MAX}")
+            raise AmqpError(ReplyCode.NOT_ALLOWED, f"channel_max = {channel_max} is more than {CHANNEL_MAX}")
         client = self._client
         client.channel_max, client.frame_max, client.heartbeat_seconds = channel_max, frame_max, heartbeat_seconds

@@ -8,12 +8,12 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import GUEST_LOGIN, RequestContext
 from quorumlog.node.api.tokens.secret_login import log_in_with_secret
 from quorumlog.node.config.settings import NodeConfig
-from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.net.link import Link
 from quorumlog.node.security.sasl import SaslInvalid, parse_plain
 from quorumlog.proto import client_pb2 as pb
@@ -28,7 +28,12 @@ def mechanisms(link: Link) -> list[str]:
 
 
 def authenticate(
-    mechanism: str, response: bytes, client: Client, api: ClientApi, config: NodeConfig, done: Reply[RequestContext]
+    mechanism: str,
+    response: bytes,
+    client: AmqpClientState,
+    api: ClientApi,
+    config: NodeConfig,
+    done: Reply[RequestContext],
 ) -> None:
     """Give `done` the client's identity. Raises AmqpError, now or in a deferred action of the connection."""
     link = client.link
@@ -51,7 +56,9 @@ def authenticate(
         raise _refused("guest can only connect from localhost; use a user or a certificate, or set amqp_remote_guest")
 
 
-def renew(context: RequestContext, secret: bytes, client: Client, api: ClientApi, done: Reply[RequestContext]) -> None:
+def renew(
+    context: RequestContext, secret: bytes, client: AmqpClientState, api: ClientApi, done: Reply[RequestContext]
+) -> None:
     """Take the token of connection.update-secret. As in RabbitMQ, a login by password stays as it is."""
     if context.token is None:
         client.session.check_login()
@@ -60,12 +67,12 @@ def renew(context: RequestContext, secret: bytes, client: Client, api: ClientApi
         api.tokens.log_in(context, secret.decode(errors="replace").strip(), _concluding(client, done))
 
 
-def _concluding(client: Client, done: Reply[RequestContext]) -> Reply[RequestContext | pb.Error]:
+def _concluding(client: AmqpClientState, done: Reply[RequestContext]) -> Reply[RequestContext | pb.Error]:
     def conclude(result: RequestContext | pb.Error) -> None:
         if isinstance(result, RequestContext):
             done(result)
         elif result.retriable and result.code != pb.TOKEN_EXPIRED:
-            raise from_error(result, Code.CONNECTION_FORCED)
+            raise from_error(result, ReplyCode.CONNECTION_FORCED)
         else:
             raise _refused(result.message)
 
@@ -84,4 +91,4 @@ def _credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:
 
 
 def _refused(why: str) -> AmqpError:
-    return AmqpError(Code.ACCESS_REFUSED, f"Login was refused: {why}")
+    return AmqpError(ReplyCode.ACCESS_REFUSED, f"Login was refused: {why}")

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code, from_error, from_rejection
-from quorumlog.node.amqp.message import Message
-from quorumlog.node.amqp.routing import REPLY_TO, Target
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, from_rejection
+from quorumlog.node.amqp.message import AmqpMessage
+from quorumlog.node.amqp.routing import REPLY_TO, RouteTarget
 from quorumlog.node.api.amqp import FAN_OUT_BYTES_MAX, Permit, require
-from quorumlog.node.listeners.amqp.client import TRANSIENT_BYTES_MAX, Client
+from quorumlog.node.listeners.amqp.client import TRANSIENT_BYTES_MAX, AmqpClientState
 from quorumlog.node.listeners.amqp.codec import Method, add_content
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Task
@@ -34,11 +34,11 @@ _REPLY_TO: Final = REPLY_TO.encode()
 
 
 @dataclass(slots=True)
-class _Run:
-    first: Message
+class _PublishRun:
+    first: AmqpMessage
     keys: list[bytes]
     received_at: float
-    targets: list[Target]
+    targets: list[RouteTarget]
     permit: Permit
     gathers: bool
     """Whether the messages after the first are stored together. That needs a single, replicated target."""
@@ -46,7 +46,7 @@ class _Run:
     records: list[pb.Record] = field(default_factory=list)
     tags_and_sizes: list[tuple[int, int]] = field(default_factory=list)
 
-    def admits(self, message: Message, keys: list[bytes], received_at: float) -> bool:
+    def admits(self, message: AmqpMessage, keys: list[bytes], received_at: float) -> bool:
         first = self.first
         if keys != self.keys or message.exchange != first.exchange or received_at != self.received_at:
             return False
@@ -59,16 +59,20 @@ class Publishing:
     """`reply_address` gives the address of the channel's direct reply-to consumer, if it has one."""
 
     def __init__(
-        self, client: Client, channel: int, reply_address: Callable[[], str], close: Callable[[AmqpError], None]
+        self,
+        client: AmqpClientState,
+        channel: int,
+        reply_address: Callable[[], str],
+        close: Callable[[AmqpError], None],
     ) -> None:
-        self.transaction: deque[tuple[Message, list[Target], bool, Permit]] | None = None
+        self.transaction: deque[tuple[AmqpMessage, list[RouteTarget], bool, Permit]] | None = None
         self.confirming = False
         self._client = client
         self._channel = channel
         self._reply_address = reply_address
         self._close = close
         self._refused = False
-        self._run: _Run | None = None
+        self._run: _PublishRun | None = None
         self._last_tag = 0
         self._answered_up_to = 0
         self._in_flight = 0
@@ -84,7 +88,7 @@ class Publishing:
         channel.confirming, channel.transactional = self.confirming, self.transaction is not None
         channel.unconfirmed = max(0, self._last_tag - self._answered_up_to - len(self._answered)) * self.confirming
 
-    def publish(self, message: Message, mandatory: bool, received_at: float) -> Task | None:
+    def publish(self, message: AmqpMessage, mandatory: bool, received_at: float) -> Task | None:
         """Handle basic.publish. Returns a task if the channel must wait for it."""
         keys = message.routing_keys()
         if message.properties:
@@ -98,7 +102,7 @@ class Publishing:
             return None
         return self.flush() if self._accept(message, run, mandatory) else None
 
-    async def _publish_after_sync(self, message: Message, keys: list[bytes], mandatory: bool, since: float) -> None:
+    async def _publish_after_sync(self, message: AmqpMessage, keys: list[bytes], mandatory: bool, since: float) -> None:
         self._client.add_pending(size_bytes := len(message.body))
         try:
             while (targets := self._client.session.route(message, keys, since)) is None:
@@ -108,23 +112,25 @@ class Publishing:
         if self._accept(message, self._begin_run(message, keys, since, targets), mandatory):
             await self.flush()
 
-    def _check_properties(self, message: Message, keys: list[bytes]) -> None:
+    def _check_properties(self, message: AmqpMessage, keys: list[bytes]) -> None:
         message.accept_from(self._client.session.sender_of(message), keys)
         if message.properties.get("reply-to") == _REPLY_TO:
             if not (address := self._reply_address()):
                 raise _refused(f"fast reply consumer does not exist: consume from {REPLY_TO} on this channel first")
             message.set_property("reply-to", address.encode())
 
-    def _begin_run(self, first: Message, keys: list[bytes], received_at: float, targets: list[Target]) -> _Run:
+    def _begin_run(
+        self, first: AmqpMessage, keys: list[bytes], received_at: float, targets: list[RouteTarget]
+    ) -> _PublishRun:
         client = self._client
         if client.end_run is not None:
             client.end_run()
         permit = client.session.publish_permit(first, keys, targets)
         gathers = self.transaction is None and len(targets) == 1 and not targets[0].node_id
-        self._run, client.end_run = _Run(first, keys, received_at, targets, permit, gathers), self._end_run
+        self._run, client.end_run = _PublishRun(first, keys, received_at, targets, permit, gathers), self._end_run
         return self._run
 
-    def _gather(self, run: _Run, message: Message) -> None:
+    def _gather(self, run: _PublishRun, message: AmqpMessage) -> None:
         size_bytes = _size_of(message)
         self._last_tag += self.confirming
         run.records.append(message.to_record())
@@ -146,7 +152,7 @@ class Publishing:
             self._client.defer(self._report)
         self._results += [(tag, size_bytes, error) for tag, size_bytes in tags_and_sizes[some]]
 
-    def _accept(self, message: Message, run: _Run, mandatory: bool) -> bool:
+    def _accept(self, message: AmqpMessage, run: _PublishRun, mandatory: bool) -> bool:
         """Returns whether the next message must wait: it could overtake this one, or too many are unanswered."""
         targets = run.targets
         permit = run.permit
@@ -158,7 +164,7 @@ class Publishing:
         self._client.keep(_size_of(message) + 8 * len(targets))
         return False
 
-    def _store(self, message: Message, targets: list[Target], mandatory: bool, permit: Permit) -> None:
+    def _store(self, message: AmqpMessage, targets: list[RouteTarget], mandatory: bool, permit: Permit) -> None:
         client = self._client
         size_bytes = min(_size_of(message) * len(targets), FAN_OUT_BYTES_MAX)
         self._last_tag += self.confirming
@@ -231,7 +237,7 @@ class Publishing:
         elif error.code in DENIALS:
             self._refuse(from_rejection(error))
         elif error.code == pb.LIMIT_EXCEEDED:  # consumers on the connection's other channels must go on
-            self._refuse(from_error(error, Code.PRECONDITION_FAILED))
+            self._refuse(from_error(error, ReplyCode.PRECONDITION_FAILED))
         elif error.code != pb.QUEUE_FULL:  # without confirms there is no other way to tell
             self._client.fail(from_error(error), Method.BASIC_PUBLISH)
 
@@ -286,9 +292,9 @@ class Publishing:
             self._client.keep(-_size_of(message) - 8 * len(targets))
 
 
-def _size_of(message: Message) -> int:
+def _size_of(message: AmqpMessage) -> int:
     return len(message.body) + 2 * len(message.encoded) + MESSAGE_OVERHEAD_BYTES
 
 
 def _refused(message: str) -> AmqpError:
-    return AmqpError(Code.PRECONDITION_FAILED, message)
+    return AmqpError(ReplyCode.PRECONDITION_FAILED, message)

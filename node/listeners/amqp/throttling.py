@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.api.quotas import Ticket, UserLimiter
-from quorumlog.node.listeners.amqp.client import Client
+from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto.quotas import FETCH_BYTES, PRODUCE_BYTES, REQUESTS
 
@@ -28,13 +28,13 @@ def enqueue(limiter: UserLimiter, method: Method | None, size_bytes: int) -> Tic
     return None if (kind := _KINDS.get(method, REQUESTS)) is None else limiter.enqueue(kind, size_bytes)
 
 
-async def wait_for_turn(client: Client, ticket: Ticket, size_bytes: int) -> None:
+async def wait_for_turn(client: AmqpClientState, ticket: Ticket, size_bytes: int) -> None:
     """Wait until a command may run. Raises AmqpError."""
     client.add_pending(size_bytes)
     try:
         while (seconds := ticket.seconds_left()) and not (client.leaving and ticket.kind == FETCH_BYTES):
             if client.leaving and not client.memory.has_room:  # the memory watch has no socket to close
-                raise AmqpError(Code.RESOURCE_ERROR, "no memory for unconfirmed publishes that are over the quota")
+                raise AmqpError(ReplyCode.RESOURCE_ERROR, "no memory for unconfirmed publishes that are over the quota")
             if client.pending_bytes >= BLOCKED_BYTES or (ticket.kind == PRODUCE_BYTES and seconds > BLOCKED_SECONDS):
                 client.blocked_until = client.clock.now() + BLOCKED_SECONDS
             await client.sleep(POLL_SECONDS)

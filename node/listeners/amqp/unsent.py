@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.api.amqp import NotLoaded
-from quorumlog.node.listeners.amqp.client import FRAME_MAX, Client
+from quorumlog.node.listeners.amqp.client import FRAME_MAX, AmqpClientState
 from quorumlog.node.listeners.amqp.codec import FRAME_END, FRAME_HEADER
 from quorumlog.proto import client_pb2 as pb
 
@@ -21,7 +21,9 @@ class UnsentOutput:
     much of it is deliveries.
     """
 
-    def __init__(self, client: Client, send: Callable[[bytes, int], None], on_sent: Callable[[], None]) -> None:
+    def __init__(
+        self, client: AmqpClientState, send: Callable[[bytes, int], None], on_sent: Callable[[], None]
+    ) -> None:
         self._client = client
         self._send = send
         self._on_sent = on_sent

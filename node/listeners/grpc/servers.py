@@ -34,14 +34,14 @@ from quorumlog.node.listeners.grpc.refusals import RefusalWatch
 from quorumlog.node.listeners.grpc.scheduling_service import SchedulingService
 from quorumlog.node.listeners.grpc.service import ClientService
 from quorumlog.node.listeners.grpc.unary_calls import unary_calls
-from quorumlog.node.net.access import Guard, Role
+from quorumlog.node.net.access import Role, RoleGuard
 from quorumlog.node.net.http2.server import PeerServer
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
 from quorumlog.node.net.open_files import PORTS, TcpLimits, connections_that_fit, files_for_connections
 from quorumlog.node.net.options import client_port_options, peer_port_limits
 from quorumlog.node.net.resolver import host_of
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.service import PeerHost, PeerService
 from quorumlog.node.security.visitors import ConsoleKeys
@@ -78,7 +78,7 @@ class Servers:
     """Listens for clients and peers."""
 
     def __init__(
-        self, host: Host, api: ClientApi, throttle: Throttle, transport: Transport, config: NodeConfig
+        self, host: Host, api: ClientApi, throttle: CostThrottle, transport: Transport, config: NodeConfig
     ) -> None:
         self._config = config
         self._budgets = budgets_of(config)
@@ -124,7 +124,7 @@ class Servers:
             listener=RefusalWatch(self._api.refusals, "grpc", self._throttle.clock),
             count_bug=self._api.count_bug,
         )
-        guard = Guard(tls=self._transport.files is not None)
+        guard = RoleGuard(tls=self._transport.files is not None)
         watches = () if self._api.observer is None else (CallWatch(self._api.observer),)
         for_nodes = setting == "client_address"
         checks: list[grpc.aio.ServerInterceptor] = []
@@ -148,7 +148,7 @@ class Servers:
         await server.start()
         return address
 
-    def _register_client_services(self, guard: Guard, server: grpc.aio.Server) -> None:
+    def _register_client_services(self, guard: RoleGuard, server: grpc.aio.Server) -> None:
         api = self._api
         register = partial(guard.register, server, Role.CLIENT)
         services: dict[str, tuple[Callable[[Any, Any], None], ClientService]] = {
@@ -182,12 +182,12 @@ class Servers:
         watch = RefusalWatch(self._api.refusals, "peer", self._throttle.clock)
         meter = Meter(
             pool,
-            Throttle(self._throttle.clock),
+            CostThrottle(self._throttle.clock),
             size_bytes_max=STRANGER_BYTES_MAX,
             items_max=config.request_items_max,
             listener=watch,
         )
-        guard = Guard(tls=self._transport.files is not None)
+        guard = RoleGuard(tls=self._transport.files is not None)
         limits = peer_port_limits(config, self.connections_max)
         server = PeerServer(limits, (meter, guard), self._transport.peer_tls, watch.on_connection_refused)
         self.peers = PeerService(self._host, config.node_id)

@@ -9,7 +9,7 @@ from typing import Final
 from quorumlog.node.api.records import OPEN_LIMITS
 from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.node.transactions.markers import GAP_MAX, read_marker
-from quorumlog.node.util.conversions import Slice
+from quorumlog.node.util.conversions import ConvertedSlice
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import plain_headers, with_plain_headers
 from quorumlog.proto.batch import (
@@ -109,14 +109,14 @@ def to_kafka(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[tu
         start += len(encoded)
 
 
-def kafka_slices(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[Slice]:
+def kafka_slices(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[ConvertedSlice]:
     """`to_kafka` for the cache of conversions."""
     for header, payload in to_kafka(batch, offset, size_bytes):
         base_offset, last_delta = (
             BATCH_PREFIX.unpack_from(header)[0],
             BATCH_COVERED.unpack_from(header, BATCH_PREFIX.size)[1],
         )
-        yield Slice(base_offset + last_delta + 1, (header, payload))
+        yield ConvertedSlice(base_offset + last_delta + 1, (header, payload))
 
 
 def empty_batch(gap: pb.RecordBatch) -> tuple[bytes, bytes]:

@@ -12,12 +12,12 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.discovery import Endpoint, live_endpoints
 from quorumlog.node.api.kafka.cluster import KafkaClusterApi
-from quorumlog.node.api.kafka.racks import Redirects
+from quorumlog.node.api.kafka.racks import FollowerRedirects
 from quorumlog.node.api.refusals import Refusal
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.kafka.codec import Message
-from quorumlog.node.listeners.kafka.fetch.sessions import Sessions
+from quorumlog.node.listeners.kafka.fetch.sessions import KafkaFetchSessions
 from quorumlog.node.listeners.kafka.produce.first_batches import FirstBatches
 from quorumlog.node.listeners.kafka.produce.refusals import Refusals
 from quorumlog.node.listeners.kafka.response_errors import refusals_in
@@ -59,14 +59,14 @@ class Api:
 
 
 @dataclass(slots=True)
-class NodeState:
+class KafkaNodeState:
     """What all Kafka connections of a node share."""
 
     api: ClientApi
     config: NodeConfig
     clock: Clock
     limits: BatchLimits
-    fetch_sessions: Sessions
+    fetch_sessions: KafkaFetchSessions
     share_sessions: ShareSessions
     auto_created_at: deque[float] = field(default_factory=deque)
     first_batches: FirstBatches = field(default_factory=FirstBatches)
@@ -99,7 +99,7 @@ class ClientState:
     software: str = ""
     requests_read: int = 0
     refusals: Refusals = field(default_factory=Refusals)
-    redirects: Redirects = field(default_factory=Redirects)
+    redirects: FollowerRedirects = field(default_factory=FollowerRedirects)
     metadata_delayed_at: float = float("-inf")
     overdue: bool = False
     """The node is cut off, and closes the connection rather than leave the client without a leader once more."""
@@ -113,7 +113,7 @@ class ClientState:
 class Call:
     """One request. If its handler raises RequestRejected or ProtocolError, the connection is closed."""
 
-    node: NodeState
+    node: KafkaNodeState
     client: ClientState
     connection: BaseConnection
     context: RequestContext

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 from quorumlog.node.listeners.kafka.layout import Field, parse_layout
 
 Message: TypeAlias = dict[str, Any]
-Read: TypeAlias = Callable[["Reader"], Any]
+Read: TypeAlias = Callable[["FrameReader"], Any]
 Write: TypeAlias = Callable[[list[bytes], Any], None]
 
 INT8: Final = struct.Struct(">b")
@@ -41,7 +41,7 @@ class ProtocolError(Exception):
         self.reason = reason
 
 
-class Reader:
+class FrameReader:
     """A position in a frame. Array elements and tags are counted before they are read. Raises ProtocolError."""
 
     __slots__ = ("_data", "_items_max", "_position", "items")
@@ -145,7 +145,7 @@ class _Compiler:
         flexible = self._flexible
         steps = [([field.name for field in run], fixed, self._reader(run[0])) for run, fixed in self._runs(fields)]
 
-        def read(reader: Reader) -> Message:
+        def read(reader: FrameReader) -> Message:
             message = defaults.copy()
             for names, fixed, read_one in steps:
                 if fixed is None:
@@ -169,7 +169,7 @@ class _Compiler:
         prefix = INT16 if kind == "string" else INT32
         element = None if kind in ("string", "bytes") else self._reader(_element_of(field))
 
-        def read(reader: Reader) -> Any:
+        def read(reader: FrameReader) -> Any:
             size = reader.varint() - 1 if flexible else reader.unpack(prefix)[0]
             if size < 0:
                 if nullable:

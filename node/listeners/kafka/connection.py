@@ -16,10 +16,10 @@ from quorumlog.node.api.quotas import Ticket, admit_connection, limiter_of
 from quorumlog.node.api.records import produce_limits
 from quorumlog.node.api.refusals import CONNECT, ROUTINE_ERRORS, Refusal
 from quorumlog.node.config.budgets import budgets_of
-from quorumlog.node.listeners.kafka.call import Api, Call, ClientState, NodeState, SaslState
-from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader, decoder, encoder
+from quorumlog.node.listeners.kafka.call import Api, Call, ClientState, KafkaNodeState, SaslState
+from quorumlog.node.listeners.kafka.codec import INT32, FrameReader, ProtocolError, decoder, encoder
 from quorumlog.node.listeners.kafka.errors import Code, text_of
-from quorumlog.node.listeners.kafka.fetch.sessions import Sessions
+from quorumlog.node.listeners.kafka.fetch.sessions import KafkaFetchSessions
 from quorumlog.node.listeners.kafka.registry import API_VERSIONS, APIS, supported_versions
 from quorumlog.node.listeners.kafka.sasl import AUTHENTICATE, HANDSHAKE
 from quorumlog.node.listeners.kafka.share.sessions import ShareSessions
@@ -65,14 +65,16 @@ OVERDUE_SECONDS: Final = 10.0
 def kafka_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
     """Return the factory for a node's Kafka connections."""
     api = shared.api
-    node = NodeState(api, shared.config, shared.clock, produce_limits(shared.config), Sessions(api), ShareSessions(api))
-    return partial(Connection, shared, node)
+    node = KafkaNodeState(
+        api, shared.config, shared.clock, produce_limits(shared.config), KafkaFetchSessions(api), ShareSessions(api)
+    )
+    return partial(KafkaConnection, shared, node)
 
 
-class Connection(BaseConnection):
+class KafkaConnection(BaseConnection):
     """The `StreamHandler` for Kafka clients."""
 
-    def __init__(self, shared: ListenerContext, node: NodeState, link: Link) -> None:
+    def __init__(self, shared: ListenerContext, node: KafkaNodeState, link: Link) -> None:
         super().__init__(shared, link)
         self._node = node
         self._sasl = SaslState(link.principal)
@@ -256,7 +258,7 @@ class Connection(BaseConnection):
         node, link, api = self._node, self.link, _api_of(frame)
         self._frames_bytes -= len(frame)
         self._buffered.release(INT32.size + len(frame))
-        reader = Reader(frame, node.config.request_items_max)
+        reader = FrameReader(frame, node.config.request_items_max)
         _, version, correlation_id, client_id_size = reader.unpack(_REQUEST_HEADER)
         client_id = reader.text(max(client_id_size, 0))
         self._client_id = shown(client_id)
@@ -360,7 +362,7 @@ def _api_of(frame: bytes) -> Api:
 
 
 def _leaves_share_group(frame: bytes, items_max: int) -> bool:
-    reader = Reader(frame, items_max)
+    reader = FrameReader(frame, items_max)
     key, version, _, client_id_size = reader.unpack(_REQUEST_HEADER)
     api = APIS.get(key)
     if api is None or api.name != "ShareGroupHeartbeat" or not api.versions[0] <= version <= api.versions[1]:

@@ -54,10 +54,10 @@ class _Throttled(NamedTuple):
 
 def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
     """Return the factory for a node's MQTT connections."""
-    return partial(Connection, shared)
+    return partial(MqttConnection, shared)
 
 
-class Connection(BaseConnection):
+class MqttConnection(BaseConnection):
     """The `StreamHandler` for MQTT clients.
 
     Invariants:

@@ -9,8 +9,8 @@ from typing import Final
 from urllib.parse import unquote
 
 from quorumlog.node.net.dead_connections import Keepalive
-from quorumlog.node.net.http2.connection import Connection
-from quorumlog.node.net.http2.stream import CallRefused, Stream
+from quorumlog.node.net.http2.connection import Http2Connection
+from quorumlog.node.net.http2.stream import CallRefused, Http2Stream
 from quorumlog.node.net.options import HELLO_SECONDS, PING_SECONDS, PING_TIMEOUT_SECONDS, SLOWEST_BYTES_PER_SECOND
 from quorumlog.node.net.resolver import Resolver, host_of
 from quorumlog.node.net.tls_stream import TlsStream
@@ -21,7 +21,7 @@ OLD_ADDRESS_SECONDS: Final = 1.5
 """A pod whose name is gone may soon be back elsewhere, so its last address gets little time."""
 
 
-class ClientCall(Stream):
+class ClientCall(Http2Stream):
     """The caller's end of a call."""
 
     def close(self) -> None:
@@ -82,7 +82,7 @@ async def _connect(address: str, resolver: Resolver, protocol: Callable[[], _Cli
     raise failure
 
 
-class _ClientConnection(Connection):
+class _ClientConnection(Http2Connection):
     def __init__(self, tls: TlsStream | None) -> None:
         super().__init__(tls, h2.DEFAULT_WINDOW_BYTES)
         self.settled = asyncio.Event()
@@ -110,7 +110,7 @@ class _ClientConnection(Connection):
         elif (status := fields.get(b":status", b"200")) != b"200":
             self.close(f"HTTP status {unquote(status)}")
 
-    def on_refused(self, stream: Stream, refusal: CallRefused) -> None:
+    def on_refused(self, stream: Http2Stream, refusal: CallRefused) -> None:
         self.close(refusal.args[1])
 
     def close(self, reason: str, code: int | None = None) -> None:

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import Final, cast
 
-from quorumlog.node.net.http2.stream import CallRefused, Stream
+from quorumlog.node.net.http2.stream import CallRefused, Http2Stream
 from quorumlog.node.net.sockets import segments_of
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.proto import hpack
@@ -35,11 +35,11 @@ _FIXED_SIZES: Final = {h2.RST_STREAM: 4, h2.PING: 8, h2.WINDOW_UPDATE: 4}
 _NO_HEADER_TABLE: Final = b"\x20"
 
 
-class ProtocolError(Exception):
+class Http2Error(Exception):
     """The other side has violated HTTP/2, or used a part of it that no peer does."""
 
 
-class Connection(asyncio.Protocol, ABC):
+class Http2Connection(asyncio.Protocol, ABC):
     """Carries streams until `failure` says why it is closed."""
 
     def __init__(self, tls: TlsStream | None, window_bytes: int) -> None:
@@ -47,7 +47,7 @@ class Connection(asyncio.Protocol, ABC):
         self.tls = tls
         self.window_bytes = max(window_bytes, h2.DEFAULT_WINDOW_BYTES)
         self.initial_send_window = h2.DEFAULT_WINDOW_BYTES
-        self.streams: dict[int, Stream] = {}
+        self.streams: dict[int, Http2Stream] = {}
         self.failure: str | None = None
         self.established = False
         self.has_sent = False
@@ -59,7 +59,7 @@ class Connection(asyncio.Protocol, ABC):
         self._input = _Input()
         self._send_window = h2.DEFAULT_WINDOW_BYTES
         self._frame_bytes = h2.DEFAULT_FRAME_BYTES
-        self._blocked: dict[int, Stream] = {}
+        self._blocked: dict[int, Http2Stream] = {}
         self._buffers: list[bytes | memoryview] = []
         self._socket_full = False
         self._unread_frames = 0
@@ -78,7 +78,7 @@ class Connection(asyncio.Protocol, ABC):
         """A header block has arrived."""
 
     @abstractmethod
-    def on_refused(self, stream: Stream, refusal: CallRefused) -> None:
+    def on_refused(self, stream: Http2Stream, refusal: CallRefused) -> None:
         """Close a stream whose input is not acceptable."""
 
     def on_ping(self, payload: bytes) -> None:
@@ -129,7 +129,7 @@ class Connection(asyncio.Protocol, ABC):
         """Close a connection that is not acceptable. A server counts it under `reason`."""
         self.close(message, code)
 
-    def close_stream(self, stream: Stream, reason: str, code: int | None = None) -> None:
+    def close_stream(self, stream: Http2Stream, reason: str, code: int | None = None) -> None:
         """Forget a stream, and reset it if there is a code."""
         if self.streams.pop(stream.number, None) is not None:
             self._blocked.pop(stream.number, None)
@@ -189,7 +189,7 @@ class Connection(asyncio.Protocol, ABC):
         self._unread_frames += self._socket_full
         self.write(h2.FRAME.pack(len(payload) << 8 | kind, flags, number) + payload)
 
-    def flush(self, stream: Stream) -> None:
+    def flush(self, stream: Http2Stream) -> None:
         """Send as much of a stream's output as the windows and the socket take."""
         output = stream.output
         gathered_bytes = 0
@@ -287,11 +287,11 @@ class Connection(asyncio.Protocol, ABC):
             if state.preface:
                 at = min(end, len(state.preface))
                 if data[:at] != state.preface[:at]:
-                    raise ProtocolError("this port speaks gRPC over HTTP/2")
+                    raise Http2Error("this port speaks gRPC over HTTP/2")
                 state.preface = state.preface[at:]
             while at < end and self.failure is None:
                 if self._unread_frames > UNREAD_FRAMES_MAX + 4 * len(self.streams):
-                    raise ProtocolError("the answers are not read")
+                    raise Http2Error("the answers are not read")
                 if state.work > WORK_MAX:
                     self._transport.pause_reading()
                     self.schedule_resume()
@@ -301,7 +301,7 @@ class Connection(asyncio.Protocol, ABC):
                 if at == start:
                     break
                 state.work += 1 + (at - start >> 12)
-        except ProtocolError as error:
+        except Http2Error as error:
             self.refuse("INVALID_REQUEST", f"invalid HTTP/2: {error}", h2.PROTOCOL_ERROR)
         state.rest = data[at:] if self.failure is None else b""
 
@@ -316,17 +316,17 @@ class Connection(asyncio.Protocol, ABC):
         kind = first & 0xFF
         number = number & h2.INT31_MAX
         if kind in (h2.CONTINUATION, h2.PUSH_PROMISE) or not (self.established or kind == h2.SETTINGS):
-            raise ProtocolError(f"unexpected frame of type {kind}")
+            raise Http2Error(f"unexpected frame of type {kind}")
         if kind != h2.DATA:
             if size > CONTROL_BYTES_MAX or size != _FIXED_SIZES.get(kind, size):
-                raise ProtocolError(f"a frame of type {kind} has {size} bytes")
+                raise Http2Error(f"a frame of type {kind} has {size} bytes")
             if start + size > len(data):
                 return at
             state.work += size >> 5
             self._on_frame(kind, flags, number, data[start : start + size])
             return int(start + size)
         if flags & h2.PADDED or not number:
-            raise ProtocolError("DATA must be on a stream, without padding")
+            raise Http2Error("DATA must be on a stream, without padding")
         state.data_bytes = size
         state.data_stream = number
         state.data_flags = flags
@@ -337,7 +337,7 @@ class Connection(asyncio.Protocol, ABC):
         if (stream := self.streams.get(number)) is not None:
             stream.receive_window -= size
             if stream.receive_window < 0 or stream.input_ended:
-                raise ProtocolError("data beyond the window or the end of a stream")
+                raise Http2Error("data beyond the window or the end of a stream")
         return self._read_data(data, start)
 
     def _read_data(self, data: bytes, at: int) -> int:
@@ -386,23 +386,23 @@ class Connection(asyncio.Protocol, ABC):
 
     def _on_header_block(self, flags: int, number: int, block: bytes) -> None:
         if flags & (h2.END_HEADERS | h2.PADDED | h2.PRIORITY) != h2.END_HEADERS or not number:
-            raise ProtocolError("HEADERS must be one frame on a stream, without padding or priority")
+            raise Http2Error("HEADERS must be one frame on a stream, without padding or priority")
         try:
             headers = self._input.decoder.decode(block)
         except (ValueError, IndexError) as error:
-            raise ProtocolError(f"invalid header block: {error}") from None
+            raise Http2Error(f"invalid header block: {error}") from None
         self.on_headers(number, headers)
         if flags & h2.END_STREAM:
             self._end_input(number)
 
     def _on_settings(self, payload: bytes) -> None:
         if len(payload) % h2.SETTING.size:
-            raise ProtocolError("truncated settings")
+            raise Http2Error("truncated settings")
         settings = dict(h2.SETTING.iter_unpack(payload))
         window = settings.get(h2.INITIAL_WINDOW_SIZE, self.initial_send_window)
         frame_bytes = settings.get(h2.MAX_FRAME_SIZE, self._frame_bytes)
         if window > h2.INT31_MAX or not h2.DEFAULT_FRAME_BYTES <= frame_bytes <= h2.FRAME_BYTES_MAX:
-            raise ProtocolError("a setting is out of range")
+            raise Http2Error("a setting is out of range")
         for stream in self.streams.values():
             stream.send_window += window - self.initial_send_window
         self._input.work += len(self.streams) // 16

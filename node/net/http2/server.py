@@ -16,9 +16,9 @@ from grpc import StatusCode
 
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.net.binding import BACKLOG, bind_grpc, remote_address, stop_listening
-from quorumlog.node.net.http2.connection import Connection, ProtocolError
+from quorumlog.node.net.http2.connection import Http2Connection, Http2Error
 from quorumlog.node.net.http2.server_call import ServerCall
-from quorumlog.node.net.http2.stream import CallRefused, Stream
+from quorumlog.node.net.http2.stream import CallRefused, Http2Stream
 from quorumlog.node.net.options import PeerPortLimits
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.proto import hpack
@@ -55,7 +55,7 @@ class PeerServer:
         self._sockets: list[socket.socket] = []
         self._listeners: list[asyncio.Server] = []
         self._new_tls = new_tls
-        self._paused: deque[Connection] = deque()
+        self._paused: deque[Http2Connection] = deque()
         self._find_handler: Any = self._registered_handler
         for interceptor in reversed(interceptors):
             self._find_handler = partial(interceptor.intercept_service, self._find_handler)
@@ -110,7 +110,7 @@ class PeerServer:
     async def _registered_handler(self, details: Any) -> Any:
         return next(filter(None, (one.service(details) for one in self._services)), None)
 
-    def schedule_resume(self, connection: Connection) -> None:
+    def schedule_resume(self, connection: Http2Connection) -> None:
         """Queue a connection that has hit its work limit for this event-loop iteration."""
         if not self._paused:
             connection.loop.call_soon(self._resume)
@@ -124,7 +124,7 @@ class PeerServer:
             loop.call_soon(self._resume)
 
 
-class _ServerConnection(Connection):
+class _ServerConnection(Http2Connection):
     def __init__(self, server: PeerServer, tls: TlsStream | None) -> None:
         limits = self._limits = server.limits
         super().__init__(tls, limits.window_bytes)
@@ -189,7 +189,7 @@ class _ServerConnection(Connection):
         self._server.on_connection_refused(host, reason, message)
         super().refuse(reason, message, code)
 
-    def close_stream(self, stream: Stream, reason: str, code: int | None = None) -> None:
+    def close_stream(self, stream: Http2Stream, reason: str, code: int | None = None) -> None:
         super().close_stream(stream, reason, code)
         self._active_at = _CLOCK.now()
 
@@ -204,12 +204,12 @@ class _ServerConnection(Connection):
         else:
             super().on_ping(payload)
 
-    def on_refused(self, stream: Stream, refusal: CallRefused) -> None:
+    def on_refused(self, stream: Http2Stream, refusal: CallRefused) -> None:
         cast("ServerCall", stream).end(*refusal.args)
 
     def on_headers(self, number: int, headers: list[hpack.Header]) -> None:
         if number % 2 == 0:
-            raise ProtocolError("a client's stream ids are odd")
+            raise Http2Error("a client's stream ids are odd")
         if number <= self._last_number:
             return  # trailers
         self._last_number = number

@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import grpc
 
-from quorumlog.node.net.http2.connection import Connection
-from quorumlog.node.net.http2.stream import Stream
+from quorumlog.node.net.http2.connection import Http2Connection
+from quorumlog.node.net.http2.stream import Http2Stream
 from quorumlog.proto import hpack
 from quorumlog.proto import http2 as h2
 
@@ -23,10 +23,10 @@ _RESPONSE_HEADERS: Final = hpack.encode(
 _UNESCAPED: Final = " " + string.punctuation.replace("%", "")
 
 
-class ServerCall(Stream):
+class ServerCall(Http2Stream):
     """`task` serves it, and is cancelled if the call ends by anything but its own status."""
 
-    def __init__(self, connection: Connection, number: int, peer: str) -> None:
+    def __init__(self, connection: Http2Connection, number: int, peer: str) -> None:
         super().__init__(connection, number)
         self.task: asyncio.Task[None] | None = None
         self._peer = peer
@@ -54,7 +54,7 @@ class ServerCall(Stream):
         if self._unsent_headers and self.failure is None:
             self.connection.queue_headers(self.number, self._unsent_headers)
             self._unsent_headers = b""
-        Stream.send(self, *parts)
+        Http2Stream.send(self, *parts)
 
     async def write(self, message: bytes) -> None:
         """Send a message, and wait until the socket has taken it."""

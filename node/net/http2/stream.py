@@ -12,7 +12,7 @@ from grpc import StatusCode
 from quorumlog.node.config.fields import MESSAGE_SIZE_BYTES_MAX
 
 if TYPE_CHECKING:
-    from quorumlog.node.net.http2.connection import Connection
+    from quorumlog.node.net.http2.connection import Http2Connection
 
 PREFIX_BYTES: Final = 5
 """A compression flag and the length."""
@@ -25,10 +25,10 @@ class CallRefused(Exception):
     """Ends a call, but not its connection. The arguments are the status code and its message."""
 
 
-class Stream:
+class Http2Stream:
     """One task may read while another writes."""
 
-    def __init__(self, connection: Connection, number: int) -> None:
+    def __init__(self, connection: Http2Connection, number: int) -> None:
         self.connection = connection
         self.number = number
         self.send_window = connection.initial_send_window

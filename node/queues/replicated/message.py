@@ -63,7 +63,7 @@ class StoredLease:
     timer: Timer | None = None
 
 
-class Holder:
+class LeaseHolder:
     """The leases of one stream, or of all Receive calls."""
 
     def __init__(self, worker_id: int = 0, lease_ms: int = 0) -> None:
@@ -78,8 +78,8 @@ class Holder:
         """It is a `Consume` stream, whose node reports the client's crash. Losing that node makes no suspects."""
         self.interrupted: deque[int] = deque(maxlen=INTERRUPTED_MAX)
         """The offsets of its latest interrupted jobs."""
-        self.held: dict[int, Message] = {}
-        self.by_age: dict[int, Message] = {}
+        self.held: dict[int, QueueMessage] = {}
+        self.by_age: dict[int, QueueMessage] = {}
         """The messages with the queue's default lease duration, oldest lease first."""
         self.renewed_at = float("-inf")
         self.log_ends: dict[int, int] = {}
@@ -87,7 +87,7 @@ class Holder:
 
 
 @dataclass(slots=True, eq=False)
-class Message:
+class QueueMessage:
     """Replicated are the fields up to `error`, `suspect`, `interrupted`, `packed`, and `lease` with its token."""
 
     offset: int
@@ -106,7 +106,7 @@ class Message:
     stored: bool = False
     """Whether an update has carried its row."""
     redelivered: bool = False
-    holder: Holder | None = None
+    holder: LeaseHolder | None = None
     token: tuple[int, int] | None = None
     """Leader epoch and serial of its latest lease that this leader knows."""
     leased_at: float = 0.0
@@ -165,7 +165,7 @@ class Message:
         return row[_ROW.size :] if row[_ROW.size - 1] & _PACKED else b""
 
     @classmethod
-    def from_row(cls, offset: int, row: bytes) -> Message:
+    def from_row(cls, offset: int, row: bytes) -> QueueMessage:
         """A message that an earlier leader has stored."""
         *fields, reason = _ROW.unpack_from(row)
         message = cls(offset, *fields)

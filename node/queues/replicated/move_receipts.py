@@ -24,7 +24,7 @@ def key_of(letters: MovedLetters) -> SourceKey:
 
 
 class MoveReceipts:
-    """For each source, the numbers that must not be stored: those that were, and those that it has finished with.
+    """The move numbers to refuse, by source: those stored here, and those that the source will never send again.
 
     The latter fill the gaps that letters for other targets leave, so a source usually takes one range.
     """

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.proto.internal_pb2 import PackedMessages
 
 PACKED_MAX: Final = 64
@@ -18,7 +18,7 @@ message.
 """
 
 
-def pack(carrier: Message, messages: Sequence[Message]) -> int:
+def pack(carrier: QueueMessage, messages: Sequence[QueueMessage]) -> int:
     """Append as many of the messages as fit, and return their number."""
     packed = PackedMessages.FromString(carrier.packed)
     offset_deltas = packed.offset_deltas
@@ -42,7 +42,7 @@ def pack(carrier: Message, messages: Sequence[Message]) -> int:
     return len(messages)
 
 
-def unpack(carrier: Message) -> Iterator[Message]:
+def unpack(carrier: QueueMessage) -> Iterator[QueueMessage]:
     packed = PackedMessages.FromString(carrier.packed)
     offset = carrier.offset
     appended_ms = carrier.appended_ms
@@ -51,13 +51,13 @@ def unpack(carrier: Message) -> Iterator[Message]:
     ):
         offset = offset + offset_delta
         appended_ms = appended_ms + time_delta
-        yield Message(offset, carrier.priority, size_bytes, appended_ms, ttl_ms, carrier.key_hash)
+        yield QueueMessage(offset, carrier.priority, size_bytes, appended_ms, ttl_ms, carrier.key_hash)
 
 
-def take_first(carrier: Message) -> Message:
+def take_first(carrier: QueueMessage) -> QueueMessage:
     """Unpack the first message, which becomes the carrier of the others."""
     packed = PackedMessages.FromString(carrier.packed)
-    first = Message(
+    first = QueueMessage(
         carrier.offset + packed.offset_deltas.pop(0),
         carrier.priority,
         packed.sizes.pop(0),

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from itertools import count, groupby
 from typing import Final
 
-from quorumlog.node.queues.replicated.message import Message
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
 from quorumlog.node.queues.replicated.packing import offsets_of
 from quorumlog.node.queues.replicated.recent_letters import RecentLetters
@@ -68,9 +68,9 @@ class QueueState:
 
     def is_packed(self, offset: int) -> bool:
         """Whether a message waits for its key in the row of another. It unpacks one row of each key."""
-        carriers = sorted(first for first, row in self.open.items() if first < offset and Message.packed_of(row))
-        nearest = {Message.key_hash_of(self.open[first]): first for first in carriers}
-        return any(offset in offsets_of(first, Message.packed_of(self.open[first])) for first in nearest.values())
+        carriers = sorted(first for first, row in self.open.items() if first < offset and QueueMessage.packed_of(row))
+        nearest = {QueueMessage.key_hash_of(self.open[first]): first for first in carriers}
+        return any(offset in offsets_of(first, QueueMessage.packed_of(self.open[first])) for first in nearest.values())
 
     def cursors(self) -> dict[int, int]:
         """Where each backlog begins that is not empty, by priority."""

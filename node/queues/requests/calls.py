@@ -12,7 +12,7 @@ from quorumlog.node.queues.dispatcher import RETRY_SECONDS, STEP_MAX, Dispatcher
 from quorumlog.node.queues.leases import check_settlements
 from quorumlog.node.queues.log import NO_RECORD
 from quorumlog.node.queues.memory import DeliveryMemory
-from quorumlog.node.queues.replicated.message import LAST_ERROR_BYTES, Message, Status
+from quorumlog.node.queues.replicated.message import LAST_ERROR_BYTES, QueueMessage, Status
 from quorumlog.node.queues.workers import UNWRITTEN_BYTES_MAX, Send, Worker
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.range_set import RangeSet
@@ -33,7 +33,7 @@ _STATUS_NAMES: Final = {
 _Response = TypeVar("_Response", pb.WorkResponse, pb.PurgeQueueResponse, pb.RedriveQueueResponse, pb.QueueStats)
 
 
-class Call(Generic[_Response]):
+class DispatcherCall(Generic[_Response]):
     """A call that the dispatcher fails if it closes first."""
 
     def __init__(self, dispatcher: Dispatcher, response: _Response, reply: Callable[[_Response], None]) -> None:
@@ -85,7 +85,7 @@ def settle(
     A redrive names its `letters`, and the number for each settlement, so that none reopens a message twice.
     """
     call, pending = (
-        Call(dispatcher, pb.WorkResponse(), reply),
+        DispatcherCall(dispatcher, pb.WorkResponse(), reply),
         deque(zip(settlements, chain(numbers, repeat(0)), strict=False)),
     )
     reopened: deque[int] = deque()
@@ -154,7 +154,7 @@ def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
 
 def describe(dispatcher: Dispatcher, partition: int, reply: Callable[[pb.QueueStats], None]) -> None:
     """Reply with the counts. The totals are committed ones, so lingering acks are committed first."""
-    call, deadline = Call(dispatcher, pb.QueueStats(), reply), dispatcher.clock.now() + DESCRIBE_WAIT_SECONDS
+    call, deadline = DispatcherCall(dispatcher, pb.QueueStats(), reply), dispatcher.clock.now() + DESCRIBE_WAIT_SECONDS
 
     def answer() -> None:
         if not call.response.HasField("source"):
@@ -178,7 +178,7 @@ def describe(dispatcher: Dispatcher, partition: int, reply: Callable[[pb.QueueSt
 def purge(dispatcher: Dispatcher, reply: Callable[[pb.PurgeQueueResponse], None]) -> None:
     """Drop the messages that wait, and the dead letters that are stuck. It waits for those that can move."""
     table, mover = dispatcher.table, dispatcher.mover
-    call = Call(dispatcher, pb.PurgeQueueResponse(), reply)
+    call = DispatcherCall(dispatcher, pb.PurgeQueueResponse(), reply)
     call.repeat(None)
     if (purged := dispatcher.guard(table.purge)) is None:
         return
@@ -200,7 +200,7 @@ def purge(dispatcher: Dispatcher, reply: Callable[[pb.PurgeQueueResponse], None]
     call.repeat(step)
 
 
-def _state_of(message: Message) -> pb.MessageState:
+def _state_of(message: QueueMessage) -> pb.MessageState:
     return pb.MessageState(
         offset=message.offset,
         status=_STATUS_NAMES.get(message.status, "waiting"),
@@ -213,7 +213,7 @@ def _state_of(message: Message) -> pb.MessageState:
 
 def peek(dispatcher: Dispatcher, request: pb.PeekQueueRequest, reply: Send) -> None:
     """Read unsettled messages in offset order."""
-    call, table, backlogs = Call(dispatcher, pb.WorkResponse(), reply), dispatcher.table, dispatcher.backlogs
+    call, table, backlogs = DispatcherCall(dispatcher, pb.WorkResponse(), reply), dispatcher.table, dispatcher.backlogs
     found, count = call.response.deliveries, min(request.max_messages or 1, STEP_MAX)
     offset, end, size_bytes = request.offset, dispatcher.log.end, 0
     found.end_offset = end

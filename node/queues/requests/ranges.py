@@ -7,7 +7,7 @@ from itertools import filterfalse
 from typing import NamedTuple
 
 from quorumlog.node.queues.dispatcher import Dispatcher
-from quorumlog.node.queues.replicated.message import Holder
+from quorumlog.node.queues.replicated.message import LeaseHolder
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -20,7 +20,7 @@ class Run(NamedTuple):
     action: pb.Settlement.Action.ValueType
 
 
-def settle_runs(dispatcher: Dispatcher, holder: Holder, runs: Sequence[Run]) -> pb.WorkResponse | None:
+def settle_runs(dispatcher: Dispatcher, holder: LeaseHolder, runs: Sequence[Run]) -> pb.WorkResponse | None:
     """Apply runs that do not overlap, or return their refusal. Offsets below the floor are skipped."""
     if _first_missing(holder, runs) is not None:
         floor = dispatcher.stats().floor_offset
@@ -45,7 +45,7 @@ def settle_runs(dispatcher: Dispatcher, holder: Holder, runs: Sequence[Run]) -> 
     return None
 
 
-def _first_missing(holder: Holder, runs: Sequence[Run]) -> int | None:
+def _first_missing(holder: LeaseHolder, runs: Sequence[Run]) -> int | None:
     """However long the runs are, this takes at most one step more than the holder has messages."""
     for start, stop, _ in runs:
         for offset in filterfalse(holder.held.__contains__, range(start, stop)):

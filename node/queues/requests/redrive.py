@@ -11,8 +11,8 @@ from quorumlog.node.queues.dead_letters import IN_FLIGHT_BYTES_MAX
 from quorumlog.node.queues.dispatcher import STEP_MAX, Dispatcher
 from quorumlog.node.queues.log import NO_RECORD
 from quorumlog.node.queues.moves import MoveId
-from quorumlog.node.queues.replicated.message import Message, Status
-from quorumlog.node.queues.requests.calls import Call
+from quorumlog.node.queues.replicated.message import QueueMessage, Status
+from quorumlog.node.queues.requests.calls import DispatcherCall
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
@@ -39,7 +39,7 @@ Move = Callable[[list[Letter]], None]
 
 
 def after_numbering(
-    call: Call[pb.RedriveQueueResponse], table: MessageTable, offsets: list[int], send: Callable[[], None]
+    call: DispatcherCall[pb.RedriveQueueResponse], table: MessageTable, offsets: list[int], send: Callable[[], None]
 ) -> None:
     """Run `send` once the letters' numbers are committed, so that a later leader sends them under the same ones."""
     if table.moves.begin_redrive(offsets):
@@ -82,7 +82,9 @@ class RedriveStep:
         end = min(
             request.offset + 1 if request.single else request.end_offset or dispatcher.log.end, dispatcher.log.end
         )
-        self._call = Call(dispatcher, pb.RedriveQueueResponse(next_offset=request.offset, end_offset=end), reply)
+        self._call = DispatcherCall(
+            dispatcher, pb.RedriveQueueResponse(next_offset=request.offset, end_offset=end), reply
+        )
         self._dispatcher = dispatcher
         self._move = move
         self._refusal = refusal
@@ -90,7 +92,7 @@ class RedriveStep:
         self._discard = request.discard
         self._origin = pb.Header(name=DEAD_QUEUE, value=request.queue.encode())
         self._count = min(request.max_messages or BATCH_MESSAGES, BATCH_MESSAGES)
-        self._chosen: list[tuple[pb.Record, Message]] = []
+        self._chosen: list[tuple[pb.Record, QueueMessage]] = []
         self._size_bytes = 0
         self._examined = 0
         self._unanswered = 0
@@ -163,7 +165,7 @@ class RedriveStep:
             self._examined += 1
             response.next_offset = max(start, message.offset + 1)
 
-    def _on_moved(self, message: Message, result: bool | pb.Error) -> None:
+    def _on_moved(self, message: QueueMessage, result: bool | pb.Error) -> None:
         table = self._dispatcher.table
         note_result(self._call.response, table, message.offset, result)
         if message.status is Status.LEASED and result is True:

@@ -11,9 +11,9 @@ from typing import Final
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.queues.dead_letters import IN_FLIGHT_BYTES_MAX
 from quorumlog.node.queues.dispatcher import Dispatcher
-from quorumlog.node.queues.replicated.message import Message, Status
+from quorumlog.node.queues.replicated.message import QueueMessage, Status
 from quorumlog.node.queues.replicated.state import BLOCK_OFFSETS
-from quorumlog.node.queues.requests.calls import Call
+from quorumlog.node.queues.requests.calls import DispatcherCall
 from quorumlog.node.queues.requests.redrive import (
     BATCH_MESSAGES,
     Letter,
@@ -52,7 +52,9 @@ class SelectionStep:
         refusal: Refusal = lambda: None,
     ) -> None:
         self._offsets = deque(request.selection.offsets)
-        self._call = Call(dispatcher, pb.RedriveQueueResponse(end_offset=max(self._offsets, default=-1) + 1), reply)
+        self._call = DispatcherCall(
+            dispatcher, pb.RedriveQueueResponse(end_offset=max(self._offsets, default=-1) + 1), reply
+        )
         self._end = min(self._call.response.end_offset, dispatcher.log.end)
         self._dispatcher = dispatcher
         self._move = move
@@ -60,7 +62,7 @@ class SelectionStep:
         self._discard = request.discard
         self._origin = None if request.single else pb.Header(name=DEAD_QUEUE, value=request.queue.encode())
         self._count = request.max_messages or BATCH_MESSAGES
-        self._read: dict[Message, pb.Record] = {}
+        self._read: dict[QueueMessage, pb.Record] = {}
         self._blocks: set[int] = set()
         self._moved: deque[int] = deque()
         self._size_bytes = 0
@@ -79,7 +81,7 @@ class SelectionStep:
         claiming = dispatcher.workers.awaited or dispatcher.workers.handovers
         return dispatcher.backlogs.scanned >= self._end and not claiming
 
-    def _message_at(self, offset: int) -> Message | None:
+    def _message_at(self, offset: int) -> QueueMessage | None:
         """One that has left its backlog stays a message when the tags change. Raises NotLoaded."""
         backlogs = self._dispatcher.backlogs
         message = backlogs.message_at(offset, any_tag=True) if offset < self._end else None
@@ -119,7 +121,7 @@ class SelectionStep:
         else:
             after_numbering(self._call, dispatcher.table, [one.offset for one in chosen], partial(self._send, chosen))
 
-    def _send(self, chosen: list[Message]) -> None:
+    def _send(self, chosen: list[QueueMessage]) -> None:
         table = self._dispatcher.table
         if not (chosen := table.waiting(chosen)):  # some may have expired meanwhile
             self._finish()

@@ -20,7 +20,7 @@ from quorumlog.node.storage.kv.keys import group_of_key, index_of_log_key
 _RUN_INDEXES: Final = 4096
 
 
-class _Run(NamedTuple):
+class _BlobRun(NamedTuple):
     """Adjacent records of a blob file that belong to one bucket: a range of _RUN_INDEXES indexes of one Raft log."""
 
     path: Path
@@ -84,14 +84,14 @@ class BlobFallback:
         }
 
     @cached_property
-    def _runs(self) -> dict[tuple[int, int], list[_Run]]:
+    def _runs(self) -> dict[tuple[int, int], list[_BlobRun]]:
         """The runs of each bucket, oldest first. Recording the position of every key would take too much memory."""
-        runs: dict[tuple[int, int], list[_Run]] = {}
+        runs: dict[tuple[int, int], list[_BlobRun]] = {}
         paths = (path for path in self._folder.glob("*.blob") if path.stem.isdecimal() and path.is_file())
         for path in sorted(paths, key=lambda path: int(path.stem)):
             for bucket, blobs in groupby(read_blobs(path), lambda blob: _bucket(blob.key)):
                 positions = [blob.position for blob in blobs]
-                runs.setdefault(bucket, []).append(_Run(path, positions[0], len(positions)))
+                runs.setdefault(bucket, []).append(_BlobRun(path, positions[0], len(positions)))
         return runs
 
 

@@ -16,7 +16,7 @@ from quorumlog.node.web.errors import HttpError, status_of
 from quorumlog.node.web.guard import Guard
 from quorumlog.node.web.logins import AnyLogin, header_login
 from quorumlog.node.web.options import Options
-from quorumlog.node.web.rabbitmq.call import GUEST, Call
+from quorumlog.node.web.rabbitmq.call import GUEST, ManagementCall
 from quorumlog.node.web.rabbitmq.listing import arrange
 from quorumlog.node.web.rabbitmq.routes import find_route
 from quorumlog.node.web.refusals import report_error
@@ -63,7 +63,7 @@ class _Management:
         async with AsyncExitStack() as stack:
             account = await self._log_in(stack, login, request.client.host if request.client else "")
             request.state.user = account.user
-            call = Call(request, account, account.user or GUEST.user, self._options)
+            call = ManagementCall(request, account, account.user or GUEST.user, self._options)
             result = await handler(call, *segments)
         if result is None or isinstance(result, Response):
             return result or Response(status_code=204)

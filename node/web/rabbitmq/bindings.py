@@ -10,48 +10,48 @@ from starlette.responses import Response
 from quorumlog.aio.amqp import AmqpBinding
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
-from quorumlog.node.web.rabbitmq.call import Call, deleted, exchange_name, first, not_found
+from quorumlog.node.web.rabbitmq.call import ManagementCall, deleted, exchange_name, first, not_found
 from quorumlog.proto.amqp_headers import to_json
 
 _KINDS: Final = {"q": "queue", "e": "exchange"}
 
 
-async def list_bindings(call: Call, vhost: str | None = None) -> list[Json]:
+async def list_bindings(call: ManagementCall, vhost: str | None = None) -> list[Json]:
     """All bindings, or those of a virtual host."""
     return await _matching(call, vhost)
 
 
-async def of_queue(call: Call, vhost: str, name: str) -> list[Json]:
+async def of_queue(call: ManagementCall, vhost: str, name: str) -> list[Json]:
     """The bindings to a queue."""
     if not (rows := await _matching(call, vhost, destination_type="queue", destination=name)):
         first(await call.client.activity.queues(name, vhost=vhost, timeout=TIMEOUT))
     return rows
 
 
-async def from_exchange(call: Call, vhost: str, name: str) -> list[Json]:
+async def from_exchange(call: ManagementCall, vhost: str, name: str) -> list[Json]:
     """The bindings whose source is an exchange."""
     return await _matching(call, vhost, source=exchange_name(name))
 
 
-async def to_exchange(call: Call, vhost: str, name: str) -> list[Json]:
+async def to_exchange(call: ManagementCall, vhost: str, name: str) -> list[Json]:
     """The bindings to an exchange."""
     return await _matching(call, vhost, destination_type="exchange", destination=name)
 
 
-async def between(call: Call, vhost: str, source: str, kind: str, destination: str) -> list[Json]:
+async def between(call: ManagementCall, vhost: str, source: str, kind: str, destination: str) -> list[Json]:
     """The bindings between two ends."""
     return await _matching(
         call, vhost, source=exchange_name(source), destination_type=_type(kind), destination=destination
     )
 
 
-async def get_binding(call: Call, vhost: str, source: str, kind: str, destination: str, key: str) -> Json:
+async def get_binding(call: ManagementCall, vhost: str, source: str, kind: str, destination: str, key: str) -> Json:
     """One binding. Scripts often give a routing key as it is, in place of its encoded form."""
     rows = await between(call, vhost, source, kind, destination)
     return first(one for wanted in (key, _properties_key(key, {})) for one in rows if one["properties_key"] == wanted)
 
 
-async def bind(call: Call, vhost: str, source: str, kind: str, destination: str) -> Response:
+async def bind(call: ManagementCall, vhost: str, source: str, kind: str, destination: str) -> Response:
     """Add a binding."""
     body = await call.body()
     key = body.text("routing_key", "")
@@ -69,7 +69,7 @@ async def bind(call: Call, vhost: str, source: str, kind: str, destination: str)
     return Response(status_code=201, headers={"Location": location})
 
 
-async def unbind(call: Call, vhost: str, source: str, kind: str, destination: str, key: str) -> None:
+async def unbind(call: ManagementCall, vhost: str, source: str, kind: str, destination: str, key: str) -> None:
     """Remove a binding."""
     found = await get_binding(call, vhost, source, kind, destination, key)
     ends = found["source"], destination, found["routing_key"]
@@ -80,7 +80,7 @@ async def unbind(call: Call, vhost: str, source: str, kind: str, destination: st
     )
 
 
-async def _matching(call: Call, vhost: str | None, **fields: str) -> list[Json]:
+async def _matching(call: ManagementCall, vhost: str | None, **fields: str) -> list[Json]:
     topology = await call.topology(vhost)
     implicit = (AmqpBinding(one.vhost, "", one.name, "queue", one.name, {}) for one in topology.queues)
     return [

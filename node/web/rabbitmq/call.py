@@ -58,7 +58,7 @@ class Fields(Arguments):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class ManagementCall:
     """An authenticated request."""
 
     request: Request

@@ -8,7 +8,7 @@ import quorumlog
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
-from quorumlog.node.web.rabbitmq.call import Call, first, node_name
+from quorumlog.node.web.rabbitmq.call import ManagementCall, first, node_name
 from quorumlog.node.web.rabbitmq.connections import list_connections
 from quorumlog.node.web.rabbitmq.queues import figures
 from quorumlog.proto import activity_pb2 as ap
@@ -20,7 +20,7 @@ _ERLANG_OVERVIEW: Final = {"erlang_version": "", "erlang_full_version": "", "sta
 _ERLANG_NODE: Final = {"run_queue": 0, "proc_total": 0, "enabled_plugins": []}
 
 
-async def overview(call: Call) -> Json:
+async def overview(call: ManagementCall) -> Json:
     """The sums of what the user may see."""
     topology = await call.topology()
     connections = await list_connections(call)
@@ -55,12 +55,12 @@ async def overview(call: Call) -> Json:
     }
 
 
-async def cluster_name(call: Call) -> Json:
+async def cluster_name(call: ManagementCall) -> Json:
     """A name made of the cluster's id."""
     return {"name": f"quorumlog@{call.account.cluster.cache.cluster_id.hex()}"}
 
 
-async def list_nodes(call: Call) -> list[Json]:
+async def list_nodes(call: ManagementCall) -> list[Json]:
     """All members. One that does not answer has no figures."""
     cluster = call.account.cluster
     answers = {one.node_id: one for one in await ask_activity(cluster, ap.ActivityRequest(resources=True), TIMEOUT)}
@@ -95,11 +95,11 @@ def _resources(used: ap.Resources) -> Json:
     }
 
 
-async def get_node(call: Call, name: str) -> Json:
+async def get_node(call: ManagementCall, name: str) -> Json:
     """One member."""
     return first(one for one in await list_nodes(call) if one["name"] == name)
 
 
-async def version(_: Call) -> Response:
+async def version(_: ManagementCall) -> Response:
     """The same as `rabbitmq_version` in the overview."""
     return JSONResponse(RABBITMQ_VERSION)

@@ -7,19 +7,19 @@ from quorumlog.definitions.transfer import carry_out, export_definitions, plan_i
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json, read_body
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call
+from quorumlog.node.web.rabbitmq.call import ManagementCall
 from quorumlog.proto.text import FILE_BYTES_MAX
 from quorumlog.util.threads import in_thread
 
 
-async def download(call: Call, vhost: str | None = None) -> Json:
+async def download(call: ManagementCall, vhost: str | None = None) -> Json:
     """Export the definitions of the cluster, or of one virtual host."""
     if vhost is not None:
         await call.topology(vhost)
     return await export_definitions(call.client, vhost, TIMEOUT)
 
 
-async def upload(call: Call, vhost: str | None = None) -> Json | None:
+async def upload(call: ManagementCall, vhost: str | None = None) -> Json | None:
     """Answer 204 as RabbitMQ does, or the report if something was skipped."""
     await call.client.acls.export_state(timeout=TIMEOUT)  # only for administrators, as on RabbitMQ
     if vhost is not None:

@@ -5,7 +5,7 @@ from typing import Final
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call
+from quorumlog.node.web.rabbitmq.call import ManagementCall
 from quorumlog.proto import activity_pb2 as ap
 
 _FLAGS: Final = {
@@ -18,7 +18,7 @@ _FLAGS: Final = {
 }
 
 
-async def list_flags(call: Call) -> list[Json]:
+async def list_flags(call: ManagementCall) -> list[Json]:
     """All flags. Frameworks read them at start, as a user without rights on the cluster."""
     level = (await call.ask_own_node(ap.ActivityRequest())).feature_level
     return [
@@ -34,7 +34,7 @@ async def list_flags(call: Call) -> list[Json]:
     ]
 
 
-async def enable_flag(call: Call, name: str) -> None:
+async def enable_flag(call: ManagementCall, name: str) -> None:
     """Succeed for a flag that is on already. This changes nothing."""
     states = {one["name"]: one["state"] for one in await list_flags(call)}
     if name not in states:

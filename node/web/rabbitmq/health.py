@@ -15,7 +15,7 @@ from quorumlog.node.util.patterns import compile_pattern
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json, whole_number
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call, node_name
+from quorumlog.node.web.rabbitmq.call import ManagementCall, node_name
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 
@@ -40,11 +40,11 @@ def _failed(reason: str, **details: object) -> Response:
     return JSONResponse({"status": "failed", "reason": reason, **details}, 503)
 
 
-async def _health(call: Call) -> ap.Health:
+async def _health(call: ManagementCall) -> ap.Health:
     return (await call.ask_own_node(ap.ActivityRequest(health=True))).health
 
 
-async def alarms(call: Call) -> Response:
+async def alarms(call: ManagementCall) -> Response:
     """Whether any running node is short of memory or disk."""
     request = await _alarms_request(call)
     deadline = Deadline(_SILENCE_SECONDS)
@@ -57,14 +57,14 @@ async def alarms(call: Call) -> Response:
         await asyncio.sleep(_RETRY_SECONDS)
 
 
-async def local_alarms(call: Call) -> Response:
+async def local_alarms(call: ManagementCall) -> Response:
     """Whether this node is short of memory or disk."""
     answer = await call.ask_own_node(await _alarms_request(call))
     answer.ClearField("live_nodes")  # the others were not asked
     return _alarms([answer])
 
 
-async def _alarms_request(call: Call) -> ap.ActivityRequest:
+async def _alarms_request(call: ManagementCall) -> ap.ActivityRequest:
     """Nodes of release 0.3 refuse `alarms`. Only users with tags need it, and those exist only after the upgrade."""
     has_tags = (await call.client.acls._who_am_i(TIMEOUT)).HasField("tags")
     return ap.ActivityRequest(alarms=has_tags, resources=not has_tags)
@@ -89,7 +89,7 @@ def _alarms(answers: list[ap.ActivityResponse]) -> Response:
     return _ok()
 
 
-async def alive(call: Call, vhost: str) -> Response:
+async def alive(call: ManagementCall, vhost: str) -> Response:
     """Whether this node reaches a majority, and the cluster's metadata has a leader and the virtual host."""
     if (await call.ask_own_node(ap.ActivityRequest())).cut_off:
         return _failed(f"node {call.options.node_id} reaches no majority of the cluster")
@@ -97,20 +97,20 @@ async def alive(call: Call, vhost: str) -> Response:
     return _ok()
 
 
-async def ready(call: Call) -> Response:
+async def ready(call: ManagementCall) -> Response:
     """What /readyz says. A node that is ready has the metadata, and serves every virtual host."""
     reason = (await _health(call)).why_not_ready
     return _failed(f"node {call.options.node_id} is not ready: {reason}") if reason else _ok()
 
 
-async def below_connection_limit(call: Call) -> Response:
+async def below_connection_limit(call: ManagementCall) -> Response:
     """Whether this node has room for another AMQP connection."""
     if (await _health(call)).at_connection_limit:
         return _failed("the node has as many connections as connections_max allows")
     return _ok()
 
 
-async def ready_for_clients(call: Call) -> Response:
+async def ready_for_clients(call: ManagementCall) -> Response:
     """Whether a load balancer should send AMQP clients to this node."""
     if "amqp" not in call.options.listeners:
         return _failed("the node has no AMQP port: set amqp_address")
@@ -118,7 +118,7 @@ async def ready_for_clients(call: Call) -> Response:
     return await below_connection_limit(call) if answer.status_code == 200 else answer
 
 
-async def certificate_expiration(call: Call, within: str, unit: str) -> Response:
+async def certificate_expiration(call: ManagementCall, within: str, unit: str) -> Response:
     """Whether this node's certificates and their CAs stay valid for that long."""
     if (days := _UNIT_DAYS.get(unit.lower())) is None:
         raise invalid(f"the unit must be one of {', '.join(_UNIT_DAYS)}, not {unit!r:.40}")
@@ -130,20 +130,20 @@ async def certificate_expiration(call: Call, within: str, unit: str) -> Response
     return _ok()
 
 
-async def port_listener(call: Call, given: str) -> Response:
+async def port_listener(call: ManagementCall, given: str) -> Response:
     """Whether this node listens on the port."""
     port, ports = whole_number("the port", given, 1, 65535), sorted(port for _, port in call.options.ports)
     return _ok(port=port) if port in ports else _failed("No active listener", missing=port, ports=ports)
 
 
-async def protocol_listener(call: Call, given: str) -> Response:
+async def protocol_listener(call: ManagementCall, given: str) -> Response:
     """Whether this node serves all of the comma-separated protocols."""
     served = sorted({_WITH_TLS.get(name, name) if call.options.tls else name for name, _ in call.options.ports})
     missing = [name for name in given.lower().split(",") if _PROTOCOL_ALIASES.get(name, name) not in served]
     return _failed("No active listener", missing=missing, protocols=served) if missing else _ok(protocols=served)
 
 
-async def quorum_critical(call: Call) -> Response:
+async def quorum_critical(call: ManagementCall) -> Response:
     """Whether every queue and topic on this node, and the metadata, would keep a majority if the node stopped."""
     cluster = call.account.cluster
     own = await cluster.ask(cluster.bootstrap[0], _ask_quorum, ATTEMPT_SECONDS)
@@ -171,7 +171,7 @@ async def _ask_quorum(connection: Connection, seconds: float) -> pb.StatusRespon
     return await connection.admin.Status(pb.StatusRequest(quorum_only=True), timeout=seconds)
 
 
-async def leaders(call: Call, vhost: str | None = None, pattern: str = "") -> Response:
+async def leaders(call: ManagementCall, vhost: str | None = None, pattern: str = "") -> Response:
     """Whether the replicated queues whose names match have leaders."""
     try:
         matches = compile_pattern(pattern).search
@@ -185,7 +185,7 @@ async def leaders(call: Call, vhost: str | None = None, pattern: str = "") -> Re
     return _ok()
 
 
-async def leaders_in_all_vhosts(call: Call, pattern: str = "") -> Response:
+async def leaders_in_all_vhosts(call: ManagementCall, pattern: str = "") -> Response:
     """Like `leaders`."""
     return await leaders(call, None, pattern)
 

@@ -7,7 +7,7 @@ from quorumlog.definitions.limits import limit_name, limits_json, read_limits, s
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call, not_found
+from quorumlog.node.web.rabbitmq.call import ManagementCall, not_found
 from quorumlog.proto.quotas import UNLIMITED
 
 
@@ -18,18 +18,18 @@ class Limits:
     scope: str
     unsupported: str
 
-    async def by_owner(self, call: Call) -> dict[str, Json]:
+    async def by_owner(self, call: ManagementCall) -> dict[str, Json]:
         """The limits of each virtual host or user that has any; empty if the caller may not see limits."""
         return limits_json(await read_limits(call.client, TIMEOUT), self.scope)
 
-    async def get(self, call: Call, owner: str | None = None) -> list[Json]:
+    async def get(self, call: ManagementCall, owner: str | None = None) -> list[Json]:
         """List all limits, or those of one virtual host or user."""
         if owner is not None:
             await self._check_exists(call, owner)
         found = await self.by_owner(call)
         return [{self.scope: name, "value": value} for name, value in found.items() if owner in (None, name)]
 
-    async def put(self, call: Call, owner: str, name: str) -> None:
+    async def put(self, call: ManagementCall, owner: str, name: str) -> None:
         """Set a limit. A negative value means that there is none."""
         await self._check_exists(call, owner)
         value = (await call.body()).given.get("value")
@@ -44,21 +44,21 @@ class Limits:
             raise invalid("quorumlog has no limit of 0", "remove the permissions instead, or give -1 for no limit")
         await self._store(call, owner, max(value, 0))
 
-    async def delete(self, call: Call, owner: str, name: str) -> None:
+    async def delete(self, call: ManagementCall, owner: str, name: str) -> None:
         """Remove a limit, if it is set."""
         await self._check_exists(call, owner)
         if name == limit_name(self.scope):
             await self._store(call, owner, 0)
 
-    async def forget(self, call: Call, owner: str) -> None:
+    async def forget(self, call: ManagementCall, owner: str) -> None:
         """Remove the limit of a deleted virtual host or user, so that a new one of that name does not get it."""
         if owner in await self.by_owner(call):
             await self._store(call, owner, 0)
 
-    async def _store(self, call: Call, owner: str, maximum: int) -> None:
+    async def _store(self, call: ManagementCall, owner: str, maximum: int) -> None:
         await store_limit(call.client, (self.scope, owner), maximum, TIMEOUT)
 
-    async def _check_exists(self, call: Call, owner: str) -> None:
+    async def _check_exists(self, call: ManagementCall, owner: str) -> None:
         if self.scope == "vhost":
             await call.topology(owner)
         elif owner not in await call.client.users.list(timeout=TIMEOUT):

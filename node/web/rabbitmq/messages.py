@@ -8,11 +8,11 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.names import is_stream
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.errors import AmqpRefused, QuorumlogError
-from quorumlog.node.amqp.message import Message, from_record
+from quorumlog.node.amqp.message import AmqpMessage, from_record
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call, exchange_name, first
+from quorumlog.node.web.rabbitmq.call import ManagementCall, exchange_name, first
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import NUMERIC_PROPERTIES, PROPERTIES, decode_table
 
@@ -26,7 +26,7 @@ _ACTIONS: Final = {
 }
 
 
-async def publish(call: Call, vhost: str, exchange: str) -> Json:
+async def publish(call: ManagementCall, vhost: str, exchange: str) -> Json:
     """Publish one message, and answer after its commit."""
     body = await call.body()
     key = body.present("routing_key")
@@ -49,7 +49,7 @@ async def publish(call: Call, vhost: str, exchange: str) -> Json:
     return {"routed": routed}
 
 
-async def get(call: Call, vhost: str, name: str) -> list[Json]:
+async def get(call: ManagementCall, vhost: str, name: str) -> list[Json]:
     """Lease messages, and settle them as `ackmode` says."""
     body = await call.body()
     action = _ACTIONS[body.choice("ackmode", _ACTIONS)]
@@ -100,7 +100,7 @@ async def _take(queue: RemoteQueue, count: int, action: pb.Settlement.Action.Val
     return taken
 
 
-def _row(message: Message, encoding: str, truncate: int | None) -> Json:
+def _row(message: AmqpMessage, encoding: str, truncate: int | None) -> Json:
     return {
         "exchange": message.exchange.decode(errors="replace"),
         "routing_key": message.routing_key.decode(errors="replace"),

@@ -12,7 +12,7 @@ from quorumlog.definitions.transfer import plan_import
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import HttpError, invalid
-from quorumlog.node.web.rabbitmq.call import GUEST, Call, deleted, first, not_found, put
+from quorumlog.node.web.rabbitmq.call import GUEST, ManagementCall, deleted, first, not_found, put
 from quorumlog.node.web.rabbitmq.users import change, list_users, security_state
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_command, acl_to_wire
@@ -20,32 +20,32 @@ from quorumlog.proto.amqp.grants import RIGHTS, as_dict, by_key, key_of, to_wire
 from quorumlog.util.threads import in_thread
 
 
-async def list_permissions(call: Call, vhost: str | None = None, user: str | None = None) -> list[Json]:
+async def list_permissions(call: ManagementCall, vhost: str | None = None, user: str | None = None) -> list[Json]:
     """List all permissions, or those in a virtual host or of a user."""
     state = await security_state(call, user)
     vhosts = [one for one in (await call.topology(vhost)).vhosts if vhost in (None, one)]
     return [one for one in await in_thread(partial(permissions_json, state, vhosts)) if user in (None, one["user"])]
 
 
-async def of_user(call: Call, user: str) -> list[Json]:
+async def of_user(call: ManagementCall, user: str) -> list[Json]:
     """The permissions of one user."""
     return await list_permissions(call, user=user)
 
 
-async def users_without(call: Call) -> list[Json]:
+async def users_without(call: ManagementCall) -> list[Json]:
     """The users that have no permissions."""
     permitted = {one["user"] for one in await list_permissions(call)}
     return [one for one in await list_users(call) if one["name"] not in permitted]
 
 
-async def get_permission(call: Call, vhost: str, user: str) -> Json:
+async def get_permission(call: ManagementCall, vhost: str, user: str) -> Json:
     """One permission."""
     if await _is_open_to_guest(call, vhost, user):
         return {"user": user, "vhost": vhost, **dict.fromkeys(RIGHTS, ".*")}
     return first(one for one in await list_permissions(call, vhost) if one["user"] == user)
 
 
-async def put_permission(call: Call, vhost: str, user: str) -> Response:
+async def put_permission(call: ManagementCall, vhost: str, user: str) -> Response:
     """Create or replace a user's permission in a virtual host."""
     if await _is_open_to_guest(call, vhost, user):
         body = await call.body()
@@ -66,7 +66,7 @@ async def put_permission(call: Call, vhost: str, user: str) -> Response:
     return put(not request.remove_acls and key_of(wanted) not in by_key(state.grants))
 
 
-async def delete_permission(call: Call, vhost: str, user: str) -> None:
+async def delete_permission(call: ManagementCall, vhost: str, user: str) -> None:
     """Delete a user's permission in a virtual host. Deny ACLs stay."""
     state = await _state(call, vhost, user)
     if not any(key.user == user for key in by_key(state.grants)):  # then all its ACLs are shown as its permission
@@ -74,24 +74,24 @@ async def delete_permission(call: Call, vhost: str, user: str) -> None:
     deleted(await change(call, clear_permission(state, user, vhost)))
 
 
-async def list_topic_permissions(call: Call, vhost: str | None = None, user: str | None = None) -> list[Json]:
+async def list_topic_permissions(call: ManagementCall, vhost: str | None = None, user: str | None = None) -> list[Json]:
     """List all topic permissions, or those in a virtual host or of a user."""
     return list(map(as_dict, await _topic_permissions(call, vhost, user)))
 
 
-async def topic_permissions_of(call: Call, user: str) -> list[Json]:
+async def topic_permissions_of(call: ManagementCall, user: str) -> list[Json]:
     """The topic permissions of one user."""
     return await list_topic_permissions(call, user=user)
 
 
-async def get_topic_permissions(call: Call, vhost: str, user: str) -> list[Json]:
+async def get_topic_permissions(call: ManagementCall, vhost: str, user: str) -> list[Json]:
     """A user's topic permissions in a virtual host, one for each exchange."""
     if not (found := await list_topic_permissions(call, vhost, user)):
         raise not_found()
     return found
 
 
-async def put_topic_permission(call: Call, vhost: str, user: str) -> Response:
+async def put_topic_permission(call: ManagementCall, vhost: str, user: str) -> Response:
     """Create or replace the topic permission for the exchange that the body names."""
     before = await _topic_permissions(call, vhost, user)
     body = await call.body()
@@ -101,13 +101,13 @@ async def put_topic_permission(call: Call, vhost: str, user: str) -> Response:
     return put(not before)
 
 
-async def delete_topic_permissions(call: Call, vhost: str, user: str, exchange: str | None = None) -> None:
+async def delete_topic_permissions(call: ManagementCall, vhost: str, user: str, exchange: str | None = None) -> None:
     """Delete a user's topic permissions in a virtual host, or only the one for an exchange."""
     found = [one for one in await _topic_permissions(call, vhost, user) if exchange in (None, one.exchange)]
     deleted(await change(call, pb.AlterSecurityRequest(remove_grants=to_wire(found))))
 
 
-async def _is_open_to_guest(call: Call, vhost: str, user: str) -> bool:
+async def _is_open_to_guest(call: ManagementCall, vhost: str, user: str) -> bool:
     """With permissions off, the built-in guest has all rights. None is stored: it would outlast turning them on."""
     if user != GUEST.user:
         return False
@@ -115,12 +115,12 @@ async def _is_open_to_guest(call: Call, vhost: str, user: str) -> bool:
     return not state.enabled and user not in user_names(state)
 
 
-async def _topic_permissions(call: Call, vhost: str | None, user: str | None) -> list[pb.TopicPermission]:
+async def _topic_permissions(call: ManagementCall, vhost: str | None, user: str | None) -> list[pb.TopicPermission]:
     stored = (await _state(call, vhost, user)).grants.topic_permissions
     return [one for one in stored if vhost in (None, one.vhost) and user in (None, one.user)]
 
 
-async def _state(call: Call, vhost: str | None, user: str | None) -> pb.SecuritySettings:
+async def _state(call: ManagementCall, vhost: str | None, user: str | None) -> pb.SecuritySettings:
     """The security state. Raises HttpError for a missing user or vhost: as on RabbitMQ, 400 for PUT and otherwise
     404.
     """

@@ -12,7 +12,7 @@ from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import HttpError, invalid
 from quorumlog.node.web.queue_rates import PERIOD_SECONDS_MIN, QueueRates
-from quorumlog.node.web.rabbitmq.call import Call, deleted, first, node_name, put
+from quorumlog.node.web.rabbitmq.call import ManagementCall, deleted, first, node_name, put
 from quorumlog.node.web.rabbitmq.connections import consumer_rows
 from quorumlog.node.web.rabbitmq.listing import name_filter
 from quorumlog.proto.amqp.arguments import QUORUM_DELIVERY_LIMIT
@@ -21,7 +21,7 @@ from quorumlog.util.clock import monotonic
 LEADER_WAIT_SECONDS: Final = 2.0
 
 
-async def list_queues(call: Call, vhost: str | None = None) -> list[Json]:
+async def list_queues(call: ManagementCall, vhost: str | None = None) -> list[Json]:
     """All queues, or those of a virtual host."""
     if (matches := name_filter(call.query)) is None:
         queues = await call.account.rates.sample(vhost=vhost)
@@ -32,14 +32,14 @@ async def list_queues(call: Call, vhost: str | None = None) -> list[Json]:
     return [_row(one, call.account.rates) for one in queues]
 
 
-async def get_queue(call: Call, vhost: str, name: str) -> Json:
+async def get_queue(call: ManagementCall, vhost: str, name: str) -> Json:
     """One queue, with its consumers."""
     row = _row(first(await _measure(call, vhost, name, bool)), call.account.rates)
     return row | {"consumer_details": await consumer_rows(call, vhost, name) if row["consumers"] else []}
 
 
 async def _measure(
-    call: Call, vhost: str | None, name: str | None, wanted: Callable[[str], object]
+    call: ManagementCall, vhost: str | None, name: str | None, wanted: Callable[[str], object]
 ) -> list[QueueActivity]:
     """An autoscaler takes a missing figure for 0, so wait for the wanted queues' counts and rates, or fail."""
     rates = call.account.rates
@@ -56,7 +56,7 @@ async def _measure(
     return queues
 
 
-async def put_queue(call: Call, vhost: str, name: str) -> Response:
+async def put_queue(call: ManagementCall, vhost: str, name: str) -> Response:
     """Declare a queue."""
     body = await call.body()
     if body.flag("exclusive"):
@@ -72,14 +72,14 @@ async def put_queue(call: Call, vhost: str, name: str) -> Response:
     return put(created)
 
 
-async def delete_queue(call: Call, vhost: str, name: str) -> None:
+async def delete_queue(call: ManagementCall, vhost: str, name: str) -> None:
     """Delete a queue with its messages."""
     unused = call.query.flag("if-unused")
     empty = call.query.flag("if-empty")
     deleted(await call.client.amqp.delete_queue(name, if_unused=unused, if_empty=empty, vhost=vhost, timeout=TIMEOUT))
 
 
-async def purge_queue(call: Call, vhost: str, name: str) -> None:
+async def purge_queue(call: ManagementCall, vhost: str, name: str) -> None:
     """Drop the messages that wait."""
     await call.client.amqp.purge_queue(name, vhost=vhost, timeout=TIMEOUT)
 

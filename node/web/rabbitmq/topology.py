@@ -5,10 +5,10 @@ from starlette.responses import Response
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import NUMBER_MAX, Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call, deleted, exchange_name, first, put
+from quorumlog.node.web.rabbitmq.call import ManagementCall, deleted, exchange_name, first, put
 
 
-async def list_exchanges(call: Call, vhost: str | None = None) -> list[Json]:
+async def list_exchanges(call: ManagementCall, vhost: str | None = None) -> list[Json]:
     """All exchanges, or those of a virtual host."""
     fields = "name", "vhost", "type", "durable", "auto_delete", "internal", "arguments"
     return [
@@ -18,12 +18,12 @@ async def list_exchanges(call: Call, vhost: str | None = None) -> list[Json]:
     ]
 
 
-async def get_exchange(call: Call, vhost: str, name: str) -> Json:
+async def get_exchange(call: ManagementCall, vhost: str, name: str) -> Json:
     """One exchange."""
     return first(one for one in await list_exchanges(call, vhost) if one["name"] == exchange_name(name))
 
 
-async def put_exchange(call: Call, vhost: str, name: str) -> Response:
+async def put_exchange(call: ManagementCall, vhost: str, name: str) -> Response:
     """Declare an exchange."""
     body = await call.body()
     created = await call.client.amqp.declare_exchange(
@@ -39,13 +39,13 @@ async def put_exchange(call: Call, vhost: str, name: str) -> Response:
     return put(created)
 
 
-async def delete_exchange(call: Call, vhost: str, name: str) -> None:
+async def delete_exchange(call: ManagementCall, vhost: str, name: str) -> None:
     """Delete an exchange with its bindings."""
     unused = call.query.flag("if-unused")
     deleted(await call.client.amqp.delete_exchange(name, if_unused=unused, vhost=vhost, timeout=TIMEOUT))
 
 
-async def list_policies(call: Call, vhost: str | None = None) -> list[Json]:
+async def list_policies(call: ManagementCall, vhost: str | None = None) -> list[Json]:
     """All policies, or those of a virtual host."""
     fields = "vhost", "name", "pattern", "definition", "priority"
     return [
@@ -55,12 +55,12 @@ async def list_policies(call: Call, vhost: str | None = None) -> list[Json]:
     ]
 
 
-async def get_policy(call: Call, vhost: str, name: str) -> Json:
+async def get_policy(call: ManagementCall, vhost: str, name: str) -> Json:
     """One policy."""
     return first(one for one in await list_policies(call, vhost) if one["name"] == name)
 
 
-async def put_policy(call: Call, vhost: str, name: str) -> Response:
+async def put_policy(call: ManagementCall, vhost: str, name: str) -> Response:
     """Create or replace a policy."""
     body = await call.body()
     pattern = body.present("pattern")
@@ -80,6 +80,6 @@ async def put_policy(call: Call, vhost: str, name: str) -> Response:
     return put(created)
 
 
-async def delete_policy(call: Call, vhost: str, name: str) -> None:
+async def delete_policy(call: ManagementCall, vhost: str, name: str) -> None:
     """Delete a policy."""
     deleted(await call.client.amqp.delete_policy(name, vhost=vhost, timeout=TIMEOUT))

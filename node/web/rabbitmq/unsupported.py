@@ -5,7 +5,7 @@ from typing import Final, NoReturn
 
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import HttpError, invalid
-from quorumlog.node.web.rabbitmq.call import Call, not_found
+from quorumlog.node.web.rabbitmq.call import ManagementCall, not_found
 
 _ALTERNATIVES: Final = {
     "shovels": "to move messages from RabbitMQ, run the shovel there",
@@ -28,29 +28,29 @@ def refusal(feature: str) -> HttpError:
 def refuse(feature: str) -> Callable[..., Awaitable[None]]:
     """Return a handler that refuses every request."""
 
-    async def handler(_: Call, *_segments: str) -> None:
+    async def handler(_: ManagementCall, *_segments: str) -> None:
         raise refusal(feature)
 
     return handler
 
 
-async def empty(call: Call, vhost: str | None = None) -> list[Json]:
+async def empty(call: ManagementCall, vhost: str | None = None) -> list[Json]:
     """The list of the cluster, or of a virtual host that exists."""
     if vhost is not None:
         await call.topology(vhost)
     return []
 
 
-async def missing(_: Call, *_segments: str) -> NoReturn:
+async def missing(_: ManagementCall, *_segments: str) -> NoReturn:
     """GET or DELETE of a single object."""
     raise not_found()
 
 
-async def list_parameters(call: Call, _component: str, vhost: str | None = None) -> list[Json]:
+async def list_parameters(call: ManagementCall, _component: str, vhost: str | None = None) -> list[Json]:
     """The parameters of one component, such as `shovel`."""
     return await empty(call, vhost)
 
 
-async def put_parameter(_: Call, component: str, _vhost: str, _name: str) -> NoReturn:
+async def put_parameter(_: ManagementCall, component: str, _vhost: str, _name: str) -> NoReturn:
     """Shovels and federation are created as parameters."""
     raise refusal(_COMPONENTS.get(component, "runtime parameters"))

@@ -18,7 +18,7 @@ from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.node.web.rabbitmq.call import Call, first, not_found, put
+from quorumlog.node.web.rabbitmq.call import ManagementCall, first, not_found, put
 from quorumlog.node.web.rabbitmq.limits import USER_LIMITS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, acl_from_wire, acl_to_wire
@@ -27,7 +27,7 @@ from quorumlog.proto.scram import IMPORTED_HASHES, PASSWORD_BYTES_MAX, hash_pass
 from quorumlog.util.threads import in_thread
 
 
-async def security_state(call: Call, user: str | None = None) -> pb.SecuritySettings:
+async def security_state(call: ManagementCall, user: str | None = None) -> pb.SecuritySettings:
     """All users and their rights. Raises HttpError if that user is missing."""
     state = await describe_security(call.account.cluster, TIMEOUT)
     if user is not None and user not in user_names(state):
@@ -35,12 +35,12 @@ async def security_state(call: Call, user: str | None = None) -> pb.SecuritySett
     return state
 
 
-async def change(call: Call, request: pb.AlterSecurityRequest) -> bool:
+async def change(call: ManagementCall, request: pb.AlterSecurityRequest) -> bool:
     """Apply a change of users or permissions, and return whether it changed anything."""
     return (await alter_security(call.account.cluster, request, TIMEOUT)).changed
 
 
-async def who_am_i(call: Call) -> Json:
+async def who_am_i(call: ManagementCall) -> Json:
     """The caller."""
     me = await call.client.acls._who_am_i(TIMEOUT)
     tags = ["management" if me.enabled else "administrator"]
@@ -53,7 +53,7 @@ async def who_am_i(call: Call) -> Json:
     return {"name": call.user, "tags": tags}
 
 
-async def list_users(call: Call) -> list[Json]:
+async def list_users(call: ManagementCall) -> list[Json]:
     """All users. An administrator also gets the hashes that were given in RabbitMQ's form."""
     state = await security_state(call)
     if any(_has_imported_hash(user.credentials) for user in state.users):
@@ -67,12 +67,12 @@ async def list_users(call: Call) -> list[Json]:
     ]
 
 
-async def get_user(call: Call, name: str) -> Json:
+async def get_user(call: ManagementCall, name: str) -> Json:
     """One user."""
     return first(one for one in await list_users(call) if one["name"] == name)
 
 
-async def put_user(call: Call, name: str) -> Response:
+async def put_user(call: ManagementCall, name: str) -> Response:
     """Create a user, or change its password and tags. What the body leaves out stays."""
     state = await call.client.acls.export_state(timeout=TIMEOUT)
     entry = Entry("", dict((await call.body()).given))
@@ -127,14 +127,14 @@ def _credentials(entry: Entry, current: Sequence[pb.ScramCredential]) -> Sequenc
     return ()
 
 
-async def delete_user(call: Call, name: str) -> None:
+async def delete_user(call: ManagementCall, name: str) -> None:
     """Delete a user with its tags, permissions and ACLs."""
     if name not in deletable_names(await security_state(call)):
         raise not_found()
     await _delete(call, {name})
 
 
-async def delete_users(call: Call) -> None:
+async def delete_users(call: ManagementCall) -> None:
     """Delete those of the named users that exist."""
     existing = deletable_names(await security_state(call))
     names = (await call.body()).given.get("users")
@@ -143,7 +143,7 @@ async def delete_users(call: Call) -> None:
     await _delete(call, set(names).intersection(existing))
 
 
-async def _delete(call: Call, names: set[str]) -> None:
+async def _delete(call: ManagementCall, names: set[str]) -> None:
     await change(call, pb.AlterSecurityRequest(delete_users=sorted(names)))
     if call.user not in names:  # otherwise its login has just ended
         for name in sorted(names.intersection(await USER_LIMITS.by_owner(call))):

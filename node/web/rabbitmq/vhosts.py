@@ -14,14 +14,14 @@ from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
-from quorumlog.node.web.rabbitmq.call import Call, first, node_name, put
+from quorumlog.node.web.rabbitmq.call import ManagementCall, first, node_name, put
 from quorumlog.node.web.rabbitmq.limits import VHOST_LIMITS
 from quorumlog.node.web.rabbitmq.queues import figures
 from quorumlog.node.web.rabbitmq.unsupported import refusal
 from quorumlog.proto import activity_pb2 as ap
 
 
-async def list_vhosts(call: Call, only: str | None = None) -> list[Json]:
+async def list_vhosts(call: ManagementCall, only: str | None = None) -> list[Json]:
     """The virtual hosts, with the sums of their queues."""
     topology = await call.topology(only)
     queues = defaultdict(list)
@@ -43,12 +43,12 @@ async def list_vhosts(call: Call, only: str | None = None) -> list[Json]:
     ]
 
 
-async def get_vhost(call: Call, name: str) -> Json:
+async def get_vhost(call: ManagementCall, name: str) -> Json:
     """One virtual host."""
     return first(await list_vhosts(call, name))
 
 
-async def put_vhost(call: Call, name: str) -> Response:
+async def put_vhost(call: ManagementCall, name: str) -> Response:
     """Create a virtual host, or replace its description and tags. The default queue type stays unless one is given."""
     body = await call.body()
     if body.flag("tracing"):
@@ -72,7 +72,7 @@ async def put_vhost(call: Call, name: str) -> Response:
     return put(created)
 
 
-async def delete_vhost(call: Call, name: str) -> None:
+async def delete_vhost(call: ManagementCall, name: str) -> None:
     """Delete a virtual host with its queues, as RabbitMQ does. The first attempt checks the permission."""
     await call.topology(name)
     deadline = Deadline(TIMEOUT)
@@ -87,7 +87,7 @@ async def delete_vhost(call: Call, name: str) -> None:
     await VHOST_LIMITS.forget(call, name)
 
 
-async def _empty_vhost(call: Call, vhost: str) -> None:
+async def _empty_vhost(call: ManagementCall, vhost: str) -> None:
     await grant_to_administrator(call.client, [vhost], TIMEOUT)  # the tag alone deletes no queue
     activity = call.client.activity
     for connection in await activity.connections(timeout=TIMEOUT):

@@ -14,7 +14,7 @@ import random
 import pytest
 
 from quorumlog.node.groups.coordinator import GroupCoordinator
-from quorumlog.node.groups.session import Session, SessionState
+from quorumlog.node.groups.session import MemberSession, SessionState
 from quorumlog.node.groups.state import GroupChange, GroupsState, Result
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.proto import client_pb2 as pb
@@ -36,7 +36,7 @@ class Reader(FakeMember):
         self.read = read
         self.rng = rng
         self.left_off: dict[TopicPartition, int] = {}
-        self.lingering: list[tuple[GroupCoordinator, Session, pb.GroupRequest]] = []
+        self.lingering: list[tuple[GroupCoordinator, MemberSession, pb.GroupRequest]] = []
 
     def may_speak(self) -> bool:
         """Whether its present session has been welcomed."""

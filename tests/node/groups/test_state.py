@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog.node.groups import state
-from quorumlog.node.groups.group import Committed, Group, stored_offset
+from quorumlog.node.groups.group import CommittedOffset, Group, stored_offset
 from quorumlog.node.groups.state import CHANGED_GROUPS, GroupChange, GroupsState, Result
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.util.state_machine import UnknownCommand
@@ -60,7 +60,7 @@ class Script:
         return self.apply(release_partitions=command)
 
     def commit(self, member_id: str, member_epoch: int, *partitions: TopicPartition, offset: int = 7) -> Result:
-        committed = Committed(offset, 3, "note", 1000)
+        committed = CommittedOffset(offset, 3, "note", 1000)
         command = internal_pb2.CommitOffsets(
             member_id=member_id,
             member_epoch=member_epoch,
@@ -246,7 +246,7 @@ def test_strangers_are_told_so() -> None:
 def test_commits_without_membership_count_only_while_nobody_is_a_member() -> None:
     script = Script()
     assert script.codes(script.commit("", 0, P0, offset=4)) == {}
-    assert script.group.offsets[P0] == Committed(4, 3, "note", 1000)
+    assert script.group.offsets[P0] == CommittedOffset(4, 3, "note", 1000)
     script.join("a")
     assert refused(script.commit("", 0, P0)) == "GROUP_NOT_EMPTY"
     script.remove("a")
@@ -283,11 +283,11 @@ def test_offsets_of_a_deleted_topic_can_be_forgotten_under_running_members() -> 
 
 def test_an_unknown_leader_epoch_stays_unknown() -> None:
     script = Script()
-    unknown = internal_pb2.CommitOffsets(offsets=[stored_offset(P0, Committed(4, None, "", 5))])
+    unknown = internal_pb2.CommitOffsets(offsets=[stored_offset(P0, CommittedOffset(4, None, "", 5))])
     script.apply(commit_offsets=unknown)
     restored = GroupsState()
     restored.restore(script.state.snapshot())
-    assert restored.groups["billing"].offsets[P0] == Committed(4, None, "", 5)
+    assert restored.groups["billing"].offsets[P0] == CommittedOffset(4, None, "", 5)
 
 
 def test_state_replay_and_snapshot_are_one() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from quorumlog.node.groups.coordinator import GroupCoordinator
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
-from quorumlog.node.groups.session import Session
+from quorumlog.node.groups.session import MemberSession
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState, Result
 from quorumlog.node.groups.topics import TopicPartition, TopicView
@@ -164,7 +164,7 @@ class FakeMember:
         self.world = world
         self.topics = topics
         self.group = group
-        self.session: Session | None = None
+        self.session: MemberSession | None = None
         self.coordinator: GroupCoordinator | None = None
         self.member_id = ""
         self.member_epoch = 0
@@ -195,7 +195,7 @@ class FakeMember:
 
     def open(self) -> None:
         self.coordinator = self.world.coordinator
-        session: list[Session] = []
+        session: list[MemberSession] = []
         closes = 0
 
         def closed() -> None:

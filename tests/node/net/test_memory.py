@@ -14,14 +14,14 @@ from unittest.mock import patch
 import pytest
 
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.broker.core.resources.request_memory import CALL_BYTES, Account, MemoryPool
+from quorumlog.node.broker.core.resources.request_memory import CALL_BYTES, MemoryAccount, MemoryPool
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import CURRENT_RESERVATION
-from quorumlog.node.net.shedding import Holder, Mark, largest
+from quorumlog.node.net.shedding import Mark, MemoryHolder, largest
 from quorumlog.node.net.sockets import Accepted, Sockets
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.proto import client_pb2 as pb
 from tests.node.broker.lone_broker import batch
 from tests.node.listeners.grpc.calls import Call, Host
@@ -75,8 +75,8 @@ def test_without_room_a_fetch_is_throttled_and_a_subscription_goes_on_later() ->
 
 def test_only_costly_connections_pause_and_for_as_long_as_they_took() -> None:
     async def scene() -> None:
-        clock, costly, busy = ManualClock(), Account(), Account()
-        pace = Throttle(clock)
+        clock, costly, busy = ManualClock(), MemoryAccount(), MemoryAccount()
+        pace = CostThrottle(clock)
         for _ in range(10):
             pace.on_worked(busy, clock.now() - 0.03)
             await asyncio.sleep(0)
@@ -88,13 +88,13 @@ def test_only_costly_connections_pause_and_for_as_long_as_they_took() -> None:
         assert not pace.is_paused(costly)
         pace.on_worked(busy, clock.now() - 0.02, weight=6)  # as for an offset commit
         clock.advance(0.1)
-        assert (pace.is_paused(busy), pace.is_paused(Account()), pace.pauses) == (True, False, True)
+        assert (pace.is_paused(busy), pace.is_paused(MemoryAccount()), pace.pauses) == (True, False, True)
 
     asyncio.run(scene())
 
 
 def test_the_fewest_are_hung_up_on() -> None:
-    holders = [Holder(size, Accepted(size, 1, "a", 0)) for size in (1, 50, 2, 30)]
+    holders = [MemoryHolder(size, Accepted(size, 1, "a", 0)) for size in (1, 50, 2, 30)]
     assert [holder.size_bytes for holder in largest(holders, 10)] == [50, 30]
     assert largest(holders, 83) == []
 
@@ -232,7 +232,7 @@ def test_the_watch_goes_on_after_a_look_that_failed(caplog: pytest.LogCaptureFix
 
 
 def test_framing_does_not_add_up_and_hides_no_unfinished_message() -> None:
-    account, received_bytes = Account(), 0
+    account, received_bytes = MemoryAccount(), 0
     for size_bytes, framing_bytes in [(50, 150), (1 << 20, 2000)] * 1000:
         account.on_read(size_bytes)
         received_bytes += size_bytes + framing_bytes

@@ -5,10 +5,10 @@ import asyncio
 import grpc
 
 from quorumlog.node.api.context import MemoryPool
-from quorumlog.node.broker.core.resources.request_memory import Account
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.clock import ManualClock, SystemClock
 from quorumlog.node.net.metering import Meter
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -22,7 +22,7 @@ def test_a_stream_that_is_aborted_during_its_first_write_gets_its_status():
             writer.cancel()
 
     async def run():
-        meter = Meter(MemoryPool(1 << 30), Throttle(SystemClock()), size_bytes_max=100, items_max=1)
+        meter = Meter(MemoryPool(1 << 30), CostThrottle(SystemClock()), size_bytes_max=100, items_max=1)
         methods = {"Stream": grpc.stream_stream_rpc_method_handler(serve, bytes, bytes)}
         server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("Test", methods)], interceptors=[meter])
         port = server.add_insecure_port("127.0.0.1:0")
@@ -45,7 +45,7 @@ def test_a_large_offset_commit_waits_for_costly_work_of_another_connection_and_a
         return b""
 
     async def run():
-        meter = Meter(MemoryPool(1 << 30), throttle := Throttle(clock), size_bytes_max=1 << 20, items_max=10_000)
+        meter = Meter(MemoryPool(1 << 30), throttle := CostThrottle(clock), size_bytes_max=1 << 20, items_max=10_000)
         methods = {"Commit": grpc.unary_unary_rpc_method_handler(serve, pb.CommitOffsetsRequest.FromString, bytes)}
         server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("Test", methods)], interceptors=[meter])
         port = server.add_insecure_port("127.0.0.1:0")
@@ -54,7 +54,7 @@ def test_a_large_offset_commit_waits_for_costly_work_of_another_connection_and_a
             async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
                 commit = channel.unary_unary("/Test/Commit", pb.CommitOffsetsRequest.SerializeToString)
                 offset = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic="orders"))
-                throttle.on_worked(Account(), clock.now() - 1)
+                throttle.on_worked(MemoryAccount(), clock.now() - 1)
                 large = commit(pb.CommitOffsetsRequest(offsets=[offset] * 5000), timeout=30)
                 for _ in range(20):
                     await commit(pb.CommitOffsetsRequest(offsets=[offset]), timeout=30)

@@ -17,7 +17,7 @@ from quorumlog.node.net.binding import stop_listening
 from quorumlog.node.net.http2.server import PeerServer
 from quorumlog.node.net.metering import Meter
 from quorumlog.node.net.options import peer_port_limits
-from quorumlog.node.net.throttle import Throttle
+from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.links import PeerLinks
 from quorumlog.node.peer.service import PeerService
@@ -59,7 +59,9 @@ class Host:
 
 def peer_server(**limits) -> PeerServer:
     usual = peer_port_limits(NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0"), 100)
-    meter = Meter(MemoryPool(1 << 30), Throttle(SystemClock()), size_bytes_max=MESSAGE_SIZE_BYTES_MAX, items_max=100)
+    meter = Meter(
+        MemoryPool(1 << 30), CostThrottle(SystemClock()), size_bytes_max=MESSAGE_SIZE_BYTES_MAX, items_max=100
+    )
     return PeerServer(usual._replace(**limits), [meter], lambda: None)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from quorumlog.node.broker.core.peers.liveness import SILENT_SECONDS
-from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MAX, WINDOW_FRAMES_MIN, Receipts, Window
+from quorumlog.node.peer.flow_control import WINDOW_FRAMES_MAX, WINDOW_FRAMES_MIN, ReceiveWindow, SendWindow
 from quorumlog.proto import peer_pb2
 
 SETTLED_MS = 30_000
@@ -20,7 +20,7 @@ def frames_sent(*, way_ms: int, read_ms: Callable[[int], int]) -> list[tuple[int
 
     `read_ms`: how long reading a frame takes, by the time.
     """
-    window, receipts = Window(), Receipts()
+    window, receipts = SendWindow(), ReceiveWindow()
     frames: list[tuple[int, int]] = []
     coming: deque[tuple[int, peer_pb2.Receipt]] = deque()
     for now_ms in range(0, 60_000, 5):
@@ -62,7 +62,7 @@ def test_a_peer_whose_receipts_take_seconds_goes_on_hearing_this_node() -> None:
 
 
 def test_the_window_is_open_whenever_everything_was_read() -> None:
-    window, receipts = Window(), Receipts()
+    window, receipts = SendWindow(), ReceiveWindow()
     for _ in range(400):
         assert not window.pause_seconds(0.0)
         window.on_sent(0.0)
@@ -71,7 +71,7 @@ def test_the_window_is_open_whenever_everything_was_read() -> None:
 
 
 def test_a_receipt_for_more_than_was_sent_does_not_widen_the_window() -> None:
-    window = Window()
+    window = SendWindow()
     window.on_receipt(peer_pb2.Receipt(frames=2**32 - 1, window_frames=WINDOW_FRAMES_MIN))
     for _ in range(WINDOW_FRAMES_MIN):
         window.on_sent(1.0)

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from quorumlog.node.broker.core.peers.outbox import Lane
-from quorumlog.node.peer.handshake import Handshake, KnownPeers, descriptor_of
+from quorumlog.node.peer.handshake import KnownPeers, PeerHandshake, descriptor_of
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import internal_pb2, peer_pb2
 from tests.node.broker.lone_broker import LoneBroker
@@ -19,7 +19,7 @@ class Door(LoneBroker):
     def __init__(self, **settings) -> None:
         super().__init__(**settings)
         me = self.broker.catalogue.nodes[1].descriptor()
-        self.handshake = Handshake(me, 7, LINEAGE)
+        self.handshake = PeerHandshake(me, 7, LINEAGE)
         self.known_peers = KnownPeers(self.broker)
 
     def admit(self, node: internal_pb2.NodeDescriptor, replaced: bytes = b"") -> int:
@@ -35,7 +35,7 @@ class Door(LoneBroker):
         return self.handshake.refuse(self.hello(node, **different), self.broker)
 
     def hello(self, node: internal_pb2.NodeDescriptor, **different: object) -> peer_pb2.Hello:
-        knocking = Handshake(node, 8, LINEAGE)
+        knocking = PeerHandshake(node, 8, LINEAGE)
         hello = knocking.hello(self.broker, 1, Lane.CONTROL)
         hello.MergeFrom(peer_pb2.Hello(**different))  # type: ignore[arg-type]
         return hello

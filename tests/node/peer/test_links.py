@@ -212,7 +212,7 @@ def test_frames_keep_going(receipts: bool, monkeypatch: pytest.MonkeyPatch) -> N
     for name in ("PAUSE_SECONDS", "PAUSE_SECONDS_MAX"):
         monkeypatch.setattr(f"quorumlog.node.peer.flow_control.{name}", 1e6 if receipts else 0.02)
     if not receipts:
-        monkeypatch.setattr("quorumlog.node.peer.flow_control.Receipts.on_read", lambda *_: None)
+        monkeypatch.setattr("quorumlog.node.peer.flow_control.ReceiveWindow.on_read", lambda *_: None)
 
     async def scene() -> list[list[int]]:
         host = Busy()

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.containment import Containment
 from quorumlog.node.replica.hooks import ReplicaHooks
-from quorumlog.node.replica.machine import Machine
+from quorumlog.node.replica.machine import LogMachine
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.replica import Replica
@@ -80,7 +80,7 @@ class Rig:
         return self.database.storage
 
     def add(
-        self, group_id: int, voters: tuple[int, ...] = (1,), machine: Machine | None = None, counting: bool = True
+        self, group_id: int, voters: tuple[int, ...] = (1,), machine: LogMachine | None = None, counting: bool = True
     ) -> Replica:
         """Take up a group, a partition's unless a machine is given."""
         stored = merge_hard_states(self.opened.votes.get(group_id), get_hard_state(self.storage, group_id))

@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog.node.errors import StorageBusy, StorageFailed
 from quorumlog.node.replica import multi_raft
-from quorumlog.node.replica.replica import LOST, Committed
+from quorumlog.node.replica.replica import LOST, CommittedEntry
 from quorumlog.raft import LogIndex, Message, MessageType, NodeId, Ready, Term
 from tests.node.replica.rig import Answers, Rig, append
 
@@ -38,7 +38,7 @@ def test_nothing_is_answered_before_its_sync(rig: Rig) -> None:
     assert not answers.results
     rig.finish_sync()
     rig.pump()
-    assert isinstance(answers.results[0], Committed)
+    assert isinstance(answers.results[0], CommittedEntry)
 
 
 def test_what_is_written_during_a_sync_is_not_covered_by_it(rig: Rig) -> None:
@@ -69,7 +69,7 @@ def test_entries_leave_for_the_peers_before_the_own_sync_and_count_here_only_aft
     assert not answers.results, "one of three has synced it"
     rig.acknowledge(replica, 3)
     rig.pump()
-    assert isinstance(answers.results[0], Committed), "two of three have, whatever becomes of the sync here"
+    assert isinstance(answers.results[0], CommittedEntry), "two of three have, whatever becomes of the sync here"
 
 
 def test_a_vote_leaves_only_after_both_of_its_files_are_synced(rig: Rig) -> None:

@@ -14,7 +14,7 @@ from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.producers import Verdict
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
-from quorumlog.node.replica.replica import LOST, Committed
+from quorumlog.node.replica.replica import LOST, CommittedEntry
 from quorumlog.node.replica.snapshots import SNAPSHOTS_MAX
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import INDEX_MAX, log_key, state_key
@@ -37,7 +37,7 @@ def test_a_burst_larger_than_one_turn_applies_is_answered_to_its_end(rig: Rig) -
         append(rig, replica, answers, size_bytes=3 << 20)
     rig.settle()
     assert replica.raft.applied == replica.raft.commit_index == replica.raft.last_index
-    assert [type(result) for result in answers.results] == [Committed] * 3
+    assert [type(result) for result in answers.results] == [CommittedEntry] * 3
 
 
 def test_a_read_confirmed_in_the_turn_that_removes_its_group_is_refused(rig: Rig) -> None:
@@ -187,7 +187,7 @@ def test_a_duplicate_in_the_tail_waits_for_the_entry_that_holds_it(rig: Rig) -> 
     rig.acknowledge(replica, 2)
     rig.settle()
     assert len(first.results) == len(second.results) == 1
-    assert isinstance(second.results[0], Committed)
+    assert isinstance(second.results[0], CommittedEntry)
 
 
 def test_a_new_leader_knows_the_batches_of_its_uncommitted_tail(rig: Rig) -> None:
@@ -272,7 +272,7 @@ def test_a_command_of_a_later_release_stops_its_group_and_no_other(rig: Rig) -> 
     assert not replica.leads
     append(rig, other, answers)
     rig.settle()
-    assert isinstance(answers.results[-1], Committed)
+    assert isinstance(answers.results[-1], CommittedEntry)
 
 
 def snapshots_stored(rig: Rig, group_id: int) -> int:

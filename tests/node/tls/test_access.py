@@ -13,7 +13,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from quorumlog.node.net.access import Guard, certified_node
+from quorumlog.node.net.access import RoleGuard, certified_node
 from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import ask_who, descriptor_of, hand_over, identify_through
@@ -89,7 +89,7 @@ def test_everybody_is_served_what_is_theirs_and_nothing_else(pki: Pki, tmp_path:
 def test_a_service_without_a_role_is_served_to_nobody(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    forgotten, register = calls_of(backup_pb2, peer_pb2), Guard.register
+    forgotten, register = calls_of(backup_pb2, peer_pb2), RoleGuard.register
 
     def register_some(guard, server, role, add, servicer):
         if add.__name__ == "add_BackupServicer_to_server" or type(servicer).__name__ == "PeerService":
@@ -97,7 +97,7 @@ def test_a_service_without_a_role_is_served_to_nobody(
         else:
             register(guard, server, role, add, servicer)
 
-    monkeypatch.setattr(Guard, "register", register_some)
+    monkeypatch.setattr(RoleGuard, "register", register_some)
 
     async def story() -> None:
         async with running(1, tmp_path / "data", tls=pki.node(1)) as node:

@@ -7,7 +7,7 @@ from typing import Any, Final
 from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.tcp import Disconnected, Socket
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.listeners.amqp import codec
 from quorumlog.node.listeners.amqp.client import FRAME_MAX
 from quorumlog.node.listeners.amqp.codec import Method
@@ -22,7 +22,7 @@ def publish_frames(
     body: bytes, key: bytes = b"t", exchange: bytes = b"", properties: bytes = NO_PROPERTIES, channel: int = 1
 ) -> list[bytes]:
     frames = [codec.method_frame(channel, Method.BASIC_PUBLISH, exchange, key, False, False)]
-    codec.add_content(frames, channel, Message(b"", b"", properties, {}, body), FRAME_MAX)
+    codec.add_content(frames, channel, AmqpMessage(b"", b"", properties, {}, body), FRAME_MAX)
     return frames
 
 

@@ -13,7 +13,7 @@ from quorumlog.chaos.sim.clients.queue_checks import QueueChecks, Sent
 from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.amqp.message import Message
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.listeners.amqp.codec import Method
 
 QUEUE: Final = "tasks"
@@ -55,7 +55,7 @@ class AmqpLoad(Workload):
         bodies = [b"task %d" % (len(self.checks.sent) + number) for number in range(self.rng.choice((1, 1, 2, 5)))]
         for body in bodies:
             exchange = self.rng.choice(("", EXCHANGE))
-            record = Message(exchange.encode(), QUEUE.encode(), NO_PROPERTIES, {}, body).to_record()
+            record = AmqpMessage(exchange.encode(), QUEUE.encode(), NO_PROPERTIES, {}, body).to_record()
             self.checks.sent[body] = Sent(record, may_be_lost=True)
             client.publish(body, QUEUE, exchange)
         return bodies

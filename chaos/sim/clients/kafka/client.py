@@ -10,7 +10,7 @@ from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.logs import Stored
 from quorumlog.chaos.sim.cluster.tcp import Disconnected, Socket
 from quorumlog.node.listeners.kafka.batches import to_kafka
-from quorumlog.node.listeners.kafka.codec import Message, Reader, decoder, encoder
+from quorumlog.node.listeners.kafka.codec import FrameReader, Message, decoder, encoder
 from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
@@ -33,7 +33,7 @@ def request(name: str, version: int, correlation_id: int = 0, /, **fields: Any) 
 def response(name: str, version: int, data: bytes) -> Message:
     """Decode what follows the correlation id of a response."""
     api = BY_NAME[name]
-    reader = Reader(data, _UNLIMITED)
+    reader = FrameReader(data, _UNLIMITED)
     if api.is_flexible(version) and name != "ApiVersions":
         reader.skip_tags()
     decoded: Message = decoder(api.response, version, api.is_flexible(version))(reader)

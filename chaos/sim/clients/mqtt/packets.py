@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from quorumlog.node.mqtt import packets
-from quorumlog.node.mqtt.wire import Reader, sized, varint
+from quorumlog.node.mqtt.wire import PacketReader, sized, varint
 
 
 class Received(NamedTuple):
@@ -75,7 +75,7 @@ def ack(kind: int, packet_id: int) -> bytes:
 
 
 def received(first: int, body: bytes, *, has_properties: bool) -> Received:
-    reader = Reader(body)
+    reader = PacketReader(body)
     qos = first >> 1 & 3
     topic = reader.text()
     packet_id = reader.packet_id() if qos else 0

@@ -10,17 +10,17 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, Code
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.streams.buffer import ReadBuffer
 from quorumlog.node.broker.amqp.streams.server import MEMORY_WAIT_SECONDS
-from quorumlog.node.broker.amqp.streams.shared_fetch import Place, Shared, SharedFetch
+from quorumlog.node.broker.amqp.streams.shared_fetch import ReadPosition, Shared, SharedFetch
 from quorumlog.node.broker.consuming.leader_link import LeaderLink
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, unavailable
-from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, Delivery
+from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, QueueDelivery
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE
@@ -31,7 +31,7 @@ from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.relay_pb2 import ReadStream, Request, Response
 
 
-class Cursor:
+class StreamCursor:
     """To a channel it looks like a `Subscription`, whose docstrings apply."""
 
     partition: Final = 0
@@ -39,17 +39,17 @@ class Cursor:
     def __init__(
         self,
         cluster: Cluster,
-        fetches: dict[Place, SharedFetch],
+        fetches: dict[ReadPosition, SharedFetch],
         queue: Queue,
         options: StreamOptions,
         memory: Reservation,
-        notify: Callable[[Cursor], None],
+        notify: Callable[[StreamCursor], None],
     ) -> None:
         self.queue = queue
-        self.inbox: deque[tuple[Delivery, pb.Record]] = deque()
+        self.inbox: deque[tuple[QueueDelivery, pb.Record]] = deque()
         self.ended = False
         self.crashed = False
-        self.send_direct: Callable[[SharedMessage, Delivery], bool] | None = None
+        self.send_direct: Callable[[SharedMessage, QueueDelivery], bool] | None = None
         """Delivers a message of a shared fetch at once, or returns False."""
         self._cluster = cluster
         self._fetches = fetches
@@ -101,7 +101,7 @@ class Cursor:
         if count and not (self.inbox or self._asking or self._joined):
             self._run_soon()
 
-    def settle(self, delivery: Delivery, action: Action) -> None:
+    def settle(self, delivery: QueueDelivery, action: Action) -> None:
         """Nothing is removed or requeued. The channel returns the credit through `want`."""
 
     def give_back(self) -> None:
@@ -149,8 +149,8 @@ class Cursor:
             self._decode()
 
     @property
-    def _place(self) -> Place:
-        return Place(self.queue.definition.queue_id, self._buffer.offset, self._buffer.epoch)
+    def _place(self) -> ReadPosition:
+        return ReadPosition(self.queue.definition.queue_id, self._buffer.offset, self._buffer.epoch)
 
     def _join(self) -> bool:
         """Wait for another cursor's fetch, if one is under way from the same place."""
@@ -250,7 +250,7 @@ class Cursor:
 
     def _fail(self, reason: str) -> None:
         message = f"stream {self.queue.name!r} cannot be read at offset {self._buffer.offset}: {reason}"
-        self._failure = AmqpError(Code.INTERNAL_ERROR, message)
+        self._failure = AmqpError(ReplyCode.INTERNAL_ERROR, message)
         self._wake_waiters()
         self._notify(self)
 
@@ -292,5 +292,5 @@ class Cursor:
     cancel = end
 
 
-def _delivery(record: pb.Record) -> Delivery:
-    return Delivery(0, record.offset, record.leader_epoch, 0, 1, False)
+def _delivery(record: pb.Record) -> QueueDelivery:
+    return QueueDelivery(0, record.offset, record.leader_epoch, 0, 1, False)

@@ -10,7 +10,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
-from quorumlog.node.broker.core.peers.relay import Session, failure
+from quorumlog.node.broker.core.peers.relay import RelaySession, failure
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.fetch.handler import FetchHandler
 from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
@@ -34,7 +34,7 @@ class LedStream:
 
     name: str
     leader: LeaderTerm
-    readers: dict[_Reader, None] = field(default_factory=dict)
+    readers: dict[_StreamReader, None] = field(default_factory=dict)
     delivered: int = 0
     missed: int = 0
     """Offsets that were deleted before a running consumer reached them."""
@@ -57,8 +57,8 @@ class LedStream:
 
 
 @dataclass(slots=True, eq=False)
-class _Reader:
-    session: Session
+class _StreamReader:
+    session: RelaySession
     request_id: int
     stream: LedStream
     fetched_to: int | None = None
@@ -85,7 +85,7 @@ class StreamServer(Service):
         self._delivered = context.delivered
         self._offsets = offsets
         self._led: dict[LeaderTerm, LedStream] = {}
-        self._readers: dict[tuple[Session, int], _Reader] = {}
+        self._readers: dict[tuple[RelaySession, int], _StreamReader] = {}
         context.relay.servers["read_stream"] = self._serve
 
     def led(self, topic: str, queue_id: int) -> LedStream | None:
@@ -96,14 +96,14 @@ class StreamServer(Service):
             return None
         return self._led.setdefault(leader, LedStream(amqp_resource(stream.vhost, stream.name), leader))
 
-    def _serve(self, session: Session, request: Request) -> None:
+    def _serve(self, session: RelaySession, request: Request) -> None:
         key = (session, request.id)
         read = request.read_stream
         if opening := request.HasField("source"):
             if (stream := self.led(request.source.queue, request.source.queue_id)) is None:
                 self._relay.send(session, Response(id=request.id, work=_not_here().work))
                 return
-            self._readers[key] = _Reader(*key, stream)
+            self._readers[key] = _StreamReader(*key, stream)
             stream.readers[self._readers[key]] = None
         if (reader := self._readers.get(key)) is None:
             return
@@ -120,7 +120,7 @@ class StreamServer(Service):
         elif opening:
             self._reply(reader, Response())
 
-    async def _start(self, reader: _Reader, start: StreamStart) -> None:
+    async def _start(self, reader: _StreamReader, start: StreamStart) -> None:
         topic_id = reader.stream.topic_id
         replica = reader.stream.leader.replica
         isolation = pb.LAST_VISIBLE_RECORD if start.last else pb.READ_UNCOMMITTED
@@ -142,7 +142,7 @@ class StreamServer(Service):
                 error = newest.error
         self._reply(reader, failure(error) if error.code else Response(seek=max(offset, replica.log_start_offset)))
 
-    def _fetch(self, reader: _Reader, wanted: pb.FetchPartition, wait_ms: int) -> None:
+    def _fetch(self, reader: _StreamReader, wanted: pb.FetchPartition, wait_ms: int) -> None:
         memory = reader.session.memory
         reader.fetched_to = wanted.offset
         if not memory.allows(reader.refused_bytes, 0, idle=True):
@@ -153,7 +153,7 @@ class StreamServer(Service):
         request.partitions[0].merging = pb.MERGE_SMALL
         reader.stop_fetch = self._fetching.fetch(request, partial(self._on_fetched, reader, wanted.offset))
 
-    def _on_fetched(self, reader: _Reader, offset: int, response: pb.FetchResponse) -> None:
+    def _on_fetched(self, reader: _StreamReader, offset: int, response: pb.FetchResponse) -> None:
         fetched = response.partitions[0]
         stream = reader.stream
         answer = Response()
@@ -176,18 +176,18 @@ class StreamServer(Service):
             answer.fetched.CopyFrom(fetched)
         self._reply(reader, answer)
 
-    def _reply(self, reader: _Reader, response: Response) -> None:
+    def _reply(self, reader: _StreamReader, response: Response) -> None:
         if reader in reader.stream.readers:
             response.id = reader.request_id
             self._relay.send(reader.session, response)
 
-    def _remove(self, reader: _Reader) -> None:
+    def _remove(self, reader: _StreamReader) -> None:
         del self._readers[reader.session, reader.request_id], reader.stream.readers[reader]
         reader.set_sent(0)
         if reader.stop_fetch is not None:
             reader.stop_fetch()
 
-    def on_broken(self, session: Session) -> None:
+    def on_broken(self, session: RelaySession) -> None:
         """Forget the cursors of a node that is gone."""
         for reader in [one for one in self._readers.values() if one.session is session]:
             self._remove(reader)

@@ -17,7 +17,7 @@ DELIVERIES_MAX: Final = 2048
 """They are made in one event-loop iteration. A longer answer is a backlog, which each cursor reads at its own pace."""
 
 
-class Place(NamedTuple):
+class ReadPosition(NamedTuple):
     """Where a cursor reads next."""
 
     queue_id: int
@@ -29,14 +29,14 @@ class Shared(NamedTuple):
     """The messages of an answer, and where to read after them."""
 
     messages: list[SharedMessage]
-    after: Place
+    after: ReadPosition
 
 
 @dataclass(slots=True, eq=False)
 class SharedFetch:
     """One cursor's fetch, and the callbacks of the others that wait for it."""
 
-    place: Place
+    place: ReadPosition
     waiting: dict[object, Callable[[Shared | None], None]] = field(default_factory=dict)
 
     def finish(self, fetched: pb.FetchedPartition | None, queue_name: str) -> None:
@@ -58,4 +58,4 @@ class SharedFetch:
         messages = [SharedMessage(record) for record in records]
         for one in messages:
             one.message = stream_message(one.record, queue_name)
-        return Shared(messages, Place(self.place.queue_id, buffer.offset, buffer.epoch))
+        return Shared(messages, ReadPosition(self.place.queue_id, buffer.offset, buffer.epoch))

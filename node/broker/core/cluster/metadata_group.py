@@ -19,7 +19,7 @@ from quorumlog.node.metadata.catalogue import CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.multi_raft import MultiRaft
-from quorumlog.node.replica.replica import Committed, Replica
+from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import EntryKind
@@ -150,7 +150,7 @@ class MetadataGroup:
             return
 
         def on_result(result: object) -> None:
-            if isinstance(result, Committed):
+            if isinstance(result, CommittedEntry):
                 assert isinstance(result.value, CatalogueChange | client_pb2.Error)
                 reply(result.value)
             else:

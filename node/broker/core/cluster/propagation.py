@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.peers.liveness import Liveness
-from quorumlog.node.broker.core.peers.relay import Relay, Session
+from quorumlog.node.broker.core.peers.relay import Relay, RelaySession
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.conditions import Conditions
@@ -83,7 +83,7 @@ class Propagation:
         for node_id in peers:
             ask(node_id)
 
-    def _serve(self, session: Session, request: Request) -> None:
+    def _serve(self, session: RelaySession, request: Request) -> None:
         deadline = self._clock.now() + PROPAGATION_SECONDS
         self._cluster.when_applied(
             request.await_index, deadline, lambda _: self._relay.send(session, Response(id=request.id))

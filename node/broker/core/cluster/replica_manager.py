@@ -34,7 +34,7 @@ from quorumlog.node.errors import EntryDamaged, LogLost
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, HostedGroup
 from quorumlog.node.replica.hooks import ReplicaHooks
-from quorumlog.node.replica.machine import Machine
+from quorumlog.node.replica.machine import LogMachine
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.recovery import append_unled, drop_unsound
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
@@ -87,7 +87,7 @@ class ReplicaManager:
         raft_config: Config,
         rng: random.Random,
         hooks: ReplicaHooks,
-        make_machine: Callable[[str], Machine],
+        make_machine: Callable[[str], LogMachine],
         on_removed: Callable[[Replica], None],
     ) -> None:
         self._opened = opened

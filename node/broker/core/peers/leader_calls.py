@@ -35,7 +35,7 @@ ATTEMPT_BITS: Final = 16
 
 
 @dataclass(slots=True)
-class _Call:
+class _LeaderCall:
     call_id: int
     group_id: int
     send: Callable[[int, int], None]
@@ -68,7 +68,7 @@ class LeaderCalls:
         self._clock = clock
         self._timers = timers
         self._ids = count(rng.getrandbits(46) + 1)  # random, so that answers to calls from before a restart match no id
-        self._calls: dict[int, _Call] = {}
+        self._calls: dict[int, _LeaderCall] = {}
         self._open = Counter[int]()
 
     def choose(self, group_id: int, attempt: int) -> int:
@@ -114,7 +114,7 @@ class LeaderCalls:
         bind = self._timers.containment.bind
         owner = self._timers.containment.current
         deadline = self._clock.now() + timeout
-        call = _Call(next(self._ids), group_id, bind(attempt), bind(done), deadline, resend_seconds, owner)
+        call = _LeaderCall(next(self._ids), group_id, bind(attempt), bind(done), deadline, resend_seconds, owner)
         self._calls[call.call_id] = call
         self._open[group_id] += bool(resend_seconds)
         self._attempt(call)
@@ -155,7 +155,7 @@ class LeaderCalls:
             containment = self._timers.containment
             containment.run(call.owner or containment.current, self._on_answer, call, correlation_id, result)
 
-    def _on_answer(self, call: _Call, correlation_id: int, result: object) -> None:
+    def _on_answer(self, call: _LeaderCall, correlation_id: int, result: object) -> None:
         if isinstance(result, pb.Error):
             if result.outcome == pb.NOT_APPENDED:
                 call.unanswered.discard(correlation_id)
@@ -179,13 +179,13 @@ class LeaderCalls:
                 if leader and leader not in call.tried:
                     self._timers.containment.run(call.owner, self._attempt_after, call, 0, leader)
 
-    def _attempt_after(self, call: _Call, seconds: float, node_id: int = 0) -> None:
+    def _attempt_after(self, call: _LeaderCall, seconds: float, node_id: int = 0) -> None:
         if call.timer is not None:
             call.timer.cancel()
         due = min(self._clock.now() + seconds, call.deadline)
         call.timer = self._timers.at(due, partial(self._attempt, call, node_id), call.owner)
 
-    def _attempt(self, call: _Call, node_id: int = 0) -> None:
+    def _attempt(self, call: _LeaderCall, node_id: int = 0) -> None:
         call.sent_at = self._clock.now()
         if call.sent_at >= call.deadline:
             self._finish(call, make_error(pb.TIMED_OUT, f"no leader took the request in time: {call.last_error}"))
@@ -201,7 +201,7 @@ class LeaderCalls:
         call.unanswered.add(correlation_id)
         call.send(node_id, correlation_id)
 
-    def _finish(self, call: _Call, result: object) -> None:
+    def _finish(self, call: _LeaderCall, result: object) -> None:
         del self._calls[call.call_id]
         self._open[call.group_id] -= bool(call.resend_seconds)
         if not self._open[call.group_id]:

@@ -44,7 +44,7 @@ fraction changes by more than this, it is reported at once.
 OnResponse = Callable[[Response], None]
 
 
-class Session:
+class RelaySession:
     """One end of a session."""
 
     def __init__(self, peer: int, session_id: int, memory: DeliveryMemory, *, caller: bool) -> None:
@@ -81,9 +81,9 @@ class Relay:
         self, router: Router, mailbox: Mailbox, outbox: Outbox, tasks: TaskRunner, rng: Random, pool_bytes: int
     ) -> None:
         self.memory = DeliveryMemory(pool_bytes)
-        self.servers: dict[str | None, Callable[[Session, Request], None]] = {}
+        self.servers: dict[str | None, Callable[[RelaySession, Request], None]] = {}
         """Request handlers by operation. The one under None is the default."""
-        self.on_broken: Callable[[Session], None] = lambda _: None
+        self.on_broken: Callable[[RelaySession], None] = lambda _: None
         """Called on the serving node with each session that breaks."""
         self._pool_bytes = pool_bytes
         self._catalogue = router.catalogue
@@ -93,19 +93,19 @@ class Relay:
         self._tasks = tasks
         self._rng = rng
         self._tick_at = 0.0
-        self._local = Session(router.node_id, 0, self.memory, caller=True)
+        self._local = RelaySession(router.node_id, 0, self.memory, caller=True)
         self._opened = {router.node_id: self._local}
-        self._remote: dict[tuple[int, int], Session] = {}
+        self._remote: dict[tuple[int, int], RelaySession] = {}
         self._ended: deque[tuple[int, int]] = deque(maxlen=1024)
         """Recently ended sessions, so that a late copy of a first segment cannot reopen one."""
-        self._unsent: dict[Session, None] = {}
+        self._unsent: dict[RelaySession, None] = {}
         self._ids = count(1)
         mailbox.receive(relay=self.on_segment)
 
-    def open(self, node_id: int, on_response: OnResponse) -> tuple[Session, int]:
+    def open(self, node_id: int, on_response: OnResponse) -> tuple[RelaySession, int]:
         """Begin a stream; return (session, stream id). If the session breaks, `on_response` gets a retriable error."""
         if (session := self._opened.get(node_id)) is None:
-            session = Session(node_id, self._rng.getrandbits(64), self.memory, caller=True)
+            session = RelaySession(node_id, self._rng.getrandbits(64), self.memory, caller=True)
             self._opened[node_id] = self._remote[node_id, session.session_id] = session
         stream_id = next(self._ids)
         session.handlers[stream_id] = self._tasks.containment.bind(on_response)
@@ -122,7 +122,7 @@ class Relay:
         request.id = call_id
         self.send(session, request)
 
-    def send(self, session: Session, message: Request | Response) -> None:
+    def send(self, session: RelaySession, message: Request | Response) -> None:
         """Send a message, which must not be changed afterwards."""
         if session is self._local:
             self._tasks.later(0, partial(self._deliver, session, message))
@@ -130,7 +130,7 @@ class Relay:
             session.unacknowledged.append(message.SerializeToString())
             self._unsent[session] = None
 
-    def _deliver(self, session: Session, message: Request | Response) -> None:
+    def _deliver(self, session: RelaySession, message: Request | Response) -> None:
         if isinstance(message, Request):
             serve = self.servers.get(message.WhichOneof("operation")) or self.servers[None]
             owner = RequestOwner("a relayed request", partial(self._abort, session, message.id))
@@ -138,7 +138,7 @@ class Relay:
         elif (handler := session.handlers.get(message.id)) is not None:
             handler(message)
 
-    def _abort(self, session: Session, request_id: int) -> None:
+    def _abort(self, session: RelaySession, request_id: int) -> None:
         response = failure(make_error(pb.UNKNOWN, f"internal error on node {self._local.peer}"))
         response.id = request_id
         self.send(session, response)
@@ -168,7 +168,7 @@ class Relay:
     def _share(self) -> float:
         return self.memory.share if self._catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT else 0.0
 
-    def _transmit(self, session: Session, messages: list[bytes]) -> None:
+    def _transmit(self, session: RelaySession, messages: list[bytes]) -> None:
         segment = Segment(
             session_id=session.session_id,
             opening=session.caller and not (session.acknowledged or session.received),
@@ -189,7 +189,9 @@ class Relay:
             segment = Segment.FromString(data)
             key = peer, segment.session_id
             if key not in self._remote and segment.opening and key not in self._ended:
-                self._remote[key] = Session(peer, segment.session_id, DeliveryMemory(self._pool_bytes), caller=False)
+                self._remote[key] = RelaySession(
+                    peer, segment.session_id, DeliveryMemory(self._pool_bytes), caller=False
+                )
             if (session := self._remote.get(key)) is None:
                 if not segment.reset:
                     self._outbox.relay(peer, Segment(session_id=segment.session_id, reset=True).SerializeToString())
@@ -198,7 +200,7 @@ class Relay:
             else:
                 self._receive(session, segment)
 
-    def _receive(self, session: Session, segment: Segment) -> None:
+    def _receive(self, session: RelaySession, segment: Segment) -> None:
         session.silent_ticks = 0
         if not session.caller:
             session.memory.reported_share = segment.delivery_share
@@ -235,7 +237,7 @@ class Relay:
             elif session.reported < session.received or session.quiet_ticks >= KEEPALIVE_TICKS:
                 self._unsent[session] = None
 
-    def _break(self, session: Session) -> None:
+    def _break(self, session: RelaySession) -> None:
         session.broken = True
         del self._remote[session.peer, session.session_id]
         self._ended.append((session.peer, session.session_id))

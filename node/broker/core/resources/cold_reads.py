@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from quorumlog.node.broker.core.resources.request_memory import Account, Reservation
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount, Reservation
 from quorumlog.node.clock import Clock
 from quorumlog.node.containment import Containment
 from quorumlog.node.storage.kv.interface import Storage
@@ -39,7 +39,7 @@ class TimedReads:
         self._cold = cold
         self._clock = clock
         self._began: dict[object, float] = {}  # start times of the reads in flight, oldest first
-        self._waiting: dict[Account, deque[Callable[[], None]]] = {}
+        self._waiting: dict[MemoryAccount, deque[Callable[[], None]]] = {}
         self._going = False
 
     def submit(

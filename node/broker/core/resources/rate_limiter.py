@@ -25,7 +25,7 @@ IDLE_USERS_MAX: Final = 10_000
 
 
 @dataclass(slots=True)
-class _Bucket:
+class _TokenBucket:
     rate: int = 0
     changes: int = 0
     refilled_at: float = 0.0
@@ -42,9 +42,9 @@ class UserLimiter:
         self._user = user
         self._catalogue = catalogue
         self.clock = clock
-        self._buckets = {kind: _Bucket() for kind in RATES}
+        self._buckets = {kind: _TokenBucket() for kind in RATES}
 
-    def _refilled(self, kind: str) -> _Bucket:
+    def _refilled(self, kind: str) -> _TokenBucket:
         """Refill and return a bucket. A quota change fills it completely, clearing any debt from the old quota."""
         bucket = self._buckets[kind]
         now = self.clock.now()

@@ -31,7 +31,7 @@ FRAMING_SHARE: Final = 1 / 128
 
 
 @dataclass(slots=True, eq=False)
-class Account:
+class MemoryAccount:
     """The memory use and state of one connection."""
 
     held_bytes: int = 0
@@ -92,21 +92,21 @@ class Account:
 
 
 class MemoryPool:
-    """The memory shared by the connections of one or more ports, with an `Account` per remote address."""
+    """The memory shared by the connections of one or more ports, with an `MemoryAccount` per remote address."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max
         self.held_bytes = 0
         self.undelivered_bytes = 0
-        self.accounts: dict[str, Account] = {}
+        self.accounts: dict[str, MemoryAccount] = {}
         self.find_closed: Callable[[], None] = lambda: None
         """Finds closed connections, which gRPC does not report, and stops counting them toward their users' limits."""
 
     def open(self, address: str, base_bytes: int = CALL_BYTES) -> Reservation:
         """Return the reservation for a new call. It takes `base_bytes` from the pool, even if the pool is full."""
-        return Reservation(self, self.accounts.setdefault(address, Account(address=address)), base_bytes)
+        return Reservation(self, self.accounts.setdefault(address, MemoryAccount(address=address)), base_bytes)
 
-    def has_room(self, account: Account) -> bool:
+    def has_room(self, account: MemoryAccount) -> bool:
         """Whether the connection may take more memory.
 
         Undelivered messages reduce the pool's capacity, but do not count towards any connection's share.
@@ -131,7 +131,7 @@ class Reservation(Owner):
 
     name = "a request"
 
-    def __init__(self, pool: MemoryPool, account: Account, base_bytes: int = CALL_BYTES) -> None:
+    def __init__(self, pool: MemoryPool, account: MemoryAccount, base_bytes: int = CALL_BYTES) -> None:
         self._pool = pool
         self.account = account
         self._held_bytes = 0

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from quorumlog.node.api.fetch_session import PartitionKey
 from quorumlog.node.api.kafka.racks import is_ahead_of_follower
 from quorumlog.node.listeners.kafka.call import Call
-from quorumlog.node.listeners.kafka.fetch.sessions import Session
+from quorumlog.node.listeners.kafka.fetch.sessions import KafkaFetchSession
 
 COMMIT_WAIT_SECONDS: Final = 0.5
 """A consumer can come from the leader before the follower has learned of the latest commit."""
@@ -26,7 +26,7 @@ class ReadRoute(NamedTuple):
 _FROM_LEADERS: Final = ReadRoute(False, {})
 
 
-def route_of(call: Call, session: Session) -> ReadRoute | None:
+def route_of(call: Call, session: KafkaFetchSession) -> ReadRoute | None:
     """Return the route, or None if the fetch should wait a moment for a commit."""
     if not (rack := call.request["rack_id"]):
         return _FROM_LEADERS

@@ -14,7 +14,7 @@ from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.errors import Code, text_of
 from quorumlog.node.listeners.kafka.fetch.follower_reads import ReadRoute, route_of
-from quorumlog.node.listeners.kafka.fetch.sessions import Session, is_full
+from quorumlog.node.listeners.kafka.fetch.sessions import KafkaFetchSession, is_full
 from quorumlog.node.listeners.kafka.partitions import check_epoch, partition_number, read_code_of
 from quorumlog.node.transactions.markers import fills_gap
 from quorumlog.proto import client_pb2 as pb
@@ -58,7 +58,7 @@ def _reply(call: Call, topics: list[Message]) -> None:
     call.reply({"session_id": session_id, "responses": topics})
 
 
-def _read(call: Call, session: Session) -> None:
+def _read(call: Call, session: KafkaFetchSession) -> None:
     if (route := route_of(call, session)) is None:
         call.after(ROUTE_RETRY_SECONDS, lambda: _read(call, session))
         return
@@ -93,7 +93,7 @@ def _read(call: Call, session: Session) -> None:
     )
 
 
-def _respond(call: Call, session: Session, route: ReadRoute, found: pb.FetchResponse) -> Iterator[None]:
+def _respond(call: Call, session: KafkaFetchSession, route: ReadRoute, found: pb.FetchResponse) -> Iterator[None]:
     if found.HasField("error"):
         raise ProtocolError(text_of(found.error))
     news: dict[PartitionKey, Message] = {}
@@ -122,7 +122,7 @@ def _respond(call: Call, session: Session, route: ReadRoute, found: pb.FetchResp
     _reply(call, _list_all(call.request, session, news) if is_full(call.request) else _list_news(session, news))
 
 
-def _list_all(request: Message, session: Session, news: dict[PartitionKey, Message]) -> list[Message]:
+def _list_all(request: Message, session: KafkaFetchSession, news: dict[PartitionKey, Message]) -> list[Message]:
     """A partition that the request repeats gets its records once."""
     topics = []
     for topic in request["topics"]:
@@ -132,7 +132,7 @@ def _list_all(request: Message, session: Session, news: dict[PartitionKey, Messa
     return topics
 
 
-def _list_news(session: Session, news: dict[PartitionKey, Message]) -> list[Message]:
+def _list_news(session: KafkaFetchSession, news: dict[PartitionKey, Message]) -> list[Message]:
     topics: dict[bytes | str, list[Message]] = {}
     for (topic, _), response in news.items():
         topics.setdefault(topic, []).append(response)

@@ -32,7 +32,7 @@ def is_full(request: Message) -> bool:
     return request["session_epoch"] in (0, -1)
 
 
-class Session:
+class KafkaFetchSession:
     """What a client has asked for, and what it was told."""
 
     def __init__(self, api: ClientApi, context: RequestContext, by_id: bool) -> None:
@@ -89,19 +89,19 @@ class Session:
         self._reservation.close()
 
 
-class Sessions:
+class KafkaFetchSessions:
     """The sessions of a node, by connection."""
 
     def __init__(self, api: ClientApi) -> None:
         self._api = api
-        self._sessions: OrderedDict[Hashable, Session] = OrderedDict()
+        self._sessions: OrderedDict[Hashable, KafkaFetchSession] = OrderedDict()
         """The least recently used comes first."""
         self._kept_bytes = 0
         self._last_id = 0
 
     def begin(
         self, connection: Hashable, context: RequestContext, request: Message, by_id: bool, now: float
-    ) -> Session | Code:
+    ) -> KafkaFetchSession | Code:
         """Return the updated session for a request, or the error that makes the client send a full one."""
         session = self._sessions.get(connection)
         if session is not None and session.user != (context.principal, context.login):
@@ -109,7 +109,7 @@ class Sessions:
         if is_full(request):
             if session is None or session.by_id != by_id:
                 self.close(connection)
-                session = self._sessions[connection] = Session(self._api, context, by_id)
+                session = self._sessions[connection] = KafkaFetchSession(self._api, context, by_id)
         elif session is None or not session.id or session.id != request["session_id"]:
             return Code.FETCH_SESSION_ID_NOT_FOUND
         elif session.next_epoch != request["session_epoch"]:

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Generator, Iterator
 from typing import Final, NamedTuple
 
-from quorumlog.node.listeners.kafka.codec import INT32, ProtocolError, Reader
+from quorumlog.node.listeners.kafka.codec import INT32, FrameReader, ProtocolError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchHeader, BatchLimits, RecordColumns
 from quorumlog.proto.compression import LZ4_HEADER, deflate
@@ -89,18 +89,18 @@ def _unwrapped(data: bytes, inflated_bytes_max: int) -> Iterator[tuple[_Message,
 
 
 def _messages(data: bytes) -> Iterator[_Message]:
-    reader = Reader(data, 0)
+    reader = FrameReader(data, 0)
     try:
         while not reader.at_end:
             _, size, crc = reader.unpack(_PREFIX)
             if zlib.crc32(body := reader.take(size - _CRC_BYTES)) != crc:
                 raise BatchInvalid(pb.BATCH_CORRUPT, "a message does not match its CRC")
-            yield _message(Reader(body, 0))
+            yield _message(FrameReader(body, 0))
     except ProtocolError:
         raise _malformed("a length exceeds the data") from None
 
 
-def _message(body: Reader) -> _Message:
+def _message(body: FrameReader) -> _Message:
     magic, attributes = body.unpack(_MAGIC_AND_ATTRIBUTES)
     if magic >= MAGIC:
         raise _malformed(f"it contains a message of format {magic}")
@@ -112,7 +112,7 @@ def _message(body: Reader) -> _Message:
     return _Message(attributes & CODEC_MASK, timestamp_ms, key, value)
 
 
-def _nullable_bytes(reader: Reader) -> bytes | None:
+def _nullable_bytes(reader: FrameReader) -> bytes | None:
     (size,) = reader.unpack(INT32)
     return None if size < 0 else reader.take(size)
 

@@ -8,8 +8,8 @@ import pytest
 from kafka.record import MemoryRecords
 
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.broker.core.resources.request_memory import Account
-from quorumlog.node.listeners.kafka.codec import Reader, decoder
+from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
+from quorumlog.node.listeners.kafka.codec import FrameReader, decoder
 from quorumlog.node.listeners.kafka.connection import kafka_connections
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.proto import client_pb2 as pb
@@ -52,7 +52,7 @@ class KafkaClient:
     listener, principal, host, writable, throttled = "kafka", None, "127.0.0.1", True, False
 
     def __init__(self, node, version=12):
-        self.node, self.version, self.account, self.received = node, version, Account(), []
+        self.node, self.version, self.account, self.received = node, version, MemoryAccount(), []
         self.write, self.connection = self.received.append, node.accept(self)
         self.session_id = self.epoch = 0
 
@@ -75,7 +75,7 @@ class KafkaClient:
     def receive(self):
         """The error code of the response, or by partition its error code or its values."""
         self.node.until(lambda: self.received)
-        response = decoder(BY_NAME["Fetch"].response, self.version, True)(Reader(self.received.pop()[9:], 1 << 20))
+        response = decoder(BY_NAME["Fetch"].response, self.version, True)(FrameReader(self.received.pop()[9:], 1 << 20))
         if response["error_code"]:
             return response["error_code"]
         self.session_id = response["session_id"]

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.node.broker.fetch import down_conversion, handler, merging
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader
-from quorumlog.node.broker.fetch.subscribe import Subscription
+from quorumlog.node.broker.fetch.subscribe import LogSubscription
 from quorumlog.node.listeners.kafka import batches
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.fetch import sessions as fetch_sessions
@@ -66,7 +66,7 @@ def test_a_record_visits_only_the_subscriptions_and_positions_of_its_partition(n
     sent = []
     for wanted in [WANTED, *[WANTED[1:]] * 5]:
         node.broker.parts.subscribing.open(opening(1 << 20, *wanted), sent.append)
-    reads, visits = calls_of(PartitionReader, "read"), calls_of(Subscription, "push")
+    reads, visits = calls_of(PartitionReader, "read"), calls_of(LogSubscription, "push")
     node.produce("t", batch([b"x"]))
     assert (len(sent), len(set(visits)), {wanted.partition for _, wanted in reads}) == (1, 1, {0})
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from quorumlog.node.broker.fetch.subscribe import Subscription
+from quorumlog.node.broker.fetch.subscribe import LogSubscription
 from quorumlog.node.listeners.grpc.groups_service import GroupsService
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.listeners.grpc.service import STREAM_QUEUE_MAX
@@ -114,7 +114,7 @@ def test_a_subscription_ends_when_writing_breaks(monkeypatch: pytest.MonkeyPatch
     def broken(*_: object) -> None:
         raise RuntimeError("a bug")
 
-    monkeypatch.setattr(Subscription, "on_written", broken)
+    monkeypatch.setattr(LogSubscription, "on_written", broken)
 
     async def run() -> None:
         call = Call([])

@@ -12,7 +12,7 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.timers import Timer
 
-CROWD: Final = 2
+CONCURRENT_MIN: Final = 2
 """Fewer requests at a time than this are not delayed."""
 GAP_SECONDS: Final = 0.003
 """The requests go on once no other has come for this long, plus twice the lag of the event loop."""
@@ -22,8 +22,8 @@ GAPS_MAX: Final = 12
 RECORDS_MAX: Final = 4096
 
 
-class Gathering:
-    """Holds back the requests of a crowd, in their order."""
+class PublishLinger:
+    """Holds back concurrent requests for a moment, and keeps their order."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
@@ -31,12 +31,12 @@ class Gathering:
         self._held: list[Callable[[], None]] = []
         self._records = 0
         self._deadline = 0.0
-        self._was_crowd = False
+        self._were_concurrent = False
         self._timer: Timer | None = None
 
     def add(self, store: Callable[[], None], records: int, open_requests: int) -> None:
         """Call `store` now or soon. `open_requests` counts the node's unanswered requests, with this one."""
-        if open_requests < CROWD and not (self._was_crowd or self._held):
+        if open_requests < CONCURRENT_MIN and not (self._were_concurrent or self._held):
             store()
             return
         now = self._context.clock.now()
@@ -53,7 +53,8 @@ class Gathering:
             self._timer = self._context.timers.at(min(now + gap, self._deadline), self._release, self._part)
 
     def _release(self) -> None:
-        held, self._held, self._records = self._held, [], 0
-        self._was_crowd = len(held) >= CROWD  # its callers are answered together, and come back together
+        held, self._held = self._held, []
+        self._records = 0
+        self._were_concurrent = len(held) >= CONCURRENT_MIN  # its callers are answered together, and come back together
         for store in held:
             store()

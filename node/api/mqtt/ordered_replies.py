@@ -6,45 +6,46 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True, eq=False)
-class Place:
+class PendingReply:
     """A packet that may be sent once it is ready."""
 
     packet: bytes
     is_ready: bool = False
 
 
-class Line:
-    """Appends to `output`."""
+class OrderedReplies:
+    """Appends packets to `output` in the order in which they were given, each once it is ready."""
 
-    __slots__ = ("_output", "_places", "size_bytes")
+    __slots__ = ("_output", "_pending", "size_bytes")
 
     def __init__(self, output: list[bytes]) -> None:
         self.size_bytes = 0
         self._output = output
-        self._places: list[tuple[Place, int]] = []
+        self._pending: list[tuple[PendingReply, int]] = []
 
     def __len__(self) -> int:
-        return len(self._places)
+        return len(self._pending)
 
     def send(self, packet: bytes) -> None:
         """Send a packet as soon as those before it are sent."""
-        if self._places:
+        if self._pending:
             self.hold(packet).is_ready = True
         else:
             self._output.append(packet)
 
-    def hold(self, packet: bytes) -> Place:
-        self._places.append((place := Place(packet), len(packet)))
+    def hold(self, packet: bytes) -> PendingReply:
+        reply = PendingReply(packet)
+        self._pending.append((reply, len(packet)))
         self.size_bytes += len(packet)
-        return place
+        return reply
 
     def flush(self) -> None:
         """Send the packets that have become ready."""
         sent = 0
-        for place, size_bytes in self._places:
-            if not place.is_ready:
+        for reply, size_bytes in self._pending:
+            if not reply.is_ready:
                 break
-            self._output.append(place.packet)
+            self._output.append(reply.packet)
             self.size_bytes -= size_bytes
             sent += 1
-        del self._places[:sent]
+        del self._pending[:sent]
