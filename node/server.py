@@ -328,6 +328,7 @@ class NodeServer:
         driver.collect_garbage(self._disk.space, broker.config.erase_seconds)
         self.telemetry.watch(broker, opened.storage, driver.cold_reader, lambda: self._disk.free_bytes)
         self._tasks.append(asyncio.create_task(self._watch_disk(broker, driver)))
+        self._tasks.append(asyncio.create_task(self._disk.watch_quarantine(broker.gate)))
         log.info("node %d serves cluster %s", self.node_id, broker.founding.cluster_id.hex())
 
     async def _watch_disk(self, broker: Broker, driver: Driver) -> None:

@@ -1,10 +1,12 @@
-"""Monitors the free space on the data folder's disk."""
+"""Monitors the free space on the data folder's disk, and the size of its quarantine."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -13,12 +15,14 @@ from quorumlog.node.errors import StorageFailed
 from quorumlog.node.metadata.copy_space import copy_floor_bytes
 from quorumlog.node.storage.datadir.database import CURRENT_NAME
 from quorumlog.node.storage.kv.interface import DiskSpace
+from quorumlog.node.storage.startup.verify import QUARANTINE_NAME
 
 log = logging.getLogger(__name__)
 
 CHECK_SECONDS: Final = 1.0
 CHECK_SECONDS_MIN: Final = 0.05
 COPY_BYTES_PER_SECOND_MAX: Final = 2e9
+QUARANTINE_CHECK_SECONDS: Final = 10.0
 
 
 class DiskMonitor:
@@ -75,6 +79,24 @@ class DiskMonitor:
                 else None
             )
             await asyncio.sleep(_check_seconds(free - gate.copy_floor_bytes))
+
+    async def watch_quarantine(self, gate: ProduceGate) -> None:
+        """Measure `quarantine/` until it is gone. A node adds to it only when it starts."""
+        folder = self._data / QUARANTINE_NAME
+        while os.path.isdir(folder):  # noqa: ASYNC240 - one stat, like `look`
+            gate.quarantine_bytes = await asyncio.to_thread(_folder_bytes, folder)
+            await asyncio.sleep(QUARANTINE_CHECK_SECONDS)
+        gate.quarantine_bytes = 0
+
+
+def _folder_bytes(folder: Path) -> int:
+    """The size of all files below `folder`. An operator may be deleting them meanwhile."""
+    total_bytes = 0
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with suppress(OSError):
+                total_bytes += os.lstat(os.path.join(parent, name)).st_size
+    return total_bytes
 
 
 def _check_seconds(room_bytes: int) -> float:

@@ -118,6 +118,7 @@ class Metric(Enum):
         "Write pressure on the database; producers wait above 0.6, and writes are rejected at 1",
     )
     FREE = "quorumlog.disk.free", "gauge", "By", "Free space on the data disk"
+    QUARANTINE = "quorumlog.disk.quarantine", "gauge", "By", "Space that `quarantine/` in the data folder takes"
     RECLAIMABLE = "quorumlog.disk.reclaimable", "gauge", "By", "Space that deleted records still take"
     LOG_SIZE = (
         "quorumlog.log.size",
@@ -315,6 +316,7 @@ class Metric(Enum):
         "user",
         "quota",
     )
+    LIMIT_COUNT = "quorumlog.limit.count", "gauge", "{item}", "What a count limit counts, even if it is unset", "limit"
     LIMIT_USED = "quorumlog.limit.used", "gauge", "", "Used share of a count limit; refusals begin at 1", "limit"
     TEAM_LIMIT_USED = (
         "quorumlog.team.limit.used",

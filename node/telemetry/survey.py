@@ -7,7 +7,8 @@ from pathlib import Path
 
 from quorumlog.node.amqp.route_permissions import ROUTE_KINDS
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.core.cluster.counts import all_counts, all_team_counts
+from quorumlog.node.broker.core.cluster.count_uses import count_uses
+from quorumlog.node.broker.core.cluster.counts import all_team_counts
 from quorumlog.node.broker.health.replication_warnings import has_two_replicas
 from quorumlog.node.broker.mqtt.limits import USERS_NAMED, limit_uses, user_name
 from quorumlog.node.broker.scheduling.findings import overdue_half_messages
@@ -27,6 +28,7 @@ async def survey_replicas(broker: Broker, sample: Sample) -> None:
     """Add Raft metrics, aggregated by topic and by peer."""
     sample.add(Metric.CLUSTER_NODES, len(broker.catalogue.nodes))
     sample.add(Metric.REMOVED, broker.multi.removed_count)
+    sample.add(Metric.QUARANTINE, broker.gate.quarantine_bytes)
     sample.add(Metric.ELECTIONS, broker.elections_won)
     sample.add(Metric.LOOP_LAG, broker.lag.ms / 1000)
     progress = broker.context.space.progress()  # only the leader of `__cluster` knows it
@@ -91,13 +93,13 @@ def _unstable_bytes(replica: Replica) -> int:
 def survey_quotas(broker: Broker, sample: Sample) -> None:
     """Add the throttling counts per user, and the used share of each cluster and team limit."""
     names = Names(broker.context.config.metrics_names_max)
-    limits = broker.catalogue.quotas.limits
     for user, limiter in broker.parts.rate_limiter.users.items():
         for kind, count in (+limiter.throttled).items():
             sample.add(Metric.THROTTLED, count, *names.labels(user), kind)
-    for name, count in all_counts(broker.catalogue, broker.multi).items():
-        if name in limits:
-            sample.add(Metric.LIMIT_USED, count / limits[name], name)
+    for use in count_uses(broker.catalogue, broker.multi):
+        sample.add(Metric.LIMIT_COUNT, use.used, use.name)
+        if use.limit is not None:
+            sample.add(Metric.LIMIT_USED, use.used / use.limit, use.name)
     used = all_team_counts(broker.catalogue, broker.context.stored_bytes)
     for team, maximums in broker.catalogue.quotas.teams.items():
         for name, maximum in maximums.items() if team.scope != "user" else ():

@@ -73,6 +73,25 @@ def test_records_are_refused_before_the_disk_is_full(make_cluster: MakeCluster) 
     assert [record.value for record in node.read("nearly-full", 0, 2)] == [b"x", b"x"], "what was refused is not there"
 
 
+def test_a_large_quarantine_is_reported_until_it_is_deleted(make_cluster):
+    cluster = make_cluster(1).up()
+    node = cluster.node(1)
+    assert node.stop() == 0
+    former = node.data / "quarantine" / "former"
+    former.mkdir(parents=True)
+    with (former / "sparse").open("wb") as file:
+        file.truncate(shutil.disk_usage(node.data).total // 10)
+    node.start()
+    cluster.until_ready()
+
+    def is_reported():
+        return "LARGE_QUARANTINE" in {one.code for one in node.status().findings}
+
+    until(is_reported, "the quarantine is reported")
+    shutil.rmtree(former.parent)
+    until(lambda: not is_reported(), "the finding ends")
+
+
 @pytest.mark.parametrize("small_disk", [1200 << 20], indirect=True)
 def test_a_database_has_room_to_go_on_and_to_be_trimmed_once_records_are_refused(small_disk: Path) -> None:
     storage = RocksStorage(small_disk / "db")

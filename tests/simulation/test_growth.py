@@ -14,6 +14,7 @@ from quorumlog.node.broker.leadership import slowness
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupChange, GroupsState
+from quorumlog.node.metadata import quotas
 from quorumlog.node.replica import producers, snapshots
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, group_and_row_of_meta_key
@@ -22,6 +23,7 @@ from quorumlog.node.transactions import participant
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import kafka_records
 from quorumlog.proto.internal_pb2 import ClusterCommand
+from quorumlog.proto.quotas import PRODUCE_BYTES
 from tests.harness.census import module_variables, take_census
 from tests.simulation import consumers
 from tests.simulation.helpers.findings import reported
@@ -165,6 +167,18 @@ def test_doctor_warns_once_of_a_limit_that_is_nearly_reached():
         assert not isinstance(answer(world, outcomes), pb.Error)
         world.run(1)
         assert reported(world, "limit partitions", Metric.LIMIT_USED)[0] == severities
+
+
+def test_doctor_warns_of_a_fixed_limit_until_some_are_deleted(monkeypatch):
+    monkeypatch.setattr(quotas, "USERS_MAX", 5)
+    world, _ = with_topic(partitions=1)
+    for users, rate, severities in (("abcd", 1000, []), ("e", 1000, ["WARNING"]), ("a", 0, [])):
+        outcomes = []
+        settings = pb.QuotaSettings(quotas=[{"user": user, "rates": {PRODUCE_BYTES: rate}} for user in users])
+        controller(world).broker.cluster.submit(ClusterCommand(alter_quotas=settings), 10, outcomes.append)
+        assert not isinstance(answer(world, outcomes), pb.Error)
+        world.run(1)
+        assert reported(world, "limit user_quotas", Metric.LIMIT_USED)[0] == severities
 
 
 def test_the_votes_of_removed_replicas_have_a_gauge_and_a_warning(monkeypatch):

@@ -1,0 +1,64 @@
+"""How much is used of each limit on the number of things in the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from quorumlog.node.broker.core.cluster.counts import all_counts
+from quorumlog.node.metadata import quotas
+from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.security import decisions, token_users
+
+_DELETE_OR_RAISE: Final = "see quorumlog limit list; delete what is unused, or raise the limit with quorumlog limit set"
+
+
+class CountUse(NamedTuple):
+    """One kind of thing that the cluster counts."""
+
+    name: str
+    used: int
+    limit: int | None
+    """None if the operator has set no limit."""
+    fix: str
+    """How to get further from the limit."""
+
+
+def count_uses(catalogue: Catalogue, multi: MultiRaft) -> Iterator[CountUse]:
+    """The count limits that an operator can set, and then the fixed ones."""
+    limits = catalogue.quotas.limits
+    for name, used in all_counts(catalogue, multi).items():
+        yield CountUse(name, used, limits.get(name), _DELETE_OR_RAISE)
+    yield CountUse(
+        "group_configs",
+        len(catalogue.group_configs),
+        limits.get("groups"),
+        "delete the configs of former share groups with kafka-configs, or raise quorumlog limit set --groups",
+    )
+    security = catalogue.security
+    yield CountUse("users", len(security.users), decisions.USERS_MAX, "delete former users: quorumlog user delete")
+    yield CountUse(
+        "acls",
+        len(security.policy.acls),
+        decisions.ACLS_MAX,
+        "see quorumlog acl list; remove unused ones, or replace literal names with prefixes",
+    )
+    yield CountUse(
+        "token_users",
+        len(security.token_users),
+        token_users.TOKEN_USERS_MAX,
+        "delete former owners of routes and schedules: quorumlog user delete oidc:NAME",
+    )
+    yield CountUse(
+        "user_quotas",
+        len(catalogue.quotas.users),
+        quotas.USERS_MAX,
+        "set a default quota, and remove single ones with quorumlog quota delete",
+    )
+    yield CountUse(
+        "team_limits",
+        len(catalogue.quotas.teams),
+        quotas.TEAMS_MAX,
+        "remove those of former prefixes, virtual hosts and users with quorumlog limit delete",
+    )
