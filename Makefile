@@ -276,7 +276,7 @@ EXTRAS = $(addprefix --extra ,$(filter-out dev,$(shell sed -n '/^.project.option
 lock: ## update the lock files (needs uv); UPGRADE=--upgrade also moves to the newest versions
 	$(COMPILE) $(UPGRADE) --extra dev --extra node --extra fast --output-file $(LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) --extra node --group demo --output-file $(DEMO_LOCK) pyproject.toml
-	$(COMPILE) --constraint $(LOCK) $(addprefix --extra ,node otel top console mirror s3 schemas zmq) --group image-build \
+	$(COMPILE) --constraint $(LOCK) $(addprefix --extra ,node otel top console mirror s3 arrow schemas zmq) --group image-build \
 		--output-file requirements/image.lock pyproject.toml
 	sed -n 's/^\([a-z0-9-]*==[^ ]*\).*/\1/p' requirements/image.lock > node/setup/tested-versions.txt
 	$(COMPILE) $(UPGRADE) $(EXTRAS) --group oldest-tests --resolution lowest-direct --output-file .ci/oldest-extras.lock pyproject.toml

@@ -66,7 +66,7 @@ class FolderMachine(Machine):
     def restart_count(self, unit):
         return 0
 
-    def restart_mirrors(self):
+    def restart_mirrors_and_archivers(self):
         pass
 
     def run_as_service(self, failure, *command, variables):

@@ -92,7 +92,7 @@ class Dependencies:
         if package == "quorumlog":
             raise SetupFailed("--with is for dependencies: name a clone or a wheel of quorumlog")
         tested = _tested_versions(self._wheel)
-        if tested and package not in (*tested, "pyarrow", "shtab"):
+        if tested and package not in (*tested, "shtab"):
             raise SetupFailed(f"{package} is no dependency of quorumlog: check its name")
         options = "--no-deps", f"--wheel-dir={self._patches}", *software.index_options(self._wheels)
         failure = f"cannot get {requirement}. Without an index, name its wheel in place of --with.\npip says"

@@ -178,5 +178,5 @@ class Machine:
         """Stop the units, and start them at no boot."""
         self._systemctl("disable", "--now", *units)
 
-    def restart_mirrors(self) -> None:
-        self._systemctl("try-restart", "quorumlog-mirror@*")
+    def restart_mirrors_and_archivers(self) -> None:
+        self._systemctl("try-restart", "quorumlog-mirror@*", "quorumlog-archive@*")

@@ -19,8 +19,8 @@ from quorumlog.node.setup.host.environments import python_of, python_series, sit
 from quorumlog.node.setup.host.machine import UNITS, Machine, SetupFailed, link, run, say, write
 from quorumlog.node.setup.host.program import program
 
-EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3")
-_OPTIONAL_EXTRAS: Final = {"schemas": "confluent_kafka", "zmq": "zmq", "arrow": "pyarrow", "completion": "shtab"}
+EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3", "arrow")
+_OPTIONAL_EXTRAS: Final = {"schemas": "confluent_kafka", "zmq": "zmq", "completion": "shtab"}
 """Installed if the running release has the package."""
 _COMPLETE: Final = "complete"
 _RELEASED_UNITS: Final = frozenset(

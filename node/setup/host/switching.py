@@ -122,7 +122,7 @@ def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Pa
         for node in nodes:
             check_runs(machine, release, node, new_texts[node.file])
         restart(machine, nodes, release, change, undo, patience)
-        machine.restart_mirrors()
+        machine.restart_mirrors_and_archivers()
     say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}")
 
 
