@@ -23,7 +23,7 @@ from tests.setup.console import console_status
 from tests.setup.wheels import with_version
 
 pytestmark = [pytest.mark.usefixtures("own_network"), pytest.mark.timeout(1800)]
-PREVIOUS = RELEASES["0.5"].commit
+PREVIOUS = RELEASES["0.6"].commit
 BOOTSTRAP = "10.0.0.1:7070,10.0.0.2:7070,10.0.0.3:7070"
 CRYPTOGRAPHY_VERSION = 'version("cryptography")'
 
@@ -91,6 +91,14 @@ def until_healthy(variables):
     until(lambda: subprocess.run(command, check=False).returncode == 0, "doctor is content", pause=5, seconds=300)
 
 
+def run_bundle(host, command=None):
+    """Copy a host's bundle to it, and run it as the guide says, or with `command`, which names host 1's bundle."""
+    command = command or guide("cluster.md", "Create a cluster")[1]
+    bundle = f"{host.address}.pyz"
+    shutil.copy(f"prod/{bundle}", "shared")
+    print(host.run(f"cp /srv/{bundle} .\n{command.replace('10.0.0.1.pyz', bundle)}"), flush=True)
+
+
 def metrics_of(host):
     return run("curl", "--silent", "--fail", f"http://{host.address}:7270/metrics")
 
@@ -101,14 +109,9 @@ def process_of(host):
 
 @pytest.mark.checks("run: under systemd, from bundles", "systemd/quorumlog.service", "systemd/quorumlog@.service")
 def test_setting_up_and_changing_hosts(operator, files, tmp_path):
-    create, install, finish, administer = guide("cluster.md", "Create a cluster")
+    create, _, finish, administer = guide("cluster.md", "Create a cluster")
     add, join, remove = guide("hosts.md", "Add or replace a host")
     admin = administer.splitlines()[0]
-
-    def run_bundle(host):
-        bundle = f"{host.address}.pyz"
-        shutil.copy(tmp_path / "prod" / bundle, tmp_path / "shared")
-        print(host.run(f"cp /srv/{bundle} .\n{install.replace('10.0.0.1.pyz', bundle)}"))
 
     with booted_hosts(4, files, tmp_path) as (*hosts, fourth):
         operator(create)
@@ -152,12 +155,6 @@ def test_the_second_year(operator, files, tmp_path, subtests):
     admin = administer.splitlines()[0]
     tested = version("cryptography")
     patched = f"{tested}.post1"
-
-    def run_bundle(host, command=install):
-        bundle = f"{host.address}.pyz"
-        shutil.copy(tmp_path / "prod" / bundle, tmp_path / "shared")
-        print(said := host.run(f"cp /srv/{bundle} .\n{command.replace('10.0.0.1.pyz', bundle)}"), flush=True)
-        return said
 
     def loaded(host, expression):
         """Evaluated by the Python of the node's process."""
@@ -243,7 +240,7 @@ def test_the_second_year(operator, files, tmp_path, subtests):
 def test_hosts_by_name_without_an_index(operator, files, tmp_path):
     download, create = guide("hosts.md", "Without a package index")[0].splitlines()
 
-    def run_bundle(host):
+    def install(host):
         shutil.copy(tmp_path / f"prod/{host.name}.pyz", tmp_path / "shared")
         other = 3 - host.number
         host.run(f"rm /etc/pip.conf; echo 10.0.0.{other} host{other} >> /etc/hosts; cp /srv/{host.name}.pyz .")
@@ -254,28 +251,51 @@ def test_hosts_by_name_without_an_index(operator, files, tmp_path):
     with booted_hosts(2, files, tmp_path) as hosts:
         operator(f"git clone -q {ROOT} clone && cd clone && {download} && mv wheels ..")
         operator(f"{create} host1 host2")
-        on_each(hosts, run_bundle)
+        on_each(hosts, install)
         operator("quorumlog setup finish prod; . prod/admin.env; quorumlog topic create orders -r 2")
         assert "PROBLEM" not in operator(". prod/admin.env; quorumlog doctor || true")
         login = 'printf "user = admin:%s" $(cat prod/admin-password) | curl -K - --cacert prod/pki/client-admin/ca.crt'
         assert "orders" in operator(f"{login} -fsS https://host2:7370/api/topics")
 
 
-@pytest.mark.checks("run: under systemd, from 0.5 and back", "quorumlog-host")
-def test_upgrading_and_going_back(operator, files, tmp_path):
+def set_up_by_hand(hosts, operator):
+    """Follow the previous release's notes on the units. Returns the administrator's variables and TLS folder."""
     by_hand, initialize = blocks(run("git", "show", f"{PREVIOUS}:deploy/README.md", cwd=ROOT), "systemd")
-    upgrade, raise_level = guide("upgrading.md", "Steps")
-    (roll_back,) = guide("upgrading.md", "Going back")
     initialize = initialize.replace("10.77.0.", "10.0.0.")
-    admin, head = initialize.splitlines()[0], run("git", "rev-parse", "HEAD", cwd=ROOT).strip()
 
     def install(host):
         edit = f"s/^node_id = 1/node_id = {host.number}/; /^peers/!s/10.77.0.1/{host.address}/; s/10.77.0/10.0.0/g"
         script = by_hand.replace("node-1", f"node-{host.number}")
         script = re.sub("(?m)^(?=systemctl)", f"sed -i '{edit}' /etc/quorumlog/node.toml\n", script)
-        host.run(
-            f"git clone -qsn /srv/git clone && cd clone && git checkout -q {PREVIOUS} && cp -r /srv/pki .\n{script}"
-        )
+        host.run(f"cd clone && git checkout -q {PREVIOUS} && cp -r /srv/pki .\n{script}")
+
+    operator("quorumlog cert pki --node 1=10.0.0.1 --node 2=10.0.0.2 --node 3=10.0.0.3 --client admin")
+    shutil.copytree("pki", "shared/pki", ignore=shutil.ignore_patterns("authority"))
+    on_each(hosts, install)
+    operator(initialize)
+    return initialize.splitlines()[0], "pki/client-admin"
+
+
+def set_up_from_bundles(hosts, operator):
+    """Follow the previous release's guide, with its own command. Returns the same as `set_up_by_hand`."""
+    page = run("git", "show", f"{PREVIOUS}:docs/cluster/cluster.md", cwd=ROOT)
+    create, _, finish, administer = blocks(page, "Create a cluster")
+    operator(
+        f"git clone -qsn shared/git clone && cd clone && git checkout -q {PREVIOUS}\n"
+        "python3.11 -m venv ../previous && ../previous/bin/pip install --quiet '.[node]'"
+    )
+    operator(f". previous/bin/activate\n{create}")
+    on_each(hosts, run_bundle)
+    operator(f". previous/bin/activate\n{finish}")
+    return administer.splitlines()[0], "prod/pki/client-admin"
+
+
+@pytest.mark.checks("run: under systemd, from 0.6 and back", "quorumlog-host")
+@pytest.mark.parametrize("set_up", [set_up_from_bundles, set_up_by_hand])
+def test_upgrading_and_going_back(operator, files, tmp_path, set_up):
+    upgrade, raise_level = guide("upgrading.md", "Steps")
+    (roll_back,) = guide("upgrading.md", "Going back")
+    head = run("git", "rev-parse", "HEAD", cwd=ROOT).strip()
 
     def versions():
         return set(on_each(hosts, lambda host: host.run("/opt/quorumlog/bin/quorumlog --version").split()[1]))
@@ -284,19 +304,26 @@ def test_upgrading_and_going_back(operator, files, tmp_path):
         print(*on_each(hosts, lambda host: host.run(f"cd clone && git checkout -q {head}\n{upgrade}")))
         assert versions() == {quorumlog.__version__}
 
+    def renew_with_the_previous_folder():
+        certificate = hosts[0].run("cat /etc/quorumlog/tls/tls.crt")
+        operator(*guide("hosts.md", "Renew certificates"))
+        on_each(hosts, run_bundle)
+        assert hosts[0].run("cat /etc/quorumlog/tls/tls.crt") != certificate
+        assert "nodes 1, 2, 3" in operator("quorumlog setup finish prod")
+
     with booted_hosts(3, files, tmp_path) as hosts:
         run("git", "clone", "--bare", ROOT, tmp_path / "shared/git")
-        operator("quorumlog cert pki --node 1=10.0.0.1 --node 2=10.0.0.2 --node 3=10.0.0.3 --client admin")
-        shutil.copytree("pki", "shared/pki", ignore=shutil.ignore_patterns("authority"))
-        on_each(hosts, install)
-        operator(initialize)
-        with writing(BOOTSTRAP, tmp_path / "pki/client-admin"):
+        on_each(hosts, lambda host: host.run("git clone -qsn /srv/git clone"))
+        admin, tls = set_up(hosts, operator)
+        with writing(BOOTSTRAP, tmp_path / tls):
             upgrade_all()
             for host in hosts:
                 print(host.run(roll_back))
-            assert versions() == {"0.5.0"}
+            assert versions() == {"0.6.0"}
             upgrade_all()
             operator(f"{admin}\n{raise_level}")
+            if set_up is set_up_from_bundles:
+                renew_with_the_previous_folder()
             until_healthy(admin)
 
             before = process_of(hosts[0])
