@@ -2368,15 +2368,19 @@ class ExpireGroups(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     RETENTION_HOURS_FIELD_NUMBER: _builtins.int
+    KEEP_ARCHIVES_FIELD_NUMBER: _builtins.int
     retention_hours: _builtins.int
+    keep_archives: _builtins.bool
+    """from level 13: an archiver's group stays while it has offsets"""
     def __init__(
         self,
         *,
         retention_hours: _builtins.int = ...,
+        keep_archives: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["retention_hours", b"retention_hours"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_archives", b"keep_archives", "retention_hours", b"retention_hours"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,7 @@ from quorumlog.diagnosis.causes import Diagnosis, diagnosis, some
 from quorumlog.diagnosis.consumers import GroupProgress
 from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.names import internal_last
 from quorumlog.records import TopicPartition
 
@@ -25,7 +26,7 @@ def has_backlog(sample: Sample) -> bool:
     """Return whether a later sample could show that something does not keep up."""
     if _out_of_range(sample) or any(_catching_up(sample)):
         return True
-    return any(group.members and group.lag for group in sample.groups.values()) or any(
+    return any(group.members and group.lag for group in _readers(sample).values()) or any(
         partition.followers_behind(partition.latest.commit_index) for partition in sample.partitions.values()
     )
 
@@ -44,6 +45,11 @@ def backlog_findings(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
         yield from _replicas_behind(earlier, later)
         yield from _stuck_groups(earlier, later)
         yield from _groups_out_of_range(earlier, later)
+
+
+def _readers(sample: Sample) -> dict[str, GroupProgress]:
+    """The groups that should keep up. An archiver lags by design, and the nodes report one that has stalled."""
+    return {name: group for name, group in sample.groups.items() if not is_archive_group(name)}
 
 
 def _catching_up(sample: Sample) -> Iterator[Diagnosis]:
@@ -83,7 +89,7 @@ def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
 
 
 def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
-    for name, group in sample.groups.items():
+    for name, group in _readers(sample).items():
         if group.lag and not group.members:
             yield diagnosis(
                 "WARNING",
@@ -101,7 +107,7 @@ def _out_of_range(sample: Sample) -> set[tuple[str, TopicPartition, int, str]]:
     logs = {TopicPartition(log.topic, log.partition): log for log in led}
     return {
         (name, place, offset, "start" if offset < log.log_start_offset else "end")
-        for name, group in sample.groups.items()
+        for name, group in _readers(sample).items()
         for place, offset in group.offsets.items()
         if (log := logs.get(place)) is not None
         and (0 <= offset < log.log_start_offset or offset > max(log.high_watermark, log.log_end_offset))
@@ -126,7 +132,7 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
 
 
 def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
-    for name, group in later.groups.items():
+    for name, group in _readers(later).items():
         before = earlier.groups.get(name)
         due = [one for one in group.members if not one.kafka or later.at - earlier.at >= KAFKA_BACKLOG_SECONDS]
         stuck = [one for one in due if before is not None and _is_stuck(one, before, group)]

@@ -551,6 +551,25 @@ tests:
               summary: quorumlog knows of no verified backup
               runbook: deploy/runbooks/QuorumlogNoBackup.md
 
+  - name: one archiver is dead, also after its group has moved to another node, and one was only restarted
+    interval: 1m
+    input_series:
+      - series: quorumlog_archive_stalled{job="quorumlog",instance="node-1",messaging_consumer_group_name="quorumlog-archive-a"}
+        values: "3x4 stale"
+      - series: quorumlog_archive_stalled{job="quorumlog",instance="node-2",messaging_consumer_group_name="quorumlog-archive-a"}
+        values: "_x5 3x10"
+      - series: quorumlog_archive_stalled{job="quorumlog",instance="node-2",messaging_consumer_group_name="quorumlog-archive-b"}
+        values: "1x3 0x12"
+    alert_rule_test:
+      - { alertname: QuorumlogArchiveStalled, eval_time: 9m, exp_alerts: [] }
+      - alertname: QuorumlogArchiveStalled
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, messaging_consumer_group_name: quorumlog-archive-a }
+            exp_annotations:
+              summary: the archiver of group quorumlog-archive-a has stopped, or cannot archive
+              runbook: deploy/runbooks/QuorumlogArchiveStalled.md
+
   - name: a restore was interrupted
     interval: 1m
     input_series:

@@ -272,6 +272,14 @@ groups:
           summary: "{{ $labels.job }} knows of no verified backup"
           runbook: deploy/runbooks/QuorumlogNoBackup.md
 
+      - alert: QuorumlogArchiveStalled
+        expr: max by (job, messaging_consumer_group_name) (quorumlog_archive_stalled{job=~"quorumlog.*"}) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "the archiver of group {{ $labels.messaging_consumer_group_name }} has stopped, or cannot archive"
+          runbook: deploy/runbooks/QuorumlogArchiveStalled.md
+
       - alert: QuorumlogRestoreUnfinished
         expr: max by (job) (quorumlog_restore_topics{job=~"quorumlog.*"}) > 0
         for: 10m

@@ -36,6 +36,7 @@ from quorumlog.node.broker.fetch.handler import FetchHandler
 from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
 from quorumlog.node.broker.fetch.subscribe import SubscribeHandler
 from quorumlog.node.broker.groups import GroupsHandler
+from quorumlog.node.broker.health.archive_warnings import ArchiveWarnings
 from quorumlog.node.broker.health.findings import Findings
 from quorumlog.node.broker.health.growth_warnings import GrowthWarnings
 from quorumlog.node.broker.health.replication_warnings import ReplicationWarnings
@@ -186,6 +187,7 @@ class Components:
 
         add(ReplicationWarnings(context))
         add(GrowthWarnings(context))
+        self.archive_warnings = add(ArchiveWarnings(context, self.groups))
         self.findings = add(Findings(context, opened, replicas, self.retention, self.entry_repair))
         self.reporting = StatusHandler(
             context,

@@ -304,6 +304,10 @@ class GroupsHandler(Service):
         """Those of `led_groups` that have members or an open transaction."""
         return (group for one in self._coordinators.values() for group in one.state.index.in_use.values())
 
+    def led_archive_groups(self) -> Iterable[Group]:
+        """Those of `led_groups` to which archivers commit."""
+        return (group for one in self._coordinators.values() for group in one.state.index.archives.values())
+
     def raft_group_of(self, group: str) -> int:
         """The Raft group whose leader coordinates a group."""
         topic = self._router.catalogue.topic(GROUPS_TOPIC)

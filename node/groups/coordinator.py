@@ -501,7 +501,10 @@ class GroupCoordinator(UnaryCalls):
     def _expire_groups(self) -> None:
         if all(group.size for group in self.state.groups.values()):
             return  # no group can expire
-        command = internal_pb2.ExpireGroups(retention_hours=math.ceil(self._settings.retention_seconds / HOUR_SECONDS))
+        command = internal_pb2.ExpireGroups(
+            retention_hours=math.ceil(self._settings.retention_seconds / HOUR_SECONDS),
+            keep_archives=self._feature_level() >= FeatureLevel.ARCHIVE_GROUPS,
+        )
         self._propose(internal_pb2.GroupCommand(expire_groups=command), lambda result: None)
 
     def _forget_deleted(self, group: Group) -> None:

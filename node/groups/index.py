@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
 from quorumlog.node.groups.group import Group
+from quorumlog.proto.findings.archives import is_archive_group
 
 
 class GroupIndex:
@@ -16,6 +17,8 @@ class GroupIndex:
         """The groups with members or an open transaction."""
         self.empty: OrderedDict[str, Group] = OrderedDict()
         """First those without offsets, then the others in the order of their last use."""
+        self.archives: dict[str, Group] = {}
+        """Those of either kind to which archivers commit."""
         self._topic_ids: set[bytes] = set()
         """At least the topics in which an empty group has an offset."""
         self._recount_above = 0
@@ -24,6 +27,8 @@ class GroupIndex:
 
     def touch(self, group: Group) -> None:
         """Note that a group is new or has changed."""
+        if is_archive_group(group.name):
+            self.archives[group.name] = group
         if group.size or group.transactions.open:
             self.empty.pop(group.name, None)
             self.in_use[group.name] = group
@@ -39,6 +44,7 @@ class GroupIndex:
     def remove(self, name: str) -> None:
         """Note that a group was deleted, which only an empty one can be."""
         del self.empty[name]
+        self.archives.pop(name, None)
 
     def with_deleted_topics(self, exists: Callable[[bytes], object]) -> list[Group]:
         """The groups that have an offset in a topic that no longer exists."""

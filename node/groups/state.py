@@ -23,6 +23,7 @@ from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.findings.archives import is_archive_group
 
 NO_OFFSET = -1
 """In a commit: forget the partition. In an answer: nothing is committed."""
@@ -160,6 +161,7 @@ class GroupsState:
             listed = self.index.in_use if group.size or group.transactions.open else self.index.empty
             assert listed.get(group.name) is group, f"{group.name}: the index is out of date"
         assert len(self.index.in_use) + len(self.index.empty) == len(self.groups), "the index has a deleted group"
+        assert self.index.archives.keys() == set(filter(is_archive_group, self.groups)), "the index is out of date"
         for name, stored in self._stored.items():
             assert stored == _encode(self.groups[name]), f"{name}: a snapshot would not have its latest state"
 
@@ -449,6 +451,8 @@ class GroupsState:
                 continue  # its coordinator deletes it, after its queues
             if self.groups[name].transactions.open:
                 continue
+            if command.expire_groups.keep_archives and is_archive_group(name) and self.groups[name].offsets:
+                continue  # it is all that tells of a dead archiver, which may have turned retention off
             del self.groups[name]
             self._stored.pop(name, None)
             self._changed.pop(name, None)

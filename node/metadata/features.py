@@ -160,6 +160,8 @@ class FeatureLevel(IntEnum):
     """A `Consume` group gets a dead-letter queue on first use. A leader keeps rejected messages until it knows that."""
     TEMPORARY_GROUPS = 13
     """A `Consume` group may end with its last stream."""
+    ARCHIVE_GROUPS = 13
+    """The consumer group of an archiver does not expire."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -26,6 +26,7 @@ from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.metrics import Labels, Metric, Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.pacing import paced
+from quorumlog.proto.findings.archives import is_archive_group
 
 
 class _Home(NamedTuple):
@@ -100,6 +101,8 @@ class GroupSurvey:
                 offset = max(committed.offset, replica.log_start_offset)
                 end = replica.readable_end
                 sample.add(Metric.LAG_RECORDS, max(0, end - offset), *labels)
+                if is_archive_group(group.name):
+                    continue  # a healthy one is an hour behind; `quorumlog.archive.stalled` watches it
                 if offset < end:
                     behind.append(_Behind((not group.size, committed.committed_at_ms), replica, offset, labels))
                 else:

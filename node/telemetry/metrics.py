@@ -359,6 +359,14 @@ class Metric(Enum):
         "mirror",
     )
 
+    ARCHIVE_STALLED = (
+        "quorumlog.archive.stalled",
+        "gauge",
+        "{partition}",
+        "Partitions whose archiver has stopped, or cannot archive them",
+        "messaging.consumer.group.name",
+    )
+
     CLUSTER_NODES = "quorumlog.cluster.nodes", "gauge", "{node}", "Members of the cluster, up or down"
     PLANE_NODES = "quorumlog.coordination.nodes", "gauge", "{node}", "Live nodes according to the coordination plane"
     PLANE_LED = "quorumlog.coordination.led", "gauge", "", "1 while the coordination plane has a leader"

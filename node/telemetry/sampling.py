@@ -24,6 +24,7 @@ from quorumlog.node.telemetry.mirrors import survey_mirrors
 from quorumlog.node.telemetry.names import OTHERS, Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import (
+    survey_archives,
     survey_backup,
     survey_database,
     survey_mqtt,
@@ -105,6 +106,7 @@ class Sampler(Service):
                 sample.add(Metric.EXPOSED, is_exposed(member.broker))
                 sample.add(Metric.ID_LIFETIME, member.broker.parts.receipt_expiry.id_lifetime_seconds)
                 survey_backup(member.broker, sample)
+                survey_archives(member.broker, sample)
                 survey_mqtt(member.broker, sample)
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)

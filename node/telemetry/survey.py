@@ -124,6 +124,13 @@ def survey_backup(broker: Broker, sample: Sample) -> None:
             sample.add(Metric.BACKUP_AGE, status.age_ms / 1000)
 
 
+def survey_archives(broker: Broker, sample: Sample) -> None:
+    """Add the stalled partitions of the archives whose groups this node coordinates."""
+    names = Names(broker.context.config.metrics_names_max)
+    for archive in broker.parts.archive_warnings.health():
+        sample.add(Metric.ARCHIVE_STALLED, archive.stalled_partitions.total(), *names.labels(archive.group))
+
+
 def survey_mqtt(broker: Broker, sample: Sample) -> None:
     """Add what the node's hub and keeper hold. A node with neither adds nothing."""
     hub = broker.parts.mqtt.hub

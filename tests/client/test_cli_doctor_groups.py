@@ -7,14 +7,15 @@ from quorumlog.diagnosis.consumers import GroupProgress
 from quorumlog.diagnosis.findings import diagnoses_of
 from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings.archives import GROUP_PREFIX
 from quorumlog.records import TopicPartition
 from tests.client.command_line import healthy
 
 NAME = "it's; $(odd)"
 
 
-def lagging(at, *members):
-    return Sample(at, healthy(), {}, {NAME: GroupProgress(members, {}, {TopicPartition("orders", 0): 9})})
+def lagging(at, *members, name=NAME):
+    return Sample(at, healthy(), {}, {name: GroupProgress(members, {}, {TopicPartition("orders", 0): 9})})
 
 
 def test_a_kafka_consumer_is_not_stuck_between_two_automatic_commits():
@@ -23,6 +24,12 @@ def test_a_kafka_consumer_is_not_stuck_between_two_automatic_commits():
     assert diagnoses_of(first, lagging(5, member)) == []
     (stuck,) = diagnoses_of(first, lagging(seconds_to_judge(first), member))
     assert "nothing was committed" in stuck.message
+
+
+def test_an_archiver_may_lag_between_two_files():
+    name = f"{GROUP_PREFIX}lake"
+    for members in (), (pb.GroupMember(owned=[{"topic": "orders"}]),):
+        assert diagnoses_of(lagging(0, *members, name=name), lagging(10, *members, name=name)) == []
 
 
 def test_a_suggested_command_quotes_the_group_name():

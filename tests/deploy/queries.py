@@ -28,7 +28,8 @@ class Query(NamedTuple):
     @property
     def is_common(self) -> bool:
         """Whether traffic.py gives it series. test_queries.py checks the names in the others too."""
-        return not re.search(r'quorumlog_(mirror|bridge|half|backup_age|oidc)|route="exchange"', self.expression)
+        rare = r'quorumlog_(archive|mirror|bridge|half|backup_age|oidc)|route="exchange"'
+        return not re.search(rare, self.expression)
 
     @property
     def labels(self) -> set[str]:

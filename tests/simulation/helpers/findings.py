@@ -12,7 +12,7 @@ from quorumlog.diagnosis.sample import sample_of
 from quorumlog.node.telemetry.metrics import Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
-from quorumlog.node.telemetry.survey import survey_backup, survey_replicas
+from quorumlog.node.telemetry.survey import survey_archives, survey_backup, survey_replicas
 from tests.simulation.scenes import FAST
 
 TOLD_SECONDS = 2 * FAST.tick_seconds
@@ -24,6 +24,7 @@ def reported(world, subject, metric):
     sample, found = Sample(), Examination()
     for node in world.nodes.values():
         found.answers[str(node.node_id)] = node.broker.parts.reporting.status()
+        survey_archives(node.broker, sample)
         survey_backup(node.broker, sample)
         survey_queues(node.broker, Names(200), sample)
         asyncio.run(survey_replicas(node.broker, sample))

@@ -1,0 +1,65 @@
+"""Warns of archives that have stalled. The coordinator of an archiver's group does so, since a dead archiver cannot."""
+
+from __future__ import annotations
+
+import shlex
+from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.groups import GroupsHandler
+from quorumlog.node.broker.health.placement_findings import some
+from quorumlog.node.groups.group import Group
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
+from quorumlog.proto.findings.archives import Report
+
+
+class ArchiveHealth(NamedTuple):
+    """One archive, which the cluster knows only by its consumer group."""
+
+    group: str
+    stalled_partitions: Counter[str]
+    """Their number, by topic. Empty while the archiver works."""
+
+
+class ArchiveWarnings(Service):
+    """Judges each archive by its group's commits; see `proto/findings/archives.py`."""
+
+    def __init__(self, context: BrokerContext, groups: GroupsHandler) -> None:
+        self._catalogue = context.catalogue
+        self._clock = context.clock
+        self._groups = groups
+
+    def health(self) -> list[ArchiveHealth]:
+        """The archives whose groups this node coordinates. The source of both the findings and the metric."""
+        return [ArchiveHealth(group.name, self._stalled(group)) for group in self._groups.led_archive_groups()]
+
+    def _stalled(self, group: Group) -> Counter[str]:
+        now_ms = self._clock.wall_ms()
+        stalled: Counter[str] = Counter()
+        for partition, commit in group.offsets.items():
+            topic = self._catalogue.topic_by_id(partition.topic_id)
+            if topic is None:
+                continue
+            # A standby has copies of its source's groups, and needs no archiver until it is promoted.
+            is_standby = topic.mirror is not None and not topic.mirror.promoted
+            age_seconds = (now_ms - commit.committed_at_ms) / 1000
+            if not is_standby and Report.from_metadata(commit.metadata).is_stalled(age_seconds):
+                stalled[topic.name] += 1
+        return stalled
+
+    def findings(self) -> Iterator[pb.Finding]:
+        for archive in self.health():
+            if archive.stalled_partitions:
+                yield finding(
+                    pb.WARNING,
+                    "ARCHIVE_STALLED",
+                    f"group {archive.group}",
+                    f"its archiver has stopped, or cannot archive or trim {some(sorted(archive.stalled_partitions))}: "
+                    "with --local the disks fill up, and without it retention deletes what is not archived",
+                    "start `quorumlog archive run` again, or read its log; if the archive is no longer wanted, set "
+                    f"the topics' retention.ms again, then: quorumlog group delete {shlex.quote(archive.group)}",
+                )

@@ -1,0 +1,48 @@
+"""How an archiver tells the cluster whether it works: through the commits of its consumer group.
+
+It writes a file only now and then, so its lag says little. Instead, it commits the end of each partition's files
+again every `REPORT_SECONDS`, with a `Report` as the metadata. Nodes warn of a failure, and when the commits stop.
+"""
+
+from typing import Final, NamedTuple, Self
+
+GROUP_PREFIX: Final = "quorumlog-archive-"
+REPORT_SECONDS: Final = 20.0
+
+RUNNING: Final = "running"
+FAILING: Final = "failing"
+"""It cannot archive or trim the partition."""
+FINISHED: Final = "finished"
+"""It has ended by itself, as a daily job does."""
+
+_RUNNING_SILENCE_SECONDS_MAX: Final = 120.0
+_FINISHED_SILENCE_SECONDS_MAX: Final = 26 * 3600.0
+
+
+def is_archive_group(group: str) -> bool:
+    """Whether an archiver commits to the consumer group of this name."""
+    return group.startswith(GROUP_PREFIX)
+
+
+class Report(NamedTuple):
+    """What an archiver says of one partition."""
+
+    state: str
+    """RUNNING, FAILING or FINISHED."""
+    path: str
+    """Of the partition's newest file in the store; empty if there is none."""
+
+    @classmethod
+    def from_metadata(cls, metadata: str) -> Self:
+        """Read a commit's metadata. Any text is accepted, since every client can commit."""
+        state, _, path = metadata.partition(" ")
+        return cls(state, path)
+
+    def to_metadata(self) -> str:
+        return f"{self.state} {self.path}"
+
+    def is_stalled(self, age_seconds: float) -> bool:
+        """Whether the partition needs attention, if this is its latest report, and that old."""
+        if self.state == FINISHED:
+            return age_seconds > _FINISHED_SILENCE_SECONDS_MAX
+        return self.state == FAILING or age_seconds > _RUNNING_SILENCE_SECONDS_MAX
