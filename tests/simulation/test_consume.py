@@ -5,7 +5,7 @@ import pytest
 from quorumlog.chaos.sim.checks.listeners import connection_state
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
-from quorumlog.node.broker.amqp.served_queue import ServedConsumer
+from quorumlog.node.broker.consuming.served_queue import ServedConsumer
 from quorumlog.node.broker.share_groups.stream_members import SESSION_MS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp

@@ -9,8 +9,8 @@ import pytest
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.api.readiness import why_not_ready
-from quorumlog.node.broker.amqp import served_queue
 from quorumlog.node.broker.cleanup.retention import Retention
+from quorumlog.node.broker.consuming import served_queue
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.fetch import list_offsets
 from quorumlog.node.broker.queues import service as queue_service

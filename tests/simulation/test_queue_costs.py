@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorumlog.node.broker.amqp.server import QueueServer
 from quorumlog.node.broker.consuming import subscription
+from quorumlog.node.broker.consuming.server import ConsumerServer
 from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.listeners.amqp import consuming
@@ -73,17 +73,17 @@ def test_a_consumer_lists_what_it_holds_once_for_each_failover_and_in_steps(monk
     monkeypatch.setattr(subscription, "CLAIMS_STEP_MAX", 7)
     world, writer, reader = with_queue()
     reader.consume()
-    times, now, lease, find = [], reader.broker.clock.now, subscription.QueueDelivery.lease, QueueServer._find
+    times, now, lease, find = [], reader.broker.clock.now, subscription.QueueDelivery.lease, ConsumerServer.find
     monkeypatch.setattr(subscription.QueueDelivery, "lease", lambda one: times.append(now()) or lease(one))
     for count in 30, 60:
         writer.publish(*NUMBERS[count - 30 : count])
         reader.bodies(count)
         times.clear()
         term = replica_of(leader(world)).raft.term
-        monkeypatch.setattr(QueueServer, "_find", lambda *_: None)  # the next leader is still loading
+        monkeypatch.setattr(ConsumerServer, "find", lambda *_: None)  # the next leader is still loading
         transfer(world, "t")
         world.run(0.5)
-        monkeypatch.setattr(QueueServer, "_find", find)
+        monkeypatch.setattr(ConsumerServer, "find", find)
         world.run(3)
         failovers = replica_of(leader(world)).raft.term - term  # the preferred leader may have returned
         assert (len(times), max(map(times.count, times))) == (count * failovers, 7)

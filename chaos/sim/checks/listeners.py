@@ -46,7 +46,7 @@ def connection_state(world: World) -> set[str]:
             "MQTT connections": broker.parts.mqtt.hub and broker.parts.mqtt.hub.connections,
             "subscriptions": broker.parts.subscriptions.readers,
             "windows of Consume streams": broker.parts.subscriptions.stream_windows,
-            "relayed consumers": amqp.server._streams,
+            "relayed consumers": amqp.consumers.consumers,
         }
         found |= {f"{name} on node {node_id}" for name, some in held.items() if some}
     return found

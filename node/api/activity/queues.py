@@ -55,7 +55,7 @@ def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue
     for partition, dispatcher in enumerate(dispatchers):
         if counts and dispatcher is not None:
             led = _describe_partition(dispatcher, partition)
-            led.stats.workers = server.consumer_count(definition.queue_id, partition, dispatcher)
+            led.stats.workers = broker.parts.amqp.consumers.consumer_count(definition.queue_id, partition, dispatcher)
             led.published += (bypassed := server.bypassed(definition.queue_id))
             led.delivered += bypassed
             queue.led.append(led)

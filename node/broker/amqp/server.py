@@ -1,4 +1,4 @@
-"""Answers relay requests for the queues that this node serves, and deletes those that are no longer used."""
+"""Answers AMQP's relay requests for the queues that this node serves, and deletes those that are no longer used."""
 
 from __future__ import annotations
 
@@ -7,19 +7,17 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.amqp.message import SharedMessage
-from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.amqp.cluster import Cluster
-from quorumlog.node.broker.amqp.served_queue import ServedConsumer, ServedQueue
 from quorumlog.node.broker.amqp.streams.server import StreamServer
 from quorumlog.node.broker.amqp.transient import Arrival, TransientQueues
+from quorumlog.node.broker.consuming.served_queue import ServedQueue
+from quorumlog.node.broker.consuming.server import ConsumerServer
 from quorumlog.node.broker.core.peers.relay import OnResponse, RelaySession, failure
 from quorumlog.node.broker.queues.service import QueuesHandler
-from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import MovedLetters
 from quorumlog.proto.relay_pb2 import Request, Response
 
@@ -29,40 +27,37 @@ START_SECONDS: Final = 0.25
 """How long a declaration waits at the node that is about to lead its new queue, before it must ask again."""
 
 
-class QueueServer:
-    """The receiving end of the relay."""
+class AmqpServer:
+    """The receiving end of the relay for AMQP's own requests. `ConsumerServer` serves the consumers."""
 
     def __init__(
-        self, cluster: Cluster, replicated: QueuesHandler, transient: TransientQueues, stream_queues: StreamServer
+        self,
+        cluster: Cluster,
+        consumers: ConsumerServer,
+        replicated: QueuesHandler,
+        transient: TransientQueues,
+        stream_queues: StreamServer,
     ) -> None:
         self.reply_consumers: dict[str, Callable[[pb.Record], None]] = {}
         """By direct reply-to address."""
         self.connections: set[int] = set()
         """The open AMQP connections of this node."""
         self._cluster = cluster
+        self._consumers = consumers
         self._replicated = replicated
         self._transient = transient
         self._stream_queues = stream_queues
         self.bypassed = transient.bypassed
-        self._served: dict[tuple[int, int], ServedQueue] = {}
-        self._streams: dict[tuple[RelaySession, int], ServedConsumer] = {}
         self._sweeping = False
-        cluster.relay.servers[None], cluster.relay.on_broken = self.serve, self.on_broken
+        """Whether `_delete_orphans` runs."""
+        cluster.relay.servers[None] = self.serve
+        cluster.relay.on_broken = self._on_broken
 
     def serve(self, session: RelaySession, request: Request) -> None:
-        """Handle a request of any node."""
-        key = (session, request.id)
+        """Handle a request of any node to publish, describe or purge."""
         operation = request.WhichOneof("operation")
-        reply = partial(self._reply, *key)
-        if operation == "consume" and not request.consume.work.HasField("open"):
-            if (stream := self._streams.get(key)) is not None:
-                if request.consume.work.settlements:
-                    self._transient.store_unacked(stream.served.queue)
-                stream.on_request(request.consume)
-        elif operation == "close":
-            if key in self._streams:
-                self._close(self._streams.pop(key))
-        elif request.reply_to:
+        reply = partial(self._reply, session, request.id)
+        if request.reply_to:
             if request.reply_to in self.reply_consumers:
                 self.reply_consumers[request.reply_to](request.publish)
             else:
@@ -74,17 +69,14 @@ class QueueServer:
             reply(Response(messages=led.messages, consumers=len(led.readers)))
         elif request.describe and self._is_starting(request.source):
             self._cluster.spawn(self._describe_once_started(request.source, reply))
-        elif (served := self._find(request.source)) is None or served.deleting or served.dispatcher.closed:
-            reply(self._not_here())
+        elif (served := self._consumers.find(request.source)) is None or not served.is_open:
+            reply(self._consumers.not_here())
         elif operation == "describe":
             self._cluster.spawn(self._describe(served, reply))
         elif operation == "purge":
             calls.purge(served.dispatcher, partial(_on_purged, reply))
-        elif served.admits(request.consume):
-            self._streams[key] = ServedConsumer(served, request.consume, reply, session.memory)
-            self._streams[key].on_request(request.consume)
         else:
-            reply(failure(make_error(pb.NOT_AUTHORIZED, f"queue {served.queue.name!r} in exclusive use")))
+            reply(self._consumers.not_here())  # an operation that this node does not know
 
     def _publish(self, request: Request, reply: OnResponse) -> None:
         shared = SharedMessage(request.publish)
@@ -111,73 +103,31 @@ class QueueServer:
         if not storing:
             reply(answer)
             return
-        unanswered, headroom = set(storing), set(request.headroom_ids)
+        unanswered = set(storing)
+        headroom = set(request.headroom_ids)
         for queue_id in storing:
             done = partial(on_stored, queue_id)
             arrival = Arrival(shared, len(storing), request.refuse_if_full, queue_id in headroom, done, letter)
             self._store(pb.QueuePartition(queue_id=queue_id), arrival)
 
     def _store(self, source: pb.QueuePartition, arrival: Arrival) -> None:
-        if (served := self._find(source)) is None or served.deleting:
-            arrival.reply(self._not_here())
+        if (served := self._consumers.find(source)) is None or served.deleting:
+            arrival.reply(self._consumers.not_here())
         else:
             self._transient.append(source.queue_id, arrival)
 
     def _reply(self, session: RelaySession, request_id: int, response: Response) -> None:
         response.id = request_id
-        if response.work.HasField("error"):
-            self._streams.pop((session, request_id), None)
         self._cluster.relay.send(session, response)
 
-    def _not_here(self) -> Response:
-        return failure(make_error(pb.NOT_YET_AVAILABLE, f"node {self._cluster.node_id} does not serve the queue now"))
-
-    def on_broken(self, session: RelaySession) -> None:
-        """End the streams of a caller that is gone."""
+    def _on_broken(self, session: RelaySession) -> None:
         self._stream_queues.on_broken(session)
-        for key in [key for key in self._streams if key[0] is session]:
-            stream = self._streams.pop(key)
-            stream.served.await_consumers()
-            if self._cluster.liveness.is_stopping(session.peer):
-                stream.release_all()
-            self._close(stream)
-
-    def _close(self, stream: ServedConsumer) -> None:
-        self._transient.store_unacked(stream.served.queue)
-        stream.close()
+        self._consumers.on_broken(session)
 
     def transient_dispatcher(self, definition: pb.AmqpQueue) -> Dispatcher | None:
         """The dispatcher of a transient queue of this process."""
         queue = self._cluster.routes.current(definition)
         return None if queue is None else self._transient.dispatcher(queue)
-
-    def consumer_count(self, queue_id: int, partition: int, dispatcher: Dispatcher) -> int:
-        """The AMQP consumers and gRPC workers of a partition."""
-        served = self._served.get((queue_id, partition))
-        return served.consumer_count if served and served.dispatcher is dispatcher else dispatcher.worker_count
-
-    def _find(self, source: pb.QueuePartition) -> ServedQueue | None:
-        topology = self._cluster.catalogue.amqp
-        routes = self._cluster.routes
-        declared = topology.replicated.get(source.queue) or topology.transient.get(source.queue_id)
-        queue = routes.queue(DEFAULT_VHOST, source.queue) if declared is None else routes.current(declared)
-        if queue is None or queue.definition.queue_id != source.queue_id or queue.definition.stream:
-            return None
-        return self._served_here(queue, source.partition)
-
-    def _served_here(self, queue: Queue, partition: int) -> ServedQueue | None:
-        if self._cluster.leader_of(queue, partition) != self._cluster.node_id:
-            return None
-        if queue.node_id:
-            dispatcher = self._transient.dispatcher(queue)
-        else:
-            dispatcher = self._replicated.find(queue.source(partition), lambda _: None)
-        if dispatcher is None:
-            return None
-        key = queue.definition.queue_id, partition
-        if key not in self._served or self._served[key].dispatcher is not dispatcher:
-            self._served[key] = ServedQueue(queue, dispatcher, self._cluster.clock)
-        return self._served[key]
 
     def _is_starting(self, source: pb.QueuePartition) -> bool:
         """Whether this node is the preferred leader of a new queue, and does not run its dispatcher yet."""
@@ -193,8 +143,8 @@ class QueueServer:
 
     async def _describe_once_started(self, source: pb.QueuePartition, reply: OnResponse) -> None:
         await self._cluster.until(lambda: not self._is_starting(source), START_SECONDS)
-        if (served := self._find(source)) is None:
-            reply(self._not_here())
+        if (served := self._consumers.find(source)) is None:
+            reply(self._consumers.not_here())
         else:
             await self._describe(served, reply)
 
@@ -203,7 +153,7 @@ class QueueServer:
         await self._cluster.sleep(0)  # the dispatcher first drops what has expired or overflowed
         if served.deleting or served.is_due_for_deletion():
             await self._delete(served)
-            reply(self._not_here())
+            reply(self._consumers.not_here())
         else:
             served.touch()
             reply(Response(messages=served.ready, consumers=served.consumer_count))
@@ -214,7 +164,7 @@ class QueueServer:
         served.deleting = True
         # A leader that is cut off sees no consumers. It must not delete the queue when it is back.
         in_touch = await self._cluster.metadata.try_current()
-        if in_touch and self._find(served.queue.source()) is served:
+        if in_touch and self._consumers.find(served.queue.source()) is served:
             await self._cluster.discard([served.queue.definition])
         served.await_consumers()  # if it is still there
         served.deleting = False
@@ -222,7 +172,7 @@ class QueueServer:
     def follow_policies(self) -> None:
         """The topology has changed. A replicated queue's dispatcher follows the catalogue by itself."""
         declared = self._cluster.catalogue.amqp.queues
-        for served in self._served.values():
+        for served in self._consumers.served.values():
             old = served.queue.definition
             if declared.get((old.vhost, old.name), old) is not old and (queue := self._cluster.routes.current(old)):
                 served.queue = queue
@@ -233,14 +183,14 @@ class QueueServer:
         """Delete the queues that have expired, or have lost their last consumer, their connection or their node."""
         cluster = self._cluster
         topology = self._cluster.catalogue.amqp
-        self._served = {key: one for key, one in self._served.items() if not one.dispatcher.closed}
+        self._consumers.forget_closed()
         for definition in topology.self_deleting.values():
             if (definition.had_consumer or b"x-expires" in definition.arguments) and (
                 queue := cluster.routes.current(definition)
             ):
-                self._served_here(queue, 0)  # after a change of leader, no client may ever ask for it
+                self._consumers.served_here(queue, 0)  # after a change of leader, no client may ever ask for it
         for definition in (*topology.self_deleting.values(), *topology.transient.values()):
-            if (served := self._served.get((definition.queue_id, 0))) and served.is_due_for_deletion():
+            if (served := self._consumers.served.get((definition.queue_id, 0))) and served.is_due_for_deletion():
                 cluster.spawn(self._delete(served))
         if not self._sweeping and self._orphans():
             cluster.spawn(self._delete_orphans())

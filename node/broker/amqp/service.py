@@ -10,11 +10,12 @@ from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.direct import DirectConsumers
 from quorumlog.node.broker.amqp.findings import unread_findings
 from quorumlog.node.broker.amqp.publisher import AmqpPublisher
-from quorumlog.node.broker.amqp.server import QueueServer
+from quorumlog.node.broker.amqp.server import AmqpServer
 from quorumlog.node.broker.amqp.streams.cursor import StreamCursor
 from quorumlog.node.broker.amqp.streams.server import StreamServer
 from quorumlog.node.broker.amqp.streams.shared_fetch import ReadPosition, SharedFetch
 from quorumlog.node.broker.amqp.transient import TransientQueues
+from quorumlog.node.broker.consuming.server import ConsumerServer
 from quorumlog.node.broker.consuming.service import Subscriptions
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.relay import TICK_SECONDS
@@ -54,7 +55,11 @@ class AmqpService(Service):
             context, files, cluster, self.publisher, self.direct, memory_bytes // TRANSIENT_SHARE
         )
         self.spiller = self._transient.spiller
-        self.server = QueueServer(cluster, queues, self._transient, streams)
+        self.consumers = ConsumerServer(
+            cluster, lambda source: queues.find(source, lambda _: None), self._transient, context.liveness.is_stopping
+        )
+        """Serves the consumers of every protocol. It is created here because it needs the transient queues."""
+        self.server = AmqpServer(cluster, self.consumers, queues, self._transient, streams)
         self._subscriptions = subscriptions
         self.stream_fetches: dict[ReadPosition, SharedFetch] = {}
         self.refuses_until = 0.0

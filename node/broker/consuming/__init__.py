@@ -1,1 +1,1 @@
-"""Consumes a queue from any node, through the relay to its leaders. AMQP and the `Consume` call build on it."""
+"""Both ends of consuming a queue from any node, through the relay. AMQP, `Consume` and MQTT build on it."""

@@ -40,6 +40,11 @@ class ServedQueue:
             self.await_consumers()
 
     @property
+    def is_open(self) -> bool:
+        """Whether it takes new consumers and requests."""
+        return not (self.deleting or self.dispatcher.closed)
+
+    @property
     def ready(self) -> int:
         """The messages that can be delivered now."""
         table = self.dispatcher.table
@@ -48,7 +53,7 @@ class ServedQueue:
 
     @property
     def consumer_count(self) -> int:
-        """AMQP consumers and gRPC workers."""
+        """Consumers and gRPC workers."""
         return len(self.consumers) + max(0, len(self.dispatcher.workers.streams) - len(self.streams))
 
     def touch(self) -> None:
@@ -100,7 +105,8 @@ class ServedConsumer:
         self._delivered = 0
         self._get: Worker | None = None
         self._worker = self._workers.attach(request.work.open, self._on_work, memory, request.priority)
-        self._worker.isolates, self._worker.holder.name = True, request.holder
+        self._worker.isolates = True
+        self._worker.holder.name = request.holder
         served.streams[self] = None
         if request.consuming:
             served.had_consumer = self._workers.credit_follows = True
@@ -114,7 +120,8 @@ class ServedConsumer:
 
     def on_request(self, request: Consume) -> None:
         """Handle a request, also the first."""
-        self._limit, self._spare = request.limit, request.spare
+        self._limit = request.limit
+        self._spare = request.spare
         for held in self._worker.holder.held.values() if request.crashed else ():
             held.suspect = True
         self._worker.holder.names_suspects = request.names_suspects
