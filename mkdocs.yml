@@ -145,6 +145,7 @@ nav:
           - Reassignment: design/reassignment.md
           - Repair and recovery: design/recovery.md
           - Backup format: design/backup.md
+          - Archive format: design/archive.md
           - Overload: design/overload.md
           - TLS and monitoring: design/operations.md
           - Token logins: design/tokens.md

@@ -288,6 +288,18 @@ class RegistryUnavailable(Retriable):
     """A schema could not be fetched. The record is not at fault, so it is neither skipped nor rejected."""
 
 
+class ArchiveUnavailable(Retriable):
+    """The disk or the bucket of an archive does not answer at the moment."""
+
+
+class ArchiveError(Fatal):
+    """An archive cannot be used as it is: access is denied, its format is newer, or it does not fit the topic."""
+
+
+class ArchiveDamaged(ArchiveError):
+    """A file of an archive is damaged or missing. The message names it, and a consumer stays before its records."""
+
+
 class DecodeFailed(Fatal):
     """A codec rejected a record's value or key. `.record` holds the raw bytes; the consumer stays at that record."""
 

@@ -7,7 +7,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from quorumlog.backup.store import DATA, BackupError, StoreError, check_usable
+from quorumlog.backup.store import DATA, BackupError, check_usable
+from quorumlog.s3.errors import StoreError
 
 _TEMPORARY = "partial-"
 

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError, Message
 
 from quorumlog.backup.disk import Disk
 from quorumlog.backup.rotation import Rotation
-from quorumlog.backup.store import DATA, BackupError, Store, StoreError
+from quorumlog.backup.store import DATA, BackupError, Store
 from quorumlog.proto.backup_pb2 import Contents
 
 FORMAT = 1
@@ -103,8 +103,8 @@ class Folder:
         """Tell a pruned backup from a damaged one: the readers of a bucket hold no lock."""
         try:
             yield
-        except BackupError as error:
-            if isinstance(error, StoreError) or number in self.numbers():
+        except BackupError:
+            if number in self.numbers():
                 raise
             hint = "raise --keep of backup create, delete any topics that were restored in part, and use a newer backup"
             raise BackupError(f"backup {number} was deleted while it was being read", hint=hint) from None
@@ -134,8 +134,6 @@ class Folder:
             raise BackupError(f"{path} is damaged: {cause}", hint="fetch it from another copy, or delete it") from None
         try:
             return Backup(number, name, self.parse(name, Contents))
-        except StoreError:
-            raise
         except BackupError as error:
             hint = f"fetch that file from another copy, or give this backup up by deleting {path}"
             raise BackupError(f"cannot read backup {number}: {error.message}", hint=hint) from None
@@ -155,8 +153,6 @@ class Folder:
         """The data files of a backup; none if its manifest or table of contents is damaged."""
         try:
             return self._load(number).files
-        except StoreError:
-            raise
         except BackupError:
             return set()
 
@@ -170,8 +166,6 @@ class Folder:
         """Read when each data file was last verified."""
         try:
             _, data = self._files.read(ROTATION_FILE, ROTATION_BYTES_MAX) or (0, b"")
-        except StoreError:
-            raise
         except BackupError:  # a bad sector
             return Rotation()
         return Rotation.decode(data)
@@ -216,8 +210,6 @@ class Folder:
             try:
                 self.read(name)
                 self._problems[name] = ""
-            except StoreError:
-                raise
             except BackupError as error:
                 self._problems[name] = error.message
         return self._problems[name]

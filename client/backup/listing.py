@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
 from quorumlog.backup.folder import Backup, Folder, size_of
-from quorumlog.backup.store import BackupError, StoreError
+from quorumlog.backup.store import BackupError
 
 
 class Listed(NamedTuple):
@@ -24,8 +24,6 @@ def list_backups(folder: Folder, *, verify: bool) -> Iterator[Listed]:
             backup = folder.load(number)
             suspects = [name for name in backup.files if verify or sizes.get(name) != size_of(name)]
             problem = folder.first_problem(suspects)
-        except StoreError:
-            raise
         except BackupError as error:
             backup, problem = None, error.message
         if not problem:

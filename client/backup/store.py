@@ -13,10 +13,6 @@ class BackupError(Fatal):
     """A backup cannot be written, read or restored."""
 
 
-class StoreError(BackupError):
-    """The store has failed, which says nothing about the files in it."""
-
-
 class Store(Protocol):
     """Files by their path in the folder. Methods block, may run in several threads, and raise StoreError or OSError."""
 

@@ -14,6 +14,25 @@ from quorumlog.util.plain_values import plain
 ROW_GROUP_BYTES = 32 << 20
 
 
+def record_schema() -> Any:
+    """Return the `pyarrow.Schema` of records without codecs. The archive stores it, so it must not change."""
+    import pyarrow as pa
+
+    return pa.schema(
+        {
+            "topic": pa.string(),
+            "partition": pa.int32(),
+            "offset": pa.int64(),
+            "timestamp": pa.timestamp("ms", tz="UTC"),
+            "key": pa.binary(),
+            "value": pa.binary(),
+            # A list, not a map: header names may repeat.
+            "headers": pa.list_(pa.struct({"name": pa.string(), "value": pa.binary()})),
+            "leader_epoch": pa.int64(),
+        }
+    )
+
+
 class TableBuilder:
     """Collects records in columns. Raises InvalidRequest if pyarrow is not installed."""
 
@@ -33,19 +52,7 @@ class TableBuilder:
         # Keys and values from a codec. Their type is inferred at the end, from all rows.
         self._decoded: dict[str, list[Any]] = {}
         self.rows = self.size_bytes = 0
-        self.schema = pa.schema(
-            {
-                "topic": pa.string(),
-                "partition": pa.int32(),
-                "offset": pa.int64(),
-                "timestamp": pa.timestamp("ms", tz="UTC"),
-                "key": pa.binary(),
-                "value": pa.binary(),
-                # A list, not a map: header names may repeat.
-                "headers": pa.list_(pa.struct({"name": pa.string(), "value": pa.binary()})),
-                "leader_epoch": pa.int64(),
-            }
-        )
+        self.schema = record_schema()
 
     def add(self, records: Sequence[Record[Any, Any]]) -> None:
         """Append records as rows."""

@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorumlog.backup.s3.settings import check_environment, parse_url, without_secrets
-from quorumlog.backup.store import StoreError
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.settings import check_environment, parse_url, without_secrets
 
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "hush"}
 

@@ -11,11 +11,12 @@ from quorumlog.backup.create import BackupRun
 from quorumlog.backup.folder import Folder
 from quorumlog.backup.s3 import lease
 from quorumlog.backup.s3.bucket import Bucket
-from quorumlog.backup.s3.objects import Objects
-from quorumlog.backup.s3.settings import BucketUrl
 from quorumlog.backup.store import BackupError
 from quorumlog.backup.upkeep import prune
 from quorumlog.proto.backup_pb2 import Contents
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.objects import Objects
+from quorumlog.s3.settings import BucketUrl
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.integration.backups import backup, before_call, fail, records
@@ -109,13 +110,13 @@ def test_a_run_that_has_lost_its_lock_neither_commits_nor_prunes(store, monkeypa
     stalled, second = folder("race"), folder("race")
     with stalled.locked(write=True):
         stalled.commit(Contents(created_at_ms=1))
-        with pytest.raises(BackupError, match="another backup"), second.locked(write=True):
+        with pytest.raises(StoreError, match="another backup"), second.locked(write=True):
             pass
         monkeypatch.setattr(lease, "LEASE_SECONDS", 0)
         with second.locked(write=True):
             new = second.store(Contents(created_at_ms=2))
             for action in (lambda: prune(stalled, 1), lambda: stalled.commit(Contents(created_at_ms=3))):
-                with pytest.raises(BackupError, match="lost its lock"):
+                with pytest.raises(StoreError, match="lost its lock"):
                     action()
             assert second.read(new)
             assert second.numbers() == [1]
@@ -132,7 +133,7 @@ def test_the_lock_is_renewed(store, monkeypatch):
 
 def test_a_store_that_ignores_conditions_is_refused(monkeypatch):
     monkeypatch.setattr(Objects, "put_if", lambda self, path, data, *_: self.put(path, data) or True)
-    with pytest.raises(BackupError, match="conditional"), folder("lax").locked(write=True):
+    with pytest.raises(StoreError, match="conditional"), folder("lax").locked(write=True):
         pass
 
 

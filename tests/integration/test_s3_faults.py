@@ -7,9 +7,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from quorumlog.backup.s3 import objects
-from quorumlog.backup.s3.settings import BucketUrl
-from quorumlog.backup.store import StoreError
+from quorumlog.s3 import objects
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.settings import BucketUrl
 from tests.integration.s3 import log_in
 
 LISTING = (

@@ -75,7 +75,7 @@ THIRD_PARTY = {
     "psycopg": ("client/aio/sql/drivers.py",),
     "psycopg2": ("client/aio/sql/drivers.py",),
     "sqlalchemy": ("client/aio/sql/drivers.py", "client/aio/sql/sessions.py"),
-    "obstore": ("client/backup/s3/objects.py",),
+    "obstore": ("client/s3/objects.py",),
     "aiokafka": ("client/mirror/kafka_",),
     "zmq": ("client/bridges/zeromq/sockets.py",),
     "confluent_kafka": (
@@ -86,7 +86,12 @@ THIRD_PARTY = {
     ),
     "fastavro": ("client/schemas/avro.py",),
     "matplotlib": ("chaos/report/picture.py",),
-    "pyarrow": ("client/util/arrow", "client/schemas/arrow_types.py", "client/schemas/columns.py"),
+    "pyarrow": (
+        "client/util/arrow",
+        "client/archive/parquet.py",
+        "client/schemas/arrow_types.py",
+        "client/schemas/columns.py",
+    ),
     "pydantic": ("client/codecs.py",),
     "pytest": ("client/testing/plugin.py",),
     "shtab": ("client/cli/commands/completion.py",),

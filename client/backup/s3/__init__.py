@@ -1,1 +1,1 @@
-"""Backups in an S3 bucket. Only `settings` works without the extra `s3`."""
+"""Backups in an S3 bucket. They need the extra `s3`."""

@@ -6,9 +6,10 @@ from contextlib import contextmanager
 from posixpath import dirname
 
 from quorumlog.backup.s3.lease import REQUEST_SECONDS, Lease
-from quorumlog.backup.s3.objects import Objects
-from quorumlog.backup.s3.settings import BucketUrl
-from quorumlog.backup.store import DATA, StoreError, check_usable
+from quorumlog.backup.store import DATA, check_usable
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.objects import Objects
+from quorumlog.s3.settings import BucketUrl
 
 DELETES_PER_RENEWAL = 100
 

@@ -5,8 +5,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from quorumlog.backup.s3.objects import Object, Objects
-from quorumlog.backup.store import StoreError
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.objects import Object, Objects
 from quorumlog.util.clock import monotonic
 
 LEASE_SECONDS = 60.0

@@ -15,7 +15,6 @@ from quorumlog.backup.listing import list_backups
 from quorumlog.backup.mqtt import Keeping
 from quorumlog.backup.remote import OnProgress, Remote
 from quorumlog.backup.restore import RestoreRun, verify
-from quorumlog.backup.s3.settings import BucketUrl, parse_url
 from quorumlog.backup.selection import ALL_QUEUES, Selection
 from quorumlog.backup.store import BackupError
 from quorumlog.backup.upkeep import prune
@@ -39,6 +38,8 @@ from quorumlog.proto.client_pb2 import LastBackup, Queue
 from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, check_topic_name
 from quorumlog.proto.paths import is_remote, path_argument
 from quorumlog.proto.text import printable, size
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.settings import BucketUrl, parse_url
 from quorumlog.util.clock import wall_ms
 
 RECORDING_LEVEL = 10
@@ -185,7 +186,7 @@ def run_create(arguments: argparse.Namespace) -> int:
         run, created = asyncio.run(create())
         try:
             run.notes += [f"warning: {one}" for one in prune(folder, arguments.keep, run.in_use)]
-        except BackupError as error:
+        except (BackupError, StoreError) as error:
             for line in (*run.notes, f"backup {created.number} is complete, but old files are left"):
                 error.add_note(line)
             raise
@@ -200,7 +201,7 @@ def _save_rotation(folder: Folder, run: BackupRun) -> None:
         return
     try:
         folder.save_rotation(run.rotation)
-    except (BackupError, OSError) as error:
+    except (BackupError, StoreError, OSError) as error:
         run.notes.append(f"warning: the next run will verify the same files again: {error}")
 
 

@@ -509,18 +509,8 @@ class Chunk:
         Those are the records from offset `position` up to the cursor's stop offset.
         """
         cursor = self.cursor
-        try:
-            columns = with_plain_headers(open_batch(batch, LIMITS))
-            offsets = offsets_of(batch, LIMITS)
-        except BatchInvalid as error:
-            cls = BatchCorrupt if kind_of(error.code).retriable else Fatal
-            raise cls(
-                f"{cursor.tp}: the batch at offset {batch.base_offset} cannot be read: {error.message}",
-                hint=error.hint or "read it from another replica; run quorumlog doctor on the node that leads",
-                code=kind_of(error.code).name,
-            ) from error
-        except CodecUnavailable as error:
-            raise Fatal(f"{cursor.tp}: {error}", hint=error.hint) from error
+        columns, offsets = read_batch(cursor.tp, batch)
+        columns = with_plain_headers(columns)
         if not self.valid:  # opening takes long enough for another thread to seek
             return columns, offsets, 0, 0
         first, last = bisect_left(offsets, position), len(offsets)
@@ -545,3 +535,18 @@ class Chunk:
         self._opened.clear()
         self.batches.clear()
         self.cursor.unreadable = True
+
+
+def read_batch(tp: TopicPartition, batch: pb.RecordBatch) -> tuple[RecordColumns, Sequence[int]]:
+    """Verify a fetched batch, and return its records and their offsets. Raises QuorumlogError."""
+    try:
+        return open_batch(batch, LIMITS), offsets_of(batch, LIMITS)
+    except BatchInvalid as error:
+        cls = BatchCorrupt if kind_of(error.code).retriable else Fatal
+        raise cls(
+            f"{tp}: the batch at offset {batch.base_offset} cannot be read: {error.message}",
+            hint=error.hint or "read it from another replica; run quorumlog doctor on the node that leads",
+            code=kind_of(error.code).name,
+        ) from error
+    except CodecUnavailable as error:
+        raise Fatal(f"{tp}: {error}", hint=error.hint) from error

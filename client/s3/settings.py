@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from quorumlog.backup.store import StoreError
+from quorumlog.s3.errors import StoreError
 
 _URL = re.compile(r"(?i:s3)://([A-Za-z0-9][A-Za-z0-9._-]{0,254})(?:/([^?#\\]*))?")
 _ENDPOINT = re.compile(r"https?://(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?(?:/[\w./-]*)?", re.ASCII)

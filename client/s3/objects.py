@@ -5,18 +5,23 @@ import random
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from obstore.exceptions import AlreadyExistsError, BaseError, PreconditionError
 from obstore.store import S3Store
 
-from quorumlog.backup.s3.failures import explain, is_transient
-from quorumlog.backup.s3.settings import BucketUrl, allows_http, check_environment
-from quorumlog.backup.store import StoreError
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.failures import explain, is_transient
+from quorumlog.s3.settings import BucketUrl, allows_http, check_environment
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic, sleep
 
+if TYPE_CHECKING:
+    from obstore import SuffixRange
+
 ATTEMPTS_MIN = 3
+PAGE_OBJECTS = 1000
+"""What S3 lists in one response."""
 _T = TypeVar("_T")
 
 
@@ -66,6 +71,41 @@ class Objects:
         return self._request(
             "list", "", lambda: {one["path"]: one["size"] for page in self._paged.list(prefix) for one in page}
         )
+
+    def folders(self, prefix: str) -> list[str]:
+        """The paths of the folders directly under a prefix."""
+        found = self._request("list", prefix, lambda: self._paged.list_with_delimiter(prefix or None))
+        return list(found["common_prefixes"])
+
+    def page(self, prefix: str, after: str | None) -> list[str]:
+        """The first PAGE_OBJECTS paths under a prefix that sort after the path `after`."""
+
+        def attempt() -> list[str]:
+            for page in self._store.list(prefix, offset=after, chunk_size=PAGE_OBJECTS):
+                return [one["path"] for one in page]
+            return []
+
+        return self._request("list", prefix, attempt)
+
+    def get_range(self, path: str, wanted: "tuple[int, int] | SuffixRange") -> Object | None:
+        """Read from a start up to an end, or `{"suffix": bytes}` at the end. None if the object is missing."""
+
+        def attempt() -> Object | None:
+            try:
+                result = self._store.get(path, options={"range": wanted})
+            except FileNotFoundError:
+                return None
+            except BaseError as error:
+                # Stores refuse in various ways a range that an object is too short for.
+                start = wanted[0] if isinstance(wanted, tuple) else 0
+                found = None if is_transient(str(error)) else self.get(path, 0)
+                if found is None or found.size > start:
+                    raise
+                return found
+            meta = result.meta
+            return Object(meta["size"], bytes(result.bytes()), meta["e_tag"] or "", meta["last_modified"])
+
+        return self._request("read", path, attempt)
 
     def get(self, path: str, limit: int) -> Object | None:
         """None if it is missing. One that exceeds `limit` comes without data."""
@@ -120,5 +160,7 @@ class Objects:
             patient = monotonic() < deadline and "RequestTimeTooSkewed" not in text  # waiting corrects no clock
             if not (is_transient(text) and (patient or failures < ATTEMPTS_MIN)):
                 cause, hint = explain(text)
-                raise StoreError(f"cannot {action} {self.url}{path and '/'}{path}: {cause}", hint=hint)
+                failure = StoreError(f"cannot {action} {self.url}{path and '/'}{path}: {cause}", hint=hint)
+                failure.transient = is_transient(text)
+                raise failure
             sleep(full_jitter(failures, self._rng, base=0.1, cap=2.0))

@@ -3,7 +3,7 @@
 import os
 import re
 
-from quorumlog.backup.s3.settings import without_secrets
+from quorumlog.s3.settings import without_secrets
 
 _CODE = re.compile(r"(?:<Code>|\(code: )(\w{1,64})[<)]")  # the second form is for one key of a bulk delete
 _STATUS = re.compile(r"status code: (\d{3})")
@@ -25,10 +25,10 @@ _CAUSES = {
     "ExpiredToken": ("the credentials have expired", "renew them, then run the command again"),
     "AccessDenied": (
         "access is denied",
-        "check the bucket's name; allow s3:ListBucket, s3:GetObject and, for create, s3:PutObject and s3:DeleteObject",
+        "check the bucket's name; allow s3:ListBucket, s3:GetObject and, to write, s3:PutObject and s3:DeleteObject",
     ),
     "RequestTimeTooSkewed": ("this machine's clock is wrong", "set the clock"),
-    "InvalidObjectState": ("the file is archived", "move the backup to a storage class that can be read at once"),
+    "InvalidObjectState": ("the file is in cold storage", "move the files to a storage class that can be read at once"),
     "NotImplemented": ("the store lacks a feature, such as conditional writes", "update it, or use a local folder"),
     "AuthorizationHeaderMalformed": _WRONG_REGION,
     "PermanentRedirect": _WRONG_REGION,

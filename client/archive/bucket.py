@@ -1,0 +1,58 @@
+"""An archive in an S3 bucket."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from posixpath import basename
+
+from quorumlog.archive.store import Page, Tail
+from quorumlog.errors import ArchiveError, ArchiveUnavailable
+from quorumlog.s3 import objects
+from quorumlog.s3.errors import StoreError
+from quorumlog.s3.settings import BucketUrl
+
+
+class BucketStore:
+    """A `Store`. `timeout` is as in `Objects`."""
+
+    def __init__(self, url: BucketUrl, timeout: float) -> None:
+        self.location = str(url)
+        with _as_archive_errors():
+            self._objects = objects.Objects(url, timeout)
+
+    def folders(self, folder: str) -> list[str]:
+        with _as_archive_errors():
+            return sorted(map(basename, self._objects.folders(folder)))
+
+    def page(self, folder: str, after: str = "") -> Page:
+        with _as_archive_errors():
+            paths = self._objects.page(folder, f"{folder}/{after}" if after else None)
+        names = [basename(path) for path in paths if path != folder]  # consoles mark a folder with an empty object
+        return Page(names, is_last=len(paths) < objects.PAGE_OBJECTS)
+
+    def read(self, path: str, start: int, end: int) -> bytes | None:
+        with _as_archive_errors():
+            found = self._objects.get_range(path, (start, end))
+        return None if found is None else found.data
+
+    def read_tail(self, path: str, size_bytes: int) -> Tail | None:
+        with _as_archive_errors():
+            found = self._objects.get_range(path, {"suffix": size_bytes})
+        return None if found is None else Tail(found.size, found.data)
+
+    def put_if_absent(self, path: str, data: bytes) -> bool:
+        with _as_archive_errors():
+            return self._objects.put_if(path, data, None)
+
+    def delete(self, paths: Sequence[str]) -> None:
+        if paths:
+            with _as_archive_errors():
+                self._objects.delete(paths)
+
+
+@contextmanager
+def _as_archive_errors() -> Iterator[None]:
+    try:
+        yield
+    except StoreError as error:
+        kind = ArchiveUnavailable if error.transient else ArchiveError
+        raise kind(error.message, hint=error.hint) from None

@@ -1,0 +1,210 @@
+"""The files of one partition. Each is named by the offset at which the one before it ends, and the first is named 0.
+
+Invariants:
+
+- A file is created only if its name is free, and never changes. So competing writers extend the same chain.
+- Expiry first stores a mark with the name of the oldest file that stays, and never deletes the newest file.
+- A file named below the highest mark is not part of the chain, even if a frozen writer has created it again.
+- From that mark, or from 0 without one, every file's end names the next file. If not, a file is missing.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import NamedTuple
+
+from quorumlog.archive import names
+from quorumlog.archive.footer import damaged
+from quorumlog.archive.names import ChainId
+from quorumlog.archive.reading import ArchiveFile, open_file
+from quorumlog.archive.store import Page, Store, all_names
+from quorumlog.archive.writing import NewFile
+from quorumlog.errors import ArchiveDamaged
+
+OFFSET_MAX = 2**63 - 1
+
+
+class Listing(NamedTuple):
+    """All files of a partition, by the offsets in their names, in ascending order."""
+
+    first: int
+    """The name that the chain's oldest file must have: the highest expiry mark, or 0."""
+    files: list[int]
+    """The files from `first` on."""
+    expired: list[int]
+    """Files below `first`, which an interrupted expiry or a frozen writer has left. `Chain.expire` deletes them."""
+    marks: list[int]
+
+
+class Chain:
+    """One partition's files in a store. It keeps no state, so threads may share it.
+
+    Methods block. They raise ArchiveDamaged for a damaged or missing file that they need, and what the store raises.
+    """
+
+    def __init__(self, store: Store, chain_id: ChainId, partition: int) -> None:
+        self.id = chain_id
+        self.partition = partition
+        self._store = store
+        self._folder = f"{chain_id.folder}/{partition}"
+
+    def path(self, name_offset: int) -> str:
+        """Return the path of a file in the store."""
+        return f"{self._folder}/{names.file_name(name_offset)}"
+
+    def open(self, name_offset: int) -> ArchiveFile | None:
+        """Read the footer of the file with this name; None if there is none."""
+        file = open_file(self._store, self.path(name_offset))
+        if file is not None:
+            footer = file.footer
+            if (footer.chain, footer.partition, footer.name_offset) != (self.id.name, self.partition, name_offset):
+                own_path = f"{footer.chain}/{footer.partition}/{names.file_name(footer.name_offset)}"
+                raise damaged(file.where, f"it holds the content of {own_path}")
+        return file
+
+    # -- finding files
+
+    def listing(self) -> Listing:
+        """List all files, without reading any."""
+        found = all_names(self._store, self._folder)
+        marks = _marks(found)
+        first = max(marks, default=0)
+        offsets = names.name_offsets(found)
+        expired_count = bisect_left(offsets, first)
+        return Listing(first, offsets[expired_count:], offsets[:expired_count], marks)
+
+    def newest(self, known: int | None = None) -> ArchiveFile | None:
+        """Return the file at the chain's end; None if the chain has not begun.
+
+        With `known`, the name of any file that the chain has had, only later names are listed.
+        """
+        while True:
+            page = self._page_from(known)
+            name_offset = self._last_name(OFFSET_MAX, page)
+            first = max(_marks(page.names), default=0)
+            if name_offset is not None and name_offset >= first:
+                if (file := self.open(name_offset)) is not None:
+                    return file
+            elif known or first:
+                # A listing that ran beside a write and an expiry can miss both files, so look once more.
+                if self._page_from(known) == page:
+                    raise self.missing(known or first)
+            else:
+                return None
+
+    def oldest(self) -> ArchiveFile | None:
+        """Return the oldest file that has not expired; None if the chain has not begun."""
+        return self.locate(0)
+
+    def locate(self, offset: int) -> ArchiveFile | None:
+        """Return the first file that ends after `offset`; None if the chain ends at or before it.
+
+        The file starts after `offset` if that has expired, precedes the chain, or lies in an accepted gap.
+        """
+        page = self._page_from(None)
+        first = max(_marks(page.names), default=0)
+        name_offset = max(first, self._last_name(offset, page) or 0)
+        return next((file for file in self.walk(name_offset) if file.footer.end > offset), None)
+
+    def walk(self, name_offset: int) -> Iterator[ArchiveFile]:
+        """Yield the files from this name to the chain's end, leaving out those that have expired meanwhile."""
+        while (file := self.follow(name_offset)) is not None:
+            yield file
+            name_offset = file.footer.end
+
+    def follow(self, name_offset: int) -> ArchiveFile | None:
+        """Return the file with this name, or the oldest if it has expired. None if the chain ends at this offset."""
+        while (file := self.open(name_offset)) is None:
+            # In this order: if expiry deletes the file after the listing, its mark is there already.
+            has_later = bool(names.name_offsets(self._page_from(name_offset).names))
+            first = max(_marks(self._page_from(None).names), default=0)
+            if first > name_offset:
+                name_offset = first
+            elif not has_later and (first == 0 or first < name_offset):
+                return None
+            elif (file := self.open(name_offset)) is not None:  # it was written just now
+                return file
+            elif max(_marks(self._page_from(None).names), default=0) == first:
+                raise self.missing(name_offset)
+        return file
+
+    def missing(self, name_offset: int) -> ArchiveDamaged:
+        """Return the error for a file that the chain needs."""
+        later = names.name_offsets(self._page_from(name_offset + 1).names)
+        hint = "put it back from a copy, or from the bucket's versions"
+        if later:
+            hint += f"; the next file begins at offset {later[0]}"
+        return ArchiveDamaged(f"{self._store.location}/{self.path(name_offset)} is missing", hint=hint)
+
+    def _page_from(self, name_offset: int | None) -> Page:
+        """List from this name on, or from the folder's beginning, where the marks are."""
+        return self._store.page(self._folder, names.file_name(name_offset - 1) if name_offset else "")
+
+    def _last_name(self, limit: int, page: Page) -> int | None:
+        """Return the highest name up to `limit`, on `page` or after it. Takes a logarithmic number of pages."""
+        offsets = names.name_offsets(page.names)
+        while not offsets and not page.is_last:
+            page = self._store.page(self._folder, page.names[-1])
+            offsets = names.name_offsets(page.names)
+        if not offsets or offsets[0] > limit:
+            return None
+        page_span = offsets[-1] - offsets[0] + 1
+        stride = page_span
+        while True:
+            best = offsets[bisect_right(offsets, limit) - 1]
+            if page.is_last or offsets[-1] >= limit:
+                return best
+            # Jump ahead, twice as far each time. Where there is nothing, lower the limit and jump less far.
+            stride *= 2
+            while True:
+                probe = best + 1 if limit - best <= page_span else best + min(stride, (limit - best + 1) // 2)
+                page = self._page_from(probe)
+                offsets = names.name_offsets(page.names)
+                if offsets and offsets[0] <= limit:
+                    break
+                limit = probe - 1
+                if limit == best:
+                    return best
+
+    # -- changing it
+
+    def append(self, file: NewFile) -> bool:
+        """Store a file. Return True if it is now the chain's durable end, so that the log may be trimmed up to there.
+
+        After False, another writer was faster: go on from `newest`. After an error, the same file may be given again.
+        """
+        name_offset = file.footer.name_offset
+        if not self._store.put_if_absent(self.path(name_offset), file.data):
+            return False
+        # The name was also free if it has expired while this writer was frozen. Then there are later files.
+        return not names.name_offsets(self._page_from(name_offset + 1).names)
+
+    def expire(self, appended_before_ms: int) -> int:
+        """Delete the oldest files, as far as all their records were appended before that time. Return how many.
+
+        The newest file stays. Files that an earlier expiry has left, or a frozen writer has created again, go too.
+        """
+        listing = self.listing()
+
+        def is_kept(name_offset: int) -> bool:
+            file = self.open(name_offset)  # None if another archiver has just expired it
+            return file is not None and file.footer.append_time_ms >= appended_before_ms
+
+        candidates = listing.files[:-1]
+        due = 0 if not candidates or is_kept(candidates[0]) else bisect_left(candidates, True, 1, key=is_kept)
+        first = listing.first
+        if due:
+            last_due = self.open(candidates[due - 1])
+            if last_due is None:
+                return 0
+            # Not the next name in the listing: if the file after it is missing, that must stay visible.
+            first = last_due.footer.end
+            self._store.put_if_absent(f"{self._folder}/{names.expiry_mark_name(first)}", b"")
+        files = [self.path(name_offset) for name_offset in listing.expired + candidates[:due]]
+        old_marks = [f"{self._folder}/{names.expiry_mark_name(mark)}" for mark in listing.marks if mark < first]
+        self._store.delete(files + old_marks)
+        return len(files)
+
+
+def _marks(sorted_names: list[str]) -> list[int]:
+    return names.expiry_marks(takewhile(lambda name: name < "0", sorted_names))

@@ -1,0 +1,142 @@
+"""An archive in a folder of a local or mounted disk."""
+
+import errno
+import os
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from quorumlog.archive.store import Page, Tail
+from quorumlog.errors import ArchiveError, ArchiveUnavailable
+
+TEMPORARY_FOLDER = ".~temporary"
+"""Holds the files that are being written. No topic can have this name."""
+
+_LASTING_ERRORS = {
+    errno.EACCES: "check the folder's owner and permissions",
+    errno.EPERM: "check the folder's permissions, and that its file system has hard links",
+    errno.EOPNOTSUPP: "use a file system that has hard links, or S3",
+    errno.EXDEV: "keep the whole archive on one file system",
+    errno.EROFS: "mount the file system for writing",
+    errno.ENOTDIR: "name a folder",
+    errno.EEXIST: "name a folder",
+    errno.EISDIR: "move that folder away",
+    errno.ENAMETOOLONG: "choose a shorter path",
+}
+"""The errors that waiting does not cure, each with its fix."""
+
+
+class DiskStore:
+    """A `Store`. A file is written under a temporary name, synced, and then given its name by a hard link.
+
+    A writer locks its temporary file. So one without a lock was left by a killed writer, and the next write removes it.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.location = str(root)
+        self._root = root
+        self._synced_folders: set[Path] = set()
+        """Folders whose own entry, and those of their parents, are known to be durable."""
+
+    def folders(self, folder: str) -> list[str]:
+        with self._explained("list", folder), suppress(FileNotFoundError), os.scandir(self._root / folder) as entries:
+            return sorted(entry.name for entry in entries if entry.is_dir())
+        return []
+
+    def page(self, folder: str, after: str = "") -> Page:
+        """A folder cannot be listed from a name, so the first page has everything."""
+        with self._explained("list", folder), suppress(FileNotFoundError):
+            return Page(sorted([name for name in os.listdir(self._root / folder) if name > after]), is_last=True)
+        return Page([], is_last=True)
+
+    def read(self, path: str, start: int, end: int) -> bytes | None:
+        with self._explained("read", path), suppress(FileNotFoundError), (self._root / path).open("rb") as file:
+            file.seek(start)
+            return file.read(end - start)
+        return None
+
+    def read_tail(self, path: str, size_bytes: int) -> Tail | None:
+        with self._explained("read", path), suppress(FileNotFoundError), (self._root / path).open("rb") as file:
+            file_bytes = file.seek(0, os.SEEK_END)
+            file.seek(max(0, file_bytes - size_bytes))
+            return Tail(file_bytes, file.read())
+        return None
+
+    def put_if_absent(self, path: str, data: bytes) -> bool:
+        target = self._root / path
+        with self._explained("write", path):
+            self._make_folder(target.parent)
+            self._remove_abandoned()
+            with self._temporary_file(data) as temporary:
+                try:
+                    os.link(temporary, target)
+                    is_stored = True
+                except FileExistsError:
+                    is_stored = self.read(path, 0, len(data) + 1) == data
+            # Also after losing: the caller will rely on the winner's file, and the winner may not have synced yet.
+            _sync(target.parent)
+        return is_stored
+
+    def delete(self, paths: Sequence[str]) -> None:
+        for path in paths:
+            with self._explained("delete", path):
+                (self._root / path).unlink(missing_ok=True)
+
+    def _make_folder(self, folder: Path) -> None:
+        if folder in self._synced_folders and folder.is_dir():
+            return
+        # Below the root, a folder that exists may come from a writer that was killed before its sync.
+        if self._root not in folder.parents and folder.is_dir():
+            return
+        self._make_folder(folder.parent)
+        folder.mkdir(exist_ok=True)
+        _sync(folder.parent)
+        self._synced_folders.add(folder)
+
+    @contextmanager
+    def _temporary_file(self, data: bytes) -> Iterator[Path]:
+        import fcntl  # readers also run on Windows
+
+        while True:
+            path = self._root / TEMPORARY_FOLDER / secrets.token_hex(16)
+            with path.open("xb") as file:
+                try:
+                    fcntl.flock(file, fcntl.LOCK_EX)
+                    if not path.exists():  # another writer took it for abandoned, just before the lock
+                        continue
+                    file.write(data)
+                    file.flush()
+                    os.fsync(file.fileno())
+                    yield path
+                    return
+                finally:
+                    path.unlink(missing_ok=True)
+
+    def _remove_abandoned(self) -> None:
+        import fcntl
+
+        folder = self._root / TEMPORARY_FOLDER
+        folder.mkdir(exist_ok=True)
+        for path in folder.iterdir():
+            with suppress(BlockingIOError, FileNotFoundError, PermissionError), path.open("r+b") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                path.unlink()
+
+    @contextmanager
+    def _explained(self, action: str, path: str) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            message = f"cannot {action} {self._root / path}: {error.strerror}"
+            if error.errno in _LASTING_ERRORS:
+                raise ArchiveError(message, hint=_LASTING_ERRORS[error.errno]) from None
+            raise ArchiveUnavailable(message, hint="check the disk, and its free space") from None
+
+
+def _sync(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,89 @@
+"""What an archive's file says of itself, as JSON in Parquet's key-value metadata."""
+
+import json
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from quorumlog.errors import ArchiveDamaged, ArchiveError
+
+FORMAT_VERSION = 1
+NO_TIMESTAMP = -(2**63)
+"""The largest timestamp of no records."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowGroup:
+    """One row group of a file, which is what a reader downloads at once. It has at least one record."""
+
+    end: int
+    """The offset after its last record."""
+    min_timestamp_ms: int
+    max_timestamp_ms: int
+    size_bytes: int
+    """About how much memory its records take."""
+
+
+@dataclass(frozen=True, slots=True)
+class Footer:
+    """A file holds every committed record from `start` up to `end`. It may have none, as offsets have holes.
+
+    `name_offset <= start <= end`, and `name_offset < end`. Times are milliseconds since 1970.
+    """
+
+    chain: str
+    """`ChainId.name`. With `partition` and `name_offset` it exposes a file that was copied to a wrong place."""
+    partition: int
+    name_offset: int
+    """The offset in the file's name: the `end` of its predecessor, or 0 for a chain's first file."""
+    start: int
+    """Exceeds `name_offset` only in a chain's first file, and after an accepted gap."""
+    end: int
+    """The next offset to archive, and the name of the next file."""
+    leader_epoch: int | None
+    """Of the offset before `end`. None if the file only records a gap."""
+    append_time_ms: int
+    """The latest append time in the chain up to `end`. Trimming and expiry count from it."""
+    chain_max_timestamp_ms: int
+    """The largest record timestamp in the chain up to `end`. It never falls, so a seek by time can bisect the files."""
+    records: int
+    row_groups: tuple[RowGroup, ...]
+
+    @property
+    def gap(self) -> range:
+        """The offsets before `start` that were lost, as an operator has accepted. Empty for most files."""
+        return range(self.name_offset, self.start) if self.name_offset else range(0)
+
+    def to_json(self) -> str:
+        return json.dumps({"version": FORMAT_VERSION, **asdict(self)}, separators=(",", ":"))
+
+
+def parse_footer(text: bytes, where: str) -> Footer:
+    """The reverse of `Footer.to_json`. `where` names the file in errors."""
+    fields = parse_versioned(text, where)
+    try:
+        row_groups = tuple(RowGroup(**group) for group in fields.pop("row_groups"))
+        return Footer(**fields, row_groups=row_groups)
+    except (KeyError, TypeError):
+        raise damaged(where, "its footer has the wrong fields") from None
+
+
+def parse_versioned(text: bytes, where: str) -> dict[str, Any]:
+    """Return the other fields of a JSON object whose `version` this release can read."""
+    try:
+        fields = json.loads(text)
+    except (ValueError, RecursionError):
+        raise damaged(where, "its description is not JSON") from None
+    version = fields.pop("version", None) if isinstance(fields, dict) else None
+    if not isinstance(version, int) or version < 1:
+        raise damaged(where, "it has no format version")
+    if version > FORMAT_VERSION:
+        raise ArchiveError(
+            f"{where} has archive format {version}, and this release reads only up to {FORMAT_VERSION}",
+            hint="upgrade quorumlog on this machine",
+        )
+    return dict(fields)
+
+
+def damaged(where: str, cause: str) -> ArchiveDamaged:
+    """Return the error for a file that cannot be trusted."""
+    return ArchiveDamaged(f"{where} is damaged: {cause}", hint="put it back from a copy, or from the bucket's versions")

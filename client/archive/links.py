@@ -1,0 +1,61 @@
+"""How a topic's chains relate to older ones, after a restore, a promotion, or a topic that was created again."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from zlib import crc32
+
+from quorumlog.archive.footer import FORMAT_VERSION, damaged, parse_versioned
+from quorumlog.archive.names import ChainId, parse_chain_id
+from quorumlog.archive.store import Store
+
+_FILE_NAME = "_link.json"
+"""The underscore hides it from query engines."""
+_FILE_BYTES_MAX = 4 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """An operator's decision about a new life of a topic. `Link(None)` says that it is unrelated to all older ones.
+
+    Otherwise, a partition's records below `offsets[partition]` are read from `continues`, and its own first file starts
+    at that offset. What the older chain holds from there on is not part of this topic. A partition that `offsets` lacks
+    takes nothing from the older chain.
+    """
+
+    continues: ChainId | None
+    offsets: Mapping[int, int] = field(default_factory=dict)
+
+
+def write_link(store: Store, chain: ChainId, link: Link) -> bool:
+    """Store the link of `chain`, before its first file. Return False if it has another link, which then stays."""
+    older = link.continues
+    fields = {
+        "continues": None if older is None else older.folder,
+        "offsets": {str(partition): offset for partition, offset in link.offsets.items()},
+    }
+    text = json.dumps({"version": FORMAT_VERSION, **fields, "crc": _crc(fields)}, sort_keys=True)
+    return store.put_if_absent(f"{chain.folder}/{_FILE_NAME}", text.encode() + b"\n")
+
+
+def read_link(store: Store, chain: ChainId) -> Link | None:
+    """Return the link of `chain`; None if it has none, like a topic's first life. Raises ArchiveDamaged."""
+    path = f"{chain.folder}/{_FILE_NAME}"
+    where = f"{store.location}/{path}"
+    text = store.read(path, 0, _FILE_BYTES_MAX)
+    if text is None:
+        return None
+    fields = parse_versioned(text, where)
+    if fields.pop("crc", None) != _crc(fields):
+        raise damaged(where, "it does not match its checksum")
+    if fields["continues"] is None:
+        return Link(None)
+    topic, _, name = fields["continues"].partition("/")
+    older = parse_chain_id(topic, name)
+    if older is None or topic in ("", ".", ".."):
+        raise damaged(where, "it names no chain")
+    return Link(older, {int(partition): offset for partition, offset in fields["offsets"].items()})
+
+
+def _crc(fields: Mapping[str, object]) -> int:
+    return crc32(json.dumps(fields, sort_keys=True, separators=(",", ":")).encode())

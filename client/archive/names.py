@@ -1,0 +1,76 @@
+"""The paths in an archive: `TOPIC/TOPIC_ID-CREATED/PARTITION/START.parquet`."""
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from quorumlog.archive.store import Store
+
+_CHAIN_FOLDER = re.compile(r"((?:[0-9a-f]{2})+)-(0|[1-9][0-9]{0,18})")
+_FILE = re.compile(r"[0-9]{20}\.parquet")
+_EXPIRY_MARK = re.compile(r"\.expired-([0-9]{20})")
+"""The dot sorts it before the files, and hides it from query engines."""
+
+
+class ChainId(NamedTuple):
+    """One life of a topic, whose partitions each have a chain of files.
+
+    A topic that is created again gets another `topic_id`. A full restore keeps that, but changes `created_ms`.
+    """
+
+    topic: str
+    topic_id: bytes
+    created_ms: int
+    """When the topic was created, in milliseconds since 1970."""
+
+    @property
+    def name(self) -> str:
+        """`TOPIC_ID-CREATED`, by which an operator tells the chains of a topic apart."""
+        return f"{self.topic_id.hex()}-{self.created_ms}"
+
+    @property
+    def folder(self) -> str:
+        """The path of the folder that holds its partitions."""
+        return f"{self.topic}/{self.name}"
+
+
+def parse_chain_id(topic: str, name: str) -> ChainId | None:
+    """The reverse of `ChainId.name`; None for any other text."""
+    match = _CHAIN_FOLDER.fullmatch(name)
+    return None if match is None else ChainId(topic, bytes.fromhex(match[1]), int(match[2]))
+
+
+def list_topics(store: Store) -> list[str]:
+    """Return the names of the folders that may hold a topic. Those of other programs have no `list_chains`."""
+    return [name for name in store.folders("") if not name.startswith(".~")]
+
+
+def list_chains(store: Store, topic: str) -> list[ChainId]:
+    """Return the lives of a topic that the archive knows, oldest first."""
+    found = [parse_chain_id(topic, name) for name in store.folders(topic)]
+    return sorted(filter(None, found), key=lambda chain: chain.created_ms)
+
+
+def list_partitions(store: Store, chain: ChainId) -> list[int]:
+    """Return the partitions that have files, in ascending order."""
+    return sorted(int(name) for name in store.folders(chain.folder) if name.isascii() and name.isdecimal())
+
+
+def file_name(name_offset: int) -> str:
+    """Return the name of the file whose predecessor ends at `name_offset`. Names sort as their offsets do."""
+    return f"{name_offset:020}.parquet"
+
+
+def name_offsets(names: Iterable[str]) -> list[int]:
+    """Return the offsets of those names that `file_name` has made."""
+    return [int(name[:20]) for name in filter(_FILE.fullmatch, names)]
+
+
+def expiry_mark_name(offset: int) -> str:
+    """Return the name of the empty file which says that all files named below `offset` have expired."""
+    return f".expired-{offset:020}"
+
+
+def expiry_marks(names: Iterable[str]) -> list[int]:
+    """Return the offsets of those names that `expiry_mark_name` has made."""
+    return [int(match[1]) for match in map(_EXPIRY_MARK.fullmatch, names) if match is not None]

@@ -1,0 +1,176 @@
+"""Converts between records and the bytes of a Parquet file. The archive's only user of pyarrow.
+
+Parquet's own checksums leave out page headers and the file's metadata. So a file also has a CRC-32 of each row group
+and one of its metadata, which together cover every byte. They stand in the metadata, as eight hex digits each.
+"""
+
+import io
+from collections.abc import Sequence
+from itertools import accumulate, chain, pairwise
+from typing import Any, NamedTuple
+from zlib import crc32
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from quorumlog.archive.footer import Footer, damaged, parse_footer
+from quorumlog.archive.rows import Rows
+from quorumlog.proto.batch import RecordColumns, RecordHeaders
+from quorumlog.records import TopicPartition
+from quorumlog.util.arrow import record_schema
+
+TRAILER_BYTES = 8
+"""A file ends with the size of its metadata, and the magic."""
+
+_MAGIC = b"PAR1"
+_FOOTER_KEY = b"quorumlog.archive"
+_CHECKSUMS_KEY = b"quorumlog.checksums"
+_CRC_DIGITS = 8
+_BLANK_CRC = b"0" * _CRC_DIGITS
+_SCHEMA = record_schema()
+_READ_COLUMNS = ["offset", "timestamp", "key", "value", "headers", "leader_epoch"]
+
+
+class Extent(NamedTuple):
+    """The bytes of one row group in its file, and their checksum."""
+
+    start: int
+    end: int
+    crc: int
+
+
+class Encoder:
+    """Builds one file in memory, a row group at a time."""
+
+    def __init__(self, tp: TopicPartition) -> None:
+        self._tp = tp
+        self._sink = pa.BufferOutputStream()
+        self._writer = pq.ParquetWriter(
+            self._sink,
+            _SCHEMA,
+            compression="zstd",
+            use_dictionary=["topic", "partition", "leader_epoch", "headers.list.element.name"],
+            column_encoding={"offset": "DELTA_BINARY_PACKED"},
+            write_statistics=["partition", "offset", "timestamp"],
+            write_page_checksum=True,
+        )
+
+    def add_row_group(self, rows: Rows) -> None:
+        count = len(rows.offsets)
+        columns = [
+            pa.repeat(pa.scalar(self._tp.topic, pa.string()), count),
+            pa.repeat(pa.scalar(self._tp.partition, pa.int32()), count),
+            pa.array(rows.offsets, pa.int64()),
+            pa.array(rows.columns.timestamps_ms, pa.int64()).cast(_SCHEMA.field("timestamp").type),
+            pa.array(rows.columns.keys, pa.binary()),
+            pa.array(rows.columns.values, pa.binary()),
+            _encode_headers(rows.columns.headers),
+            pa.array(rows.leader_epochs, pa.int64()),
+        ]
+        self._writer.write_table(pa.Table.from_arrays(columns, schema=_SCHEMA), row_group_size=count)
+
+    def finish(self, footer: Footer) -> bytes:
+        """Return the file."""
+        blank = _BLANK_CRC * (len(footer.row_groups) + 1)
+        self._writer.add_key_value_metadata({_FOOTER_KEY: footer.to_json(), _CHECKSUMS_KEY: blank})
+        self._writer.close()
+        file = memoryview(self._sink.getvalue()).cast("B")
+        body_bytes = len(file) - metadata_size(bytes(file[-TRAILER_BYTES:]), "a new file")
+        metadata = bytes(file[body_bytes:])
+        bounds = _row_group_bounds(_parse(metadata), body_bytes)
+        checksums = b"".join(b"%08x" % crc32(file[start:end]) for start, end in bounds)
+        before, _, after = metadata.rpartition(blank)
+        own_crc = b"%08x" % crc32(before + checksums + _BLANK_CRC + after)
+        return b"".join([file[:body_bytes], before, checksums, own_crc, after])
+
+
+def metadata_size(tail: bytes, where: str) -> int:
+    """Return how many bytes at the end of a file are its metadata and trailer, given at least the trailer."""
+    if len(tail) < TRAILER_BYTES or not tail.endswith(_MAGIC):
+        raise damaged(where, "it does not end as a Parquet file does")
+    return int.from_bytes(tail[-TRAILER_BYTES : -len(_MAGIC)], "little") + TRAILER_BYTES
+
+
+def decode_metadata(metadata: bytes, file_bytes: int, where: str) -> tuple[Footer, list[Extent]]:
+    """Verify the metadata of a file, and return its footer and where its row groups are."""
+    try:
+        parsed = _parse(metadata)
+        entries = parsed.metadata or {}
+    except (pa.ArrowException, OSError, ValueError):
+        raise damaged(where, "its Parquet metadata cannot be read") from None
+    if _FOOTER_KEY not in entries:
+        raise damaged(where, "it has no footer of an archive")
+    footer = parse_footer(entries[_FOOTER_KEY], where)  # first, because a later version may have other checksums
+    checksums = entries.get(_CHECKSUMS_KEY) or _BLANK_CRC
+    before, _, after = metadata.rpartition(checksums)
+    if checksums[-_CRC_DIGITS:] != b"%08x" % crc32(before + checksums[:-_CRC_DIGITS] + _BLANK_CRC + after):
+        raise damaged(where, "its metadata does not match its checksum")
+    crcs = [int(checksums[at : at + _CRC_DIGITS], 16) for at in range(0, len(checksums), _CRC_DIGITS)]
+    bounds = _row_group_bounds(parsed, file_bytes - len(metadata))
+    if any(start >= end for start, end in bounds):
+        raise damaged(where, "it is shorter than its metadata says")
+    return footer, [Extent(start, end, crc) for (start, end), crc in zip(bounds, crcs, strict=False)]
+
+
+def decode_row_group(metadata: bytes, number: int, extent: Extent, data: bytes, where: str) -> Rows:
+    """Verify `data`, the bytes of a row group's extent, and return its records."""
+    if crc32(data) != extent.crc:
+        raise damaged(where, f"bytes {extent.start} to {extent.end} do not match their checksum")
+    file = pq.ParquetFile(_Excerpt(extent.start, data), metadata=_parse(metadata), pre_buffer=False)
+    table = file.read_row_group(number, _READ_COLUMNS, use_threads=False)
+    columns = RecordColumns(
+        values=_to_list(table["value"]),
+        keys=_to_list(table["key"]),
+        timestamps_ms=table["timestamp"].cast(pa.int64()).to_pylist(),
+        headers=_decode_headers(table["headers"].combine_chunks()),
+    )
+    return Rows(table["offset"].to_pylist(), table["leader_epoch"].to_pylist(), columns)
+
+
+def _parse(metadata: bytes) -> Any:
+    return pq.read_metadata(pa.BufferReader(metadata))
+
+
+def _row_group_bounds(parsed: Any, body_bytes: int) -> list[tuple[int, int]]:
+    """Divide all bytes before the metadata among the row groups."""
+    if not parsed.num_row_groups:
+        return []
+    first_columns = [parsed.row_group(number).column(0) for number in range(1, parsed.num_row_groups)]
+    starts = [column.dictionary_page_offset or column.data_page_offset for column in first_columns]
+    return list(pairwise([0, *starts, body_bytes]))
+
+
+def _to_list(column: Any) -> list[Any]:
+    return [None] * len(column) if column.null_count == len(column) else column.to_pylist()
+
+
+def _encode_headers(headers: Sequence[RecordHeaders]) -> Any:
+    pairs = list(chain.from_iterable(headers))
+    names = pa.array([name for name, _ in pairs], pa.string())
+    values = pa.array([value for _, value in pairs], pa.binary())
+    bounds = pa.array(list(accumulate(map(len, headers), initial=0)), pa.int32())
+    return pa.ListArray.from_arrays(bounds, pa.StructArray.from_arrays([names, values], ["name", "value"]))
+
+
+def _decode_headers(column: Any) -> list[RecordHeaders]:
+    flat = column.values
+    if not len(flat):
+        return [()] * len(column)
+    pairs = tuple(zip(flat.field("name").to_pylist(), flat.field("value").to_pylist(), strict=True))
+    return [pairs[start:end] for start, end in pairwise(column.offsets.to_pylist())]
+
+
+class _Excerpt(io.BytesIO):
+    """A file of which only `data`, from position `start` on, can be read."""
+
+    def __init__(self, start: int, data: bytes) -> None:
+        super().__init__(data)
+        self._start = start
+
+    def seek(self, position: int, whence: int = io.SEEK_SET, /) -> int:
+        if whence == io.SEEK_SET:
+            position = max(0, position - self._start)
+        return super().seek(position, whence) + self._start
+
+    def tell(self) -> int:
+        return super().tell() + self._start

@@ -1,0 +1,54 @@
+"""Reads one file of an archive, by ranges."""
+
+from quorumlog.archive.footer import damaged
+from quorumlog.archive.rows import Rows
+from quorumlog.archive.store import Store, Tail
+
+TAIL_BYTES = 32 << 10
+"""The first read of a file. It holds the metadata of all but the largest."""
+_METADATA_BYTES_MAX = 64 << 20
+
+
+class ArchiveFile:
+    """A file whose footer was read and verified. `Chain` opens it. Raises ArchiveDamaged, and what the store raises."""
+
+    def __init__(self, store: Store, path: str, tail: Tail) -> None:
+        from quorumlog.archive import parquet
+
+        self._store = store
+        self.path = path
+        self.where = f"{store.location}/{path}"
+        """Names the file in messages."""
+        self.size_bytes = tail.file_bytes
+        self._content = tail.data if len(tail.data) == tail.file_bytes else None
+        """The whole file, if it is so small that the first read has brought it."""
+        metadata_bytes = parquet.metadata_size(tail.data, self.where)
+        if metadata_bytes > min(tail.file_bytes, _METADATA_BYTES_MAX):
+            raise damaged(self.where, "the size of its metadata is wrong")
+        if metadata_bytes > len(tail.data):
+            longer = store.read_tail(path, metadata_bytes)
+            if longer is None:
+                raise FileNotFoundError(path)
+            tail = longer
+        self._metadata = tail.data[-metadata_bytes:]
+        self.footer, self._extents = parquet.decode_metadata(self._metadata, tail.file_bytes, self.where)
+
+    def read_row_group(self, number: int) -> Rows | None:
+        """Return the records of `footer.row_groups[number]`; None if the file was deleted since it was opened."""
+        from quorumlog.archive import parquet
+
+        extent = self._extents[number]
+        if self._content is not None:
+            data: bytes | None = self._content[extent.start : extent.end]
+        else:
+            data = self._store.read(self.path, extent.start, extent.end)
+        return None if data is None else parquet.decode_row_group(self._metadata, number, extent, data, self.where)
+
+
+def open_file(store: Store, path: str) -> ArchiveFile | None:
+    """Read a file's footer; None if there is no such file."""
+    tail = store.read_tail(path, TAIL_BYTES)
+    try:
+        return None if tail is None else ArchiveFile(store, path, tail)
+    except FileNotFoundError:  # it has expired between two reads
+        return None

@@ -1,0 +1,74 @@
+"""What the archive needs of the place that keeps its files."""
+
+import secrets
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from quorumlog.errors import ArchiveError
+
+_PROBE = ".~probe"
+"""No topic can have this name."""
+
+
+class Page(NamedTuple):
+    """Part of a listing: file names without their folder, in ascending order."""
+
+    names: list[str]
+    is_last: bool
+
+
+class Tail(NamedTuple):
+    """The last bytes of a file."""
+
+    file_bytes: int
+    """The size of the whole file."""
+    data: bytes
+
+
+class Store(Protocol):
+    """Files by their path below the archive's root, with `/` between its parts. A file never changes.
+
+    Methods block, and may run in several threads at once. They raise ArchiveUnavailable if a later call may succeed,
+    and ArchiveError if the operator must act first.
+    """
+
+    location: str
+    """The root, for messages. It holds no secret."""
+
+    def folders(self, folder: str) -> list[str]:
+        """Return the sorted names of the folders directly in `folder`, which is "" for the root."""
+
+    def page(self, folder: str, after: str = "") -> Page:
+        """List the first files whose names sort after `after`. The folder has no subfolders, and may be missing."""
+
+    def read(self, path: str, start: int, end: int) -> bytes | None:
+        """Return the bytes from `start` up to `end`, or fewer if the file is shorter. None if it is missing."""
+
+    def read_tail(self, path: str, size_bytes: int) -> Tail | None:
+        """Return the last `size_bytes` of a file, or all of a shorter one. None if it is missing."""
+
+    def put_if_absent(self, path: str, data: bytes) -> bool:
+        """Create a file atomically and durably, unless its name is taken. Return whether the file now holds `data`."""
+
+    def delete(self, paths: Sequence[str]) -> None:
+        """Delete files. Those that are missing are ignored."""
+
+
+def all_names(store: Store, folder: str, after: str = "") -> list[str]:
+    """List all files of a folder whose names sort after `after`."""
+    page = store.page(folder, after)
+    names = list(page.names)
+    while not page.is_last:
+        page = store.page(folder, names[-1])
+        names += page.names
+    return names
+
+
+def check_conditional_writes(store: Store) -> None:
+    """Raise ArchiveError if the store lets a write replace a file. Call it before archiving; it leaves a tiny file."""
+    store.put_if_absent(_PROBE, secrets.token_hex(16).encode())
+    if store.put_if_absent(_PROBE, secrets.token_hex(16).encode()):
+        raise ArchiveError(
+            f"the store of {store.location} ignores conditional writes, so records could be lost or archived twice",
+            hint="update it, or archive to a folder",
+        )

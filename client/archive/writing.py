@@ -1,0 +1,138 @@
+"""Collects fetched batches of one partition, and makes the next file of its chain from them."""
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import chain
+from typing import NamedTuple
+
+from quorumlog.archive.footer import NO_TIMESTAMP, Footer, RowGroup
+from quorumlog.archive.names import ChainId
+from quorumlog.archive.rows import Rows, slice_columns
+from quorumlog.core.consumer.cursor import BATCH_OVERHEAD_BYTES, read_batch
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import CONTROL, RecordColumns
+from quorumlog.records import TopicPartition
+
+ROW_GROUP_BYTES = 4 << 20
+"""A row group ends with the batch that fills it. Writer and reader hold one at a time as Python objects."""
+_OBJECT_BYTES = 100
+"""About what Python adds to a record, and to a header."""
+
+
+class NewFile(NamedTuple):
+    """A file for `Chain.append`."""
+
+    footer: Footer
+    data: bytes
+
+
+class FileBuilder:
+    """The next file of one partition.
+
+    Until `build`, it keeps the batches as they were fetched, and nothing else. So the sum of `size_bytes` is the memory
+    of all builders; to bound it, build the largest one.
+
+    Args:
+        chain, partition: where the file belongs.
+        previous: the footer of the chain's newest file, or None if there is none.
+        start: the first offset that the file covers; by default, where `previous` ends. Give it for a chain's first
+            file. In a later file, a higher `start` records an accepted gap, and the file then needs no batches.
+    """
+
+    def __init__(self, chain: ChainId, partition: int, previous: Footer | None, start: int | None = None) -> None:
+        self._chain = chain
+        self._tp = TopicPartition(chain.topic, partition)
+        self._name_offset = 0 if previous is None else previous.end
+        self._max_timestamp_ms = NO_TIMESTAMP if previous is None else previous.chain_max_timestamp_ms
+        self._batches: list[bytes] = []
+        """Serialized, because a parsed batch keeps the whole response that it came in alive."""
+        self.start = self._name_offset if start is None else start
+        assert self.start >= self._name_offset, "files must not overlap"
+        self.end = self.start
+        """The offset after the last batch."""
+        self.leader_epoch: int | None = None
+        """Of the last batch."""
+        self.append_time_ms = 0 if previous is None else previous.append_time_ms
+        """The latest append time in the chain, with these batches."""
+        self.size_bytes = 0
+        """The memory that the batches take. Compressed ones count with their compressed size."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the file would not advance the chain, and so cannot be built."""
+        return self.end == self._name_offset
+
+    def add(self, batch: pb.RecordBatch) -> None:
+        """Take the next batch of a fetch of committed records. Markers only advance `end`.
+
+        Records below `end` are left out, so the first batch may begin before `start`. Offsets that the batch skips
+        count as a hole: the caller makes sure that it has missed no batch.
+        """
+        end = batch.base_offset + batch.last_offset_delta + 1
+        if end <= self.end:
+            return
+        if not batch.flags & CONTROL:
+            serialized = batch.SerializeToString()
+            self._batches.append(serialized)
+            self.size_bytes += len(serialized) + BATCH_OVERHEAD_BYTES
+        self.end = end
+        self.leader_epoch = batch.leader_epoch
+        self.append_time_ms = max(self.append_time_ms, batch.append_time_ms)
+
+    def build(self) -> NewFile:
+        """Encode the file. This takes CPU time, and may run in a thread while nothing is added.
+
+        Raises:
+            QuorumlogError: a batch is corrupt, or the library of its compression is missing.
+        """
+        from quorumlog.archive.parquet import Encoder
+
+        assert not self.is_empty, "the next file would need the same name"
+        encoder = Encoder(self._tp)
+        row_groups = []
+        records = 0
+        for rows, size_bytes in self._row_groups():
+            encoder.add_row_group(rows)
+            timestamps_ms = rows.columns.timestamps_ms
+            row_groups.append(RowGroup(rows.offsets[-1] + 1, min(timestamps_ms), max(timestamps_ms), size_bytes))
+            records += len(rows.offsets)
+        footer = Footer(
+            chain=self._chain.name,
+            partition=self._tp.partition,
+            name_offset=self._name_offset,
+            start=self.start,
+            end=self.end,
+            leader_epoch=self.leader_epoch,
+            append_time_ms=self.append_time_ms,
+            chain_max_timestamp_ms=max([self._max_timestamp_ms, *(group.max_timestamp_ms for group in row_groups)]),
+            records=records,
+            row_groups=tuple(row_groups),
+        )
+        return NewFile(footer, encoder.finish(footer))
+
+    def _row_groups(self) -> Iterator[tuple[Rows, int]]:
+        """Yield the records of each row group, and the bytes of memory that they take."""
+        rows = Rows.empty()
+        size_bytes = 0
+        next_offset = self.start
+        for batch in map(pb.RecordBatch.FromString, self._batches):
+            columns, offsets = read_batch(self._tp, batch)
+            if offsets[0] < next_offset:
+                part = slice(bisect_left(offsets, next_offset), None)
+                columns = slice_columns(columns, part)
+                offsets = offsets[part]
+            next_offset = batch.base_offset + batch.last_offset_delta + 1
+            rows.extend(offsets, batch.leader_epoch, columns)
+            size_bytes += _memory_bytes(columns)
+            if size_bytes >= ROW_GROUP_BYTES:
+                yield rows, size_bytes
+                rows = Rows.empty()
+                size_bytes = 0
+        if rows.offsets:
+            yield rows, size_bytes
+
+
+def _memory_bytes(columns: RecordColumns) -> int:
+    contents = sum(map(len, filter(None, chain(columns.values, columns.keys))))
+    headers = sum([_OBJECT_BYTES + len(name) + len(value or b"") for name, value in chain(*columns.headers)])
+    return contents + headers + _OBJECT_BYTES * len(columns.values)

@@ -1,0 +1,134 @@
+"""One file of an archive, and a link."""
+
+import json
+import random
+import subprocess
+import sys
+
+import pyarrow.parquet as pq
+import pytest
+
+from quorumlog import ArchiveDamaged, ArchiveError, InvalidRequest
+from quorumlog.archive import footer, reading, writing
+from quorumlog.archive.chain import Chain
+from quorumlog.archive.links import Link, read_link, write_link
+from quorumlog.archive.location import open_store
+from quorumlog.archive.writing import FileBuilder
+from quorumlog.proto.batch import CONTROL
+from quorumlog.util.arrow import record_schema
+from tests.archive.files import CHAIN, batch, write_chain
+
+
+def read_all(file):
+    return [file.read_row_group(number) for number in range(len(file.footer.row_groups))]
+
+
+def test_every_field_comes_back_unchanged(tmp_path):
+    fields = {
+        "values": [None, b"", b"\xff\0", b"x"],
+        "keys": [b"", None, b"k", None],
+        "timestamps": [0, 2**63 - 1, 2**53 + 1, 5],
+    }
+    headers = [(), (("a", None), ("a", b""), ("a", b"1")), (("", b"\xff"), ("\0ü😀", None)), ()]
+    chain = Chain(open_store(tmp_path), CHAIN, 3)
+    builder = FileBuilder(CHAIN, 3, None, start=11)
+    builder.add(batch(10, [b"before the start", b"first"], epoch=2))
+    builder.add(batch(12, [b"marker"], flags=CONTROL))
+    builder.add(batch(20, **fields, headers=dict(enumerate(headers)), epoch=3, append_time_ms=77_000))
+    builder.add(batch(24, [b"marker"], flags=CONTROL, epoch=4))
+    assert chain.append(builder.build())
+
+    file = chain.newest()
+    (rows,) = read_all(file)
+    assert rows.offsets == [11, 20, 21, 22, 23]
+    assert rows.leader_epochs == [2, 3, 3, 3, 3]
+    assert rows.between(20, 25).columns == (*fields.values(), headers)
+    found = file.footer
+    assert (found.start, found.end, found.leader_epoch, found.append_time_ms, found.records) == (11, 25, 4, 77_000, 5)
+    assert not found.gap
+    (path,) = tmp_path.glob("logs/*/3/*.parquet")
+    table = pq.read_table(path, page_checksum_verification=True)
+    assert table.schema.equals(record_schema())
+    assert table.select(["topic", "partition", "value"]).to_pylist()[0] == {
+        "topic": "logs",
+        "partition": 3,
+        "value": b"first",
+    }
+
+
+def test_a_large_file_is_read_by_row_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr(writing, "ROW_GROUP_BYTES", 10_000)
+    monkeypatch.setattr(reading, "TAIL_BYTES", 100)
+    values = [random.Random(number).randbytes(1000) for number in range(100)]
+    builder = FileBuilder(CHAIN, 0, None)
+    for start in range(0, 100, 5):
+        builder.add(batch(start, values[start : start + 5]))
+    chain = Chain(open_store(tmp_path), CHAIN, 0)
+    chain.append(builder.build())
+    groups = read_all(chain.newest())
+    assert len(groups) == 10
+    assert [value for rows in groups for value in rows.columns.values] == values
+
+
+@pytest.mark.slow
+def test_any_changed_byte_and_any_cut_is_noticed_and_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(writing, "ROW_GROUP_BYTES", 1)
+    builder = FileBuilder(CHAIN, 0, None)
+    builder.add(batch(0, [b"a", None], headers={0: [("h", b"v")]}))
+    builder.add(batch(2, [b"b"]))
+    data = builder.build().data
+    chain = Chain(open_store(tmp_path), CHAIN, 0)
+    path = tmp_path / chain.path(0)
+    path.parent.mkdir(parents=True)
+    rng = random.Random(1)
+    changed = [data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :] for at in range(len(data))]
+    cut = [part for at in range(1, len(data), 37) for part in (data[:at], data[at:])]
+    for content in [b"", *changed, *cut]:
+        path.write_bytes(content)
+        with pytest.raises(ArchiveError, match=path.name):
+            read_all(chain.open(0))
+
+
+def test_a_file_in_the_wrong_place_is_damaged(tmp_path):
+    chain, files = write_chain(open_store(tmp_path), [5, 5])
+    (tmp_path / chain.path(5)).write_bytes(files[0].data)
+    with pytest.raises(ArchiveDamaged, match=r"05\.parquet"):
+        chain.newest()
+
+
+def test_a_newer_format_is_refused_and_not_called_damage(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(footer, "FORMAT_VERSION", 2)
+        chain, _ = write_chain(open_store(tmp_path), [1])
+    with pytest.raises(ArchiveError, match="upgrade") as refused:
+        chain.newest()
+    assert not isinstance(refused.value, ArchiveDamaged)
+
+
+def test_a_link_is_written_once_and_checked(tmp_path):
+    store = open_store(tmp_path)
+    newer = CHAIN._replace(created_ms=CHAIN.created_ms + 1)
+    link = Link(CHAIN, {0: 5, 2: 0, 10: 7})
+    assert read_link(store, newer) is None
+    assert write_link(store, newer, link)
+    assert write_link(store, newer, link)
+    assert not write_link(store, newer, Link(None))
+    assert read_link(store, newer) == link
+    path = tmp_path / newer.folder / "_link.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"offsets": {"0": 6}}))
+    with pytest.raises(ArchiveDamaged, match=path.name):
+        read_link(store, newer)
+
+
+@pytest.mark.parametrize("location", ["", 5, b"lake", "gs://lake", "s3:/lake", "s3://key:hush@lake", "a\0b"])
+def test_a_bad_location_is_refused(location):
+    with pytest.raises(InvalidRequest) as refused:
+        open_store(location)
+    assert "hush" not in str(refused.value)
+
+
+@pytest.mark.slow
+def test_the_plain_client_loads_neither_pyarrow_nor_obstore():
+    code = "import sys, quorumlog.aio, quorumlog.archive.chain, quorumlog.archive.location; print(*sys.modules)"
+    loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
+    assert not {"pyarrow", "obstore"} & set(loaded)
