@@ -25,7 +25,7 @@ from quorumlog.core.refusals import needing
 from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE
 from quorumlog.errors import Closed, InvalidRequest, Outcome, QuorumlogError, TimedOut, leaving, unexpected
 from quorumlog.records import AnyK, AnyV, Typed
-from quorumlog.util.clock import monotonic
+from quorumlog.util.clock import monotonic, monotonic_function
 from quorumlog.util.durations import Duration, Timeout, limit
 from quorumlog.util.process import PROCESS, check_process
 from quorumlog.util.signals import is_exiting, stopping_on_signal
@@ -61,7 +61,7 @@ class Worker(Typed[AnyV, AnyK]):
         self._decode_key = None if key_codec is None else codec_for(key_codec, "key_codec").decode
         self._process = PROCESS.generation
         self._tracer = make_job_tracer(cluster.client_id)
-        self._jobs = Prefetched(monotonic)
+        self._jobs = Prefetched(monotonic_function())
         self._waiters = 0
         self._review_timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()

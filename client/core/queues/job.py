@@ -54,7 +54,9 @@ class Start(Enum):
     """The handler has returned. The job is acked if the records that it sent are stored, and fails otherwise."""
 
 
-_FINISHED = Start.FINISHED  # cached, because enum member lookup is slow
+# Cached, because enum member lookup is slow.
+_FREE = Start.FREE
+_FINISHED = Start.FINISHED
 
 
 class JobSpan(Protocol):
@@ -154,11 +156,12 @@ class Job(Typed[AnyV, AnyK], Handled):
         self.redelivered = redelivered
         self.token = token
         self.lost = self._resent = self._alone = self._tells_caller = self._failed = False
-        self._start = Start.FREE
+        self._start = _FREE
         self._session = session
         self._stream = session.stream
         self._record = record
-        self._values: dict[str, Any] = {}
+        self._values: dict[str, Any] | None = None
+        """The decoded "key" and "value". Created on demand: each container of a job costs garbage collections."""
         self._future: SettleFuture | None = None
         self._settlement: pb.Settlement | None = None
         self._replying: ReplyFuture | None = None
@@ -181,8 +184,9 @@ class Job(Typed[AnyV, AnyK], Handled):
     @property
     def value(self) -> AnyV:
         """The value, as bytes or decoded by `value_codec`; None for a tombstone. Raises `Reject` if decoding fails."""
-        record, decode = self._record, self._session.decode_value
-        value: Any = record.value if record.HasField("value") else None
+        record = self._record
+        decode = self._session.decode_value
+        value: Any = record.value or (b"" if record.HasField("value") else None)
         decoded: AnyV = value if decode is None or value is None else self._decoded("value", value, decode)
         return decoded
 
@@ -195,6 +199,8 @@ class Job(Typed[AnyV, AnyK], Handled):
     def _decoded(self, what: str, data: bytes, decode: Callable[[bytes], Any] | None) -> Any:
         if decode is None:
             return data
+        if self._values is None:
+            self._values = {}
         if what not in self._values:
             try:
                 self._values[what] = decode(data)

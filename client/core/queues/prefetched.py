@@ -28,6 +28,10 @@ TURN_SECONDS = 0.1
 it does not wait behind everything that was prefetched from a backlog.
 """
 _MAY_WAIT = (Start.FREE, Start.UNANNOUNCED)  # an announced job must start next, or it is blamed for another's crash
+# Cached, because enum member lookup is slow.
+_FREE = Start.FREE
+_CONFIRMED = Start.CONFIRMED
+_STARTED = Start.STARTED
 
 
 class Prefetched:
@@ -93,9 +97,10 @@ class Prefetched:
             if not self._prepare():
                 return None
             job, _ = self._jobs.popleft()
-            if job._start is Start.CONFIRMED:
+            if job._start is _CONFIRMED:
                 self._announced[job] = self._asked_at
-            job._start, self._reserve_seconds = Start.STARTED, 0.0
+            job._start = _STARTED
+            self._reserve_seconds = 0.0
             self._served_at[job._session] = self._asked_at
             return job
 
@@ -112,13 +117,13 @@ class Prefetched:
             self._turn_ends = self._asked_at + TURN_SECONDS
             waited_longest = min(enumerate(jobs.copy()), key=lambda one: self._served_at.get(one[1][0]._session, 0.0))
             self._move_to_front(*waited_longest)
-        while jobs and self._skip_conflicts():
+        while jobs and (not self._announced or self._skip_conflicts()):
             job, _ = jobs[0]
             if job.lost:
                 jobs.popleft()
                 if job._future is None:
                     job.release()  # so that it no longer counts against the prefetch limit
-            elif job._start is Start.FREE:
+            elif job._start is _FREE:
                 # Wait for the acks of announced jobs, or the node would attribute a crash of this job to them.
                 return not (self._announced and any(map(self._is_being_settled, self._announced)))
             else:
@@ -134,7 +139,7 @@ class Prefetched:
 
     def _skip_conflicts(self) -> bool:
         """Bring the first job that may run beside the announced ones to the front. False if there is none."""
-        if not self._announced or not (running := [job for job in self._announced if job._future is None]):
+        if not (running := [job for job in self._announced if job._future is None]):
             return True
         if self._asked_at - self._announced[running[0]] > max(ALONE_SECONDS_MIN, running[0]._session.lease_seconds):
             return True

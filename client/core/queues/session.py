@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from itertools import chain, count
+from itertools import chain, count, repeat
 from math import inf
 from typing import Any, NamedTuple
 
@@ -355,9 +355,10 @@ class WorkSession:
             self.drained = bool(self._last_sequence) and not self.pending
         if not response.HasField("deliveries") or self._draining:
             return []
-        new, epoch = response.deliveries, response.deliveries.leader_epoch
-        rows = zip(new.records, new.attempts, new.redelivered, count(new.first_serial))
-        jobs = [Job(self, record, attempt, again, (epoch, serial)) for record, attempt, again, serial in rows]
+        new = response.deliveries
+        tokens = zip(repeat(new.leader_epoch), count(new.first_serial))
+        # A slice is faster to iterate than the protobuf container.
+        jobs: list[Job] = list(map(Job, repeat(self), new.records[:], new.attempts[:], new.redelivered[:], tokens))
         self.held.update({job.offset: job for job in jobs})
         for offset in new.announce:
             self.held[offset]._start = Start.UNANNOUNCED
@@ -407,7 +408,8 @@ def _finish(future: SettleFuture | None, error: QuorumlogError | None) -> None:
     assert future is not None
     if not future._done:  # two threads may have settled the job concurrently
         future.finish(error)
-        future.call_back()
+        if future._callbacks:  # `on_done` calls a later one itself
+            future.call_back()
 
 
 def _lease_lost(job: Job) -> LeaseLost:
