@@ -4,10 +4,12 @@ Columns and not one message per record, because in Python a message costs far mo
 A column that says nothing (no keys, one timestamp for all, no nulls) is absent.
 """
 
-from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache, partial
 from itertools import accumulate, chain, pairwise, repeat
-from typing import Final, NamedTuple, TypeAlias
+from operator import add
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -24,6 +26,10 @@ TRACE_HEADER: Final = "ql.traceparent"
 _RESERVED_HEADERS_KNOWN: Final = frozenset((TRACE_HEADER,))
 _TIMESTAMP_MS_MAX: Final = 2**63 - 1
 _HEADERS_TAG: Final = bytes([pb.Columns.HEADERS_FIELD_NUMBER << 3 | 2])
+_RUN_MIN: Final = 32
+"""With fewer records in a millisecond, finding those with the same time costs more than it saves."""
+
+T = TypeVar("T")
 
 
 class RecordColumns(NamedTuple):
@@ -217,11 +223,25 @@ def read_columns(columns: pb.Columns, first_timestamp_ms: int) -> RecordColumns:
     keys: list[bytes | None] = columns.keys[:] or [None] * count  # type: ignore[assignment]
     for position in _null_positions(columns.null_keys):
         keys[position] = None
-    timestamps_ms = [first_timestamp_ms + delta for delta in columns.timestamp_deltas_ms[:]]
+    timestamps_ms = map_milliseconds(partial(add, first_timestamp_ms), columns.timestamp_deltas_ms[:])
     headers: list[RecordHeaders] = [()] * count
     for row in columns.headers:
         headers[row.record] = tuple([(header.name, header.value or _empty_or_null(header)) for header in row.headers])
     return RecordColumns(values, keys, timestamps_ms or [first_timestamp_ms] * count, headers)
+
+
+def map_milliseconds(convert: Callable[[int], T], times_ms: list[int]) -> list[T]:
+    """Convert each time. A busy producer sends many records in one millisecond, and these share one result."""
+    if not times_ms:
+        return []
+    has_long_runs = (abs(times_ms[-1] - times_ms[0]) + 1) * _RUN_MIN <= len(times_ms)
+    if not has_long_runs or times_ms != sorted(times_ms):
+        return list(map(convert, times_ms))
+    converted: list[T] = []
+    while (start := len(converted)) < len(times_ms):
+        end = bisect_right(times_ms, times_ms[start], start)
+        converted += [convert(times_ms[start])] * (end - start)
+    return converted
 
 
 def _empty_or_null(header: pb.Header) -> bytes | None:

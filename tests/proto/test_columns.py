@@ -15,6 +15,13 @@ header_lists = st.lists(st.tuples(st.text(min_size=1, max_size=4).filter(lambda 
 records = st.lists(st.tuples(octets, octets, st.integers(0, 2**40), header_lists), min_size=1, max_size=30)
 
 
+@given(st.lists(st.tuples(st.integers(0, 4), st.integers(1, 200)), min_size=1, max_size=5), st.booleans())
+def test_records_that_share_a_millisecond_keep_their_timestamps(runs, ascending):
+    timestamps_ms = [10**12 + time_ms for time_ms, count in (sorted(runs) if ascending else runs) for _ in range(count)]
+    payload = encode_columns([b""] * len(timestamps_ms), timestamps_ms=timestamps_ms)
+    assert decode_columns(payload, len(timestamps_ms), timestamps_ms[0]).timestamps_ms == timestamps_ms
+
+
 @given(records)
 def test_round_trip(rows: list[tuple[bytes | None, bytes | None, int, list[tuple[str, bytes | None]]]]) -> None:
     values = [row[0] for row in rows]

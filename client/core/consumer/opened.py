@@ -6,10 +6,12 @@ from itertools import repeat
 from typing import NamedTuple
 
 from quorumlog.proto.batch import RecordColumns
+from quorumlog.proto.columns import map_milliseconds
 from quorumlog.records import Record, TopicPartition
 
 # Up to this payload size, `size_bytes` returns the whole batch's size instead of adding up the remaining records.
 _SMALL_BYTES = 1 << 17
+_to_seconds = (1000).__rtruediv__  # divides by 1000 without running a Python frame
 
 
 class OpenedBatch(NamedTuple):
@@ -32,12 +34,11 @@ class OpenedBatch(NamedTuple):
         values, keys, stamps, headers = self.columns
         if not whole:
             values, keys, stamps, headers = values[part], keys[part], stamps[part], headers[part]
-        same_time = stamps and stamps[0] == stamps[-1] and stamps.count(stamps[0]) == len(stamps)
         rows = zip(
             repeat(self.tp.topic),
             repeat(self.tp.partition),
             self.offsets[part],
-            repeat(stamps[0] / 1000) if same_time else [stamp / 1000 for stamp in stamps],
+            map_milliseconds(_to_seconds, stamps),
             keys,
             values,
             headers,
