@@ -21,7 +21,7 @@ from typing import Final, TypeVar, TypeVarTuple
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
-from quorumlog.node.queues.backlog import Backlogs
+from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
 from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
 from quorumlog.node.queues.eviction import Eviction
 from quorumlog.node.queues.key_scan import KeyMatches
@@ -60,6 +60,8 @@ BLOCKED_PACKED_MAX: Final = 3_000_000
 """The same limit from that level on, whatever the memory: a backup reads a partition's state in one response."""
 STEP_MAX: Final = 2048
 """Messages that one step handles before yielding to the event loop."""
+BUSY_STRETCH: Final = 64
+"""With fewer messages of busy keys in a row, or fewer keys about to be freed, passing costs less than waiting."""
 WINDOW_MIN: Final = 32
 WINDOW_MAX: Final = 8192
 RECONNECT_SECONDS: Final = 2.0
@@ -461,7 +463,7 @@ class Dispatcher:
                     self.wake()
                     return False
                 if message.key_hash and message is backlog.head and table.must_pass(message):
-                    if table.update_full:
+                    if table.update_full or self._awaits_keys(backlog):
                         return False
                     steps += table.pass_heads(backlog, min(STEP_MAX, open_max - len(table.open), self._blocked_room))
                     open_max = open_max if self._blocked_room > 0 else 0
@@ -511,6 +513,20 @@ class Dispatcher:
             if not (waiting and allowed):
                 break
         return True
+
+    def _awaits_keys(self, backlog: PriorityBacklog) -> bool:
+        """Whether to wait for the commit that frees keys, instead of looking further for a message with a free key.
+
+        An ack returns its credit at once, and its key only with the commit. In between all keys may be busy, and the
+        search would move the whole backlog into the table for nothing. Credit that the commit leaves unused no longer
+        has a key to wait for, so then the search goes on. Raises NotLoaded.
+        """
+        releasing = self.table.releasing
+        if min(releasing, backlog.count) < BUSY_STRETCH:
+            return False
+        if releasing < sum(worker.credit for worker in self.workers.waiting):
+            return False
+        return all(self.table.must_pass(message) for message, _ in self.backlogs.upcoming(backlog, BUSY_STRETCH))
 
     @property
     def _window_full(self) -> bool:

@@ -64,6 +64,8 @@ class MessageTable:
         """How many of those confirm acks that nobody waits for."""
         self.has_new_leases = False
         """Whether there are new stored leases since the last update."""
+        self.releasing = 0
+        """Settled messages that still hold their key, because their settlement is not committed yet."""
         self.covered = CoveredKeys()
         self.on_blocked: list[Callable[[QueueMessage], None]] = []
         """Called when a message that waits for its key gets a row of its own."""
@@ -375,7 +377,10 @@ class MessageTable:
         for message in messages if self.moves.numbers else ():
             self.moves.end(message.offset)
         self._count_moved(len(messages), size_bytes, Status.LEASED, settled)
-        self.after_commit += [partial(self._release_key, message) for message in messages if message.key_hash]
+        release = self._release_settled
+        releases = [partial(release, message) for message in messages if message.key_hash]
+        self.releasing += len(releases)
+        self.after_commit += releases
 
     def _count_moved(self, count: int, size_bytes: int, source: Status, target: Status) -> None:
         self.counts[source] -= count
@@ -485,12 +490,17 @@ class MessageTable:
         if message.stored:
             self._settled.append(message.offset)
         if message.key_hash:
-            self.after_commit.append(partial(self._release_key, message))
+            self.releasing += 1
+            self.after_commit.append(partial(self._release_settled, message))
 
     def miss(self, message: QueueMessage) -> None:
         """Settle it because its record is gone. Unless the queue follows retention, it was only being reopened."""
         self._backlogs.missed += self._backlogs.follows_retention
         self.settle(message)
+
+    def _release_settled(self, message: QueueMessage) -> None:
+        self.releasing -= 1
+        self._release_key(message)
 
     def _release_key(self, message: QueueMessage) -> None:
         if self._keys.remove(message):

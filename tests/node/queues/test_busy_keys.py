@@ -7,6 +7,7 @@ import pytest
 from quorumlog.node.config.fields import MESSAGE_SIZE_BYTES_MAX
 from quorumlog.node.queues import dispatcher, table
 from quorumlog.node.queues.replicated import packing
+from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.replicated.state import PartitionQueues
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.unsettled import Unsettled, is_pending
@@ -128,6 +129,77 @@ def test_a_key_holds_up_only_itself_and_every_message_is_accounted_for(seed, mon
     for step in rng.choices(list(steps), steps.values(), k=40):
         step()
         run.check()
+
+
+class Stream:
+    """A worker of a queue whose commits wait for `commit`. It checks the order of each key."""
+
+    def __init__(self, keys, credit):
+        self.queue = Attached(ordered_by_key=True, max_attempts=0)
+        self.credit = credit
+        self.unacked = dict(enumerate(keys))
+        for key in keys:
+            self.queue.log.append(pb.Record(value=b"", key=key), self.queue.clock.wall_ms())
+        self.attach()
+
+    def attach(self):
+        self.worker, self.held = self.queue.stream(1, self.credit)
+        self.queue.log.held = []
+
+    def ack(self, count):
+        offsets = [record.offset for record in self.held[:count]]
+        del self.held[:count]
+        request = pb.WorkRequest(acks=offsets, credit=len(offsets), sequence=1, linger=True)
+        self.queue.dispatcher.workers.on_request(self.worker, request)
+        self.queue.run()
+
+    def commit(self):
+        log = self.queue.log
+        if log.held:
+            update, done = log.held.pop(0)
+            log.state.apply(update)
+            passed = log.state.cursors().get(0, log.state.scanned)
+            for offset in [one for one in self.unacked if one < passed and one not in log.state.open]:
+                if not log.state.is_packed(offset):
+                    del self.unacked[offset]
+            done()
+            self.queue.run()
+
+    def fail_over(self):
+        self.queue.fail_over()
+        self.attach()
+
+    def check(self):
+        """Only the first message of a key runs, by the committed state. Without a commit to wait for, all do."""
+        first_of_key = {key: offset for offset, key in reversed(self.unacked.items())}
+        assert {record.offset for record in self.held} <= set(first_of_key.values())
+        if not self.queue.log.held:
+            assert len(self.held) == min(self.credit, len(first_of_key)), "a free key is held up"
+
+
+@pytest.mark.sweep(quick=8)
+@pytest.mark.parametrize("seed", range(30))
+def test_waiting_for_the_commit_of_acks_keeps_the_order_and_holds_up_no_free_key(seed, monkeypatch):
+    rng = random.Random(seed)
+    monkeypatch.setattr(dispatcher, "BUSY_STRETCH", rng.choice((1, 3)))
+    names = [b"%d" % number for number in range(8)]
+    stretches = [rng.sample(names, rng.randint(1, 8)) * rng.randint(1, 6) for _ in range(6)]
+    stream = Stream([key for stretch in stretches for key in stretch], credit=rng.randint(1, 8))
+    steps = {lambda: stream.ack(rng.randint(1, 8)): 10, stream.commit: 10, stream.fail_over: 1}
+    for step in rng.choices(list(steps), steps.values(), k=150):
+        step()
+        stream.check()
+
+
+@pytest.mark.parametrize("keys", [100, 150])
+def test_keys_that_only_wait_for_a_commit_do_not_move_the_backlog_into_the_table(keys):
+    stream = Stream([b"%d" % number for number in range(keys)] * 8, credit=100)
+    while stream.held:
+        stream.ack(100)
+        assert stream.queue.dispatcher.table.counts[Status.BLOCKED] < 300
+        while stream.queue.log.held:
+            stream.commit()
+    assert not stream.unacked
 
 
 def behind_a_key(count, **policy):
