@@ -13,8 +13,9 @@ SCATTERED_PER_SECOND = 20
 
 Figures = dict[str, float]
 Kind = Literal[
-    "probe", "produce", "disk", "trips", "end-to-end", "job", "consume", "singles", "queue", "celery", "failover"
-]
+    "probe", "produce", "disk", "trips", "handlers", "end-to-end", "job", "consume", "singles", "queue", "celery",
+    "failover",
+]  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +43,8 @@ class Job:
     """Where RabbitMQ is to lead the first queue."""
     clients: int = 1
     """Senders that wait for each ack, or the workers of a queue. Each has its own connections."""
+    producers: int = 1
+    """In a job of handlers, the `clients` have no connections of their own, and share this many producers."""
     seconds: float = 0.0
     repeats: int = 1
     """How many measurements to take."""

@@ -129,6 +129,7 @@ SPEED: tuple[Group, ...] = (
     },
     {
         "clients": Workload(Job("trips", clients=50)),
+        "handlers": Workload(Job("handlers", clients=50, producers=4)),
         "latency": Workload(LATENCY),
         "end-to-end": Workload(Job("end-to-end", partitions=1), (*LOGS, "nats"), 2),
         "job": Workload(JOB, QUEUES),
@@ -156,7 +157,7 @@ BY_DEFAULT = {
     name: WORKLOADS[name].systems
     for name in (
         *("frozen", "failover", "disk", "produce-100", "events", "queue", "shared", "ordered"),
-        *("consume", "bulk-100", "clients", "latency", "job"),
+        *("consume", "bulk-100", "clients", "handlers", "latency", "job"),
     )
 } | {
     "produce-1000": LOGS,

@@ -35,8 +35,14 @@ HEADLINES = (
     Headline("Four workers: receive and ack, messages/s", "Four share the backlog.", "quorumlog-amqp", "rabbitmq"),
     Headline(
         "50 waiting clients, records/s",
-        "Each waits for its ack, as the handlers of a web service do.",
+        "Each has its own connections, and waits for its ack.",
         "quorumlog-kafka",
+        "kafka-fsync",
+    ),
+    Headline(
+        "50 handlers on four producers, records/s",
+        "They share the producers and use random keys, as the handlers of a web service do.",
+        "quorumlog",
         "kafka-fsync",
     ),
     Headline("One record, p50 ms", "The time until a lone record is acknowledged.", "quorumlog-kafka", "kafka-fsync"),

@@ -34,6 +34,8 @@ ROWS = (
     Row("Prefetch 1: receive and ack, messages/s", "prefetch-1"),
     Row("50 waiting clients, records/s", "clients"),
     Row("50 waiting clients, p99 ms", "clients", "p99_ms"),
+    Row("50 handlers on four producers, records/s", "handlers"),
+    Row("50 handlers on four producers, p99 ms", "handlers", "p99_ms"),
     Row("One record, p50 ms", "latency", "p50_ms"),
     Row("One record, p99 ms", "latency", "p99_ms"),
     Row("Record end to end, p50 ms", "end-to-end", "p50_ms"),

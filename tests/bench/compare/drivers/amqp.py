@@ -1,6 +1,7 @@
 """pika's asyncio adapter: a quorum queue for each partition, persistent messages, publisher confirms."""
 
 import asyncio
+import random
 import ssl
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable
@@ -127,10 +128,15 @@ class Amqp(Driver):
     def produce(self, feed: Feed) -> None:
         asyncio.run(self._produce(feed, self.leaders()))
 
-    async def _produce(self, feed: Feed, leaders: list[int]) -> None:
+    @asynccontextmanager
+    async def _publishers(self) -> AsyncIterator[list[Publisher]]:
+        """Yield a publisher for each node."""
         async with AsyncExitStack() as stack:
             channels = [await stack.enter_async_context(self._channel(node)) for node in range(REPLICAS)]
-            publishers = [await Publisher(channel).open() for channel in channels]
+            yield [await Publisher(channel).open() for channel in channels]
+
+    async def _produce(self, feed: Feed, leaders: list[int]) -> None:
+        async with self._publishers() as publishers:
             routes = [(queue, publishers[node]) for queue, node in zip(self._queues, leaders, strict=True)]
             await asyncio.gather(*(publisher.send(queue, b"") for queue, publisher in routes))
             for values, (queue, publisher) in zip(feed.lists(LIST_RECORDS), cycle(routes)):
@@ -160,6 +166,24 @@ class Amqp(Driver):
             channels = [await stack.enter_async_context(self._channel(node)) for node in wanted]
             publishers = [await Publisher(channel).open() for channel in channels]
             await asyncio.gather(*(call(client, publisher) for client, publisher in enumerate(publishers)))
+
+    def handlers(self, trips: Trips) -> None:
+        asyncio.run(self._handlers(trips, self.leaders()))
+
+    async def _handlers(self, trips: Trips, leaders: list[int]) -> None:
+        job = self.job
+
+        async def handle(handler: int, publishers: list[Publisher]) -> None:
+            again = True
+            while again:
+                sent_at = monotonic()
+                number = random.randrange(job.partitions)
+                await publishers[leaders[number]].send(self._queues[number], trips.value)
+                again = trips.again(handler, sent_at)
+
+        async with AsyncExitStack() as stack:
+            producers = [await stack.enter_async_context(self._publishers()) for _ in range(job.producers)]
+            await asyncio.gather(*map(handle, range(job.clients), cycle(producers)))
 
     def end_to_end(self, trips: EndToEnd) -> None:
         asyncio.run(self._end_to_end(trips, self.leaders()))

@@ -49,6 +49,10 @@ class Driver(ABC):
         """Run the job's clients, each on one partition. One that connects to a single node uses `nodes[partition]`."""
 
     @abstractmethod
+    def handlers(self, trips: Trips) -> None:
+        """Run the job's clients on its shared producers. Each record has a random key, or goes to a random queue."""
+
+    @abstractmethod
     def end_to_end(self, trips: EndToEnd) -> None:
         """Time single records from the send until a consumer on another connection has them."""
 
@@ -85,6 +89,12 @@ def _disk(driver: Driver) -> list[Figures]:
 def _trips(driver: Driver) -> list[Figures]:
     trips = Trips(driver.job)
     driver.trips(trips, driver.leaders())
+    return trips.figures()
+
+
+def _handlers(driver: Driver) -> list[Figures]:
+    trips = Trips(driver.job)
+    driver.handlers(trips)
     return trips.figures()
 
 
@@ -172,6 +182,8 @@ def main(kind: type[Driver]) -> None:
             figures = _disk(driver)
         case "trips":
             figures = _trips(driver)
+        case "handlers":
+            figures = _handlers(driver)
         case "end-to-end" | "job":
             figures = _end_to_end(driver)
         case "consume" | "queue":

@@ -1,6 +1,7 @@
 """NATS JetStream by nats-py: a stream in files, with three replicas, for each partition."""
 
 import asyncio
+import random
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -125,6 +126,24 @@ class Nats(Driver):
             wanted = [nodes[client % job.partitions] for client in range(job.clients)]
             clients = [await stack.enter_async_context(self._connect(node)) for node in wanted]
             await asyncio.gather(*(call(client, js) for client, js in enumerate(clients)))
+
+    def handlers(self, trips: Trips) -> None:
+        asyncio.run(self._handlers(trips, self.leaders()))
+
+    async def _handlers(self, trips: Trips, leaders: list[int]) -> None:
+        job = self.job
+
+        async def handle(handler: int, routes: list[tuple[JetStreamContext, str]]) -> None:
+            again = True
+            while again:
+                sent_at = monotonic()
+                js, stream = random.choice(routes)
+                await js.publish(stream, trips.value, timeout=TIMEOUT_SECONDS)
+                again = trips.again(handler, sent_at)
+
+        async with AsyncExitStack() as stack:
+            producers = [await stack.enter_async_context(self._routes(leaders)) for _ in range(job.producers)]
+            await asyncio.gather(*map(handle, range(job.clients), cycle(producers)))
 
     def end_to_end(self, trips: EndToEnd) -> None:
         self._create_durables()

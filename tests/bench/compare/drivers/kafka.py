@@ -17,7 +17,16 @@ from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-d
 from confluent_kafka.cimpl import NewTopic
 
 from tests.bench.compare.drivers.base import Driver, main
-from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, CpuMeter, EndToEnd, Feed, Trips, rate
+from tests.bench.compare.drivers.timing import (
+    EVENT_HEADERS,
+    EVENT_KEY,
+    CpuMeter,
+    EndToEnd,
+    Feed,
+    Trips,
+    random_key,
+    rate,
+)
 from tests.bench.compare.job import REPLICAS, TIMEOUT_SECONDS, Figures, Job
 
 SAFE = {"acks": "all", "enable.idempotence": "true"}
@@ -188,6 +197,34 @@ class Kafka(Driver):
 
         send()
         while again:
+            producer.poll(1)
+
+    def handlers(self, trips: Trips) -> None:
+        with ThreadPoolExecutor(self.job.producers) as threads:
+            list(threads.map(partial(self._handlers_of_producer, trips), range(self.job.producers)))
+
+    def _handlers_of_producer(self, trips: Trips, number: int) -> None:
+        """The producer keeps its default linger, because other handlers may add to a batch."""
+        job = self.job
+        producer = Producer(self._common | SAFE)
+        producer.list_topics(job.topic, timeout=TIMEOUT_SECONDS)
+        running = set(range(number, job.clients, job.producers))
+
+        def send(handler: int) -> None:
+            report = partial(delivered, handler, monotonic())
+            producer.produce(job.topic, trips.value, random_key(), on_delivery=report)
+
+        def delivered(handler: int, sent_at: float, error: KafkaError | None, _: Message) -> None:
+            if error is not None:
+                raise KafkaException(error)
+            if trips.again(handler, sent_at):
+                send(handler)
+            else:
+                running.remove(handler)
+
+        for handler in running:
+            send(handler)
+        while running:
             producer.poll(1)
 
     def _consumer(self) -> Consumer:

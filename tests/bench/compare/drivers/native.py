@@ -10,7 +10,7 @@ from typing import Any
 import quorumlog
 from quorumlog import aio
 from tests.bench.compare.drivers.base import Driver, main
-from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, EndToEnd, Feed, Trips
+from tests.bench.compare.drivers.timing import EVENT_HEADERS, EVENT_KEY, EndToEnd, Feed, Trips, random_key
 from tests.bench.compare.job import REPLICAS, TIMEOUT_SECONDS, Job
 
 LIST_BYTES = 1_000_000
@@ -105,6 +105,27 @@ class Quorumlog(Driver):
             producers = [await stack.enter_async_context(client.producer()) for client in clients]
             for once in True, False:  # connections and producer ids first
                 await asyncio.gather(*(call(client, producer, once) for client, producer in enumerate(producers)))
+
+    def handlers(self, trips: Trips) -> None:
+        self.leaders()  # waits until every partition has one
+        asyncio.run(self._handlers(trips))
+
+    async def _handlers(self, trips: Trips) -> None:
+        job = self.job
+
+        async def handle(handler: int, producer: aio.Producer) -> None:
+            again = True
+            while again:
+                sent_at = monotonic()
+                await (await producer.send(job.topic, trips.value, key=random_key()))
+                again = trips.again(handler, sent_at)
+
+        async with AsyncExitStack() as stack:
+            clients = [
+                await stack.enter_async_context(aio.connect(job.bootstrap, tls=job.tls)) for _ in range(job.producers)
+            ]
+            producers = [await stack.enter_async_context(client.producer()) for client in clients]
+            await asyncio.gather(*map(handle, range(job.clients), cycle(producers)))
 
     def end_to_end(self, trips: EndToEnd) -> None:
         asyncio.run(self._end_to_end(trips))

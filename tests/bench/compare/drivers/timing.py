@@ -25,6 +25,10 @@ def rate(records: float, seconds: float) -> Figures:
     return {"records": records, "seconds": seconds, "per_second": records / seconds}
 
 
+def random_key() -> bytes:
+    return random.randbytes(8)
+
+
 class CpuMeter:
     """The CPU time of all threads of the nodes and of a client, by default this process, from now on."""
 
