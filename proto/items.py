@@ -39,7 +39,7 @@ def count_items(descriptor: Any, data: bytes, count_max: int) -> int:
                     fields += size_bytes
                 at += size_bytes
             elif kind == _VARINT:
-                _, at = _varint(data, at)
+                at = at + 1 if at < end and data[at] < 0x80 else _varint(data, at)[1]
             elif kind in _FIXED_BYTES:
                 at += _FIXED_BYTES[kind]
             else:

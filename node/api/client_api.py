@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
 
@@ -21,7 +21,7 @@ from quorumlog.node.api.filtering import (
     filter_produce,
     filtered,
 )
-from quorumlog.node.api.host import ApiHost, WorkMeter
+from quorumlog.node.api.host import ApiHost, Work, WorkMeter
 from quorumlog.node.api.observer import Observer, count_refused_batch
 from quorumlog.node.api.permits import RequestPermit
 from quorumlog.node.api.refusals import RefusalLog, is_probe
@@ -31,7 +31,6 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
 from quorumlog.node.broker.lookup.request import Lookup
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
-from quorumlog.node.containment import WRITING_CODE, Containment, is_fatal
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
@@ -105,30 +104,14 @@ class ClientApi:
         if (broker := self.host.broker) is not None:
             broker.timers.containment.count += 1
 
-    @contextmanager
-    def working(self, context: RequestContext, permit: Permit | None = None, weight: float = 1.0) -> Iterator[None]:
+    def working(self, context: RequestContext, permit: Permit | None = None, weight: float = 1.0) -> Work[None]:
         """Account the enclosed time to the caller's connection, then wake the broker.
 
         The caller owns the work that is deferred meanwhile. What is raised at once is left to its listener.
         """
-        containment = Containment() if (broker := self.host.broker) is None else broker.timers.containment
-        before, containment.current = containment.current, permit or context.reservation
-        meter = self._meter
-        began = 0.0 if meter is None else meter.clock.now()
-        try:
-            yield
-        except Exception as error:
-            if is_fatal(error, WRITING_CODE):  # a read may have raised only because of the client's arguments
-                containment.fatal = error
-            raise
-        finally:
-            containment.current = before
-            if meter is not None:
-                meter.on_worked(context.reservation.account, began, weight)
-            self.host.wake()
+        return Work(self.host, self._meter, context, permit, weight, target=None)
 
-    @contextmanager
-    def serving(self, context: RequestContext, operation: str, *names: str) -> Iterator[Broker]:
+    def serving(self, context: RequestContext, operation: str, *names: str) -> Work[Broker]:
         """What encloses each call of a handler. `names` are the resources that its rule applies to.
 
         This check, and those made within, form the request's permit, which follows it through every wait.
@@ -136,8 +119,8 @@ class ClientApi:
         broker = self.admit(context, operation, *names)
         permit = RequestPermit(self.access, context)
         permit.add(operation, names)
-        with self.working(context, permit, COMMIT_WEIGHT if operation == "commit_offsets" else 1.0):
-            yield broker
+        weight = COMMIT_WEIGHT if operation == "commit_offsets" else 1.0
+        return Work(self.host, self._meter, context, permit, weight, target=broker)
 
     def when_current(
         self,
@@ -212,16 +195,16 @@ class ClientApi:
                 for error in errors.values():
                     count_refused_batch(self.observer, error.code)
                 answer = filter_produce(request, errors, answer)
-            for batch in request.batches:
+            for batch in request.batches[:]:  # a slice is faster than protobuf's iterator
                 if batch.HasField("delayed"):
                     batch.delayed.sender = owner_name(context)
                     batch.delayed.sender_groups[:] = context.groups
                     if batch.delayed.HasField("schedule"):
                         self.access.audit_schedule(context, "put_schedule", batch, batch.delayed.schedule.name)
-            check = partial(refuse_false_origin, self.access, context, broker.catalogue)
-            broker.parts.producing.produce(
-                request, answer, validated, check_headers=check if self.access.enabled else None, any_start=any_start
-            )
+            check = None
+            if self.access.enabled:
+                check = partial(refuse_false_origin, self.access, context, broker.catalogue)
+            broker.parts.producing.produce(request, answer, validated, check_headers=check, any_start=any_start)
 
     def _record_schedule_owner(self, context: RequestContext, request: pb.ProduceRequest) -> None:
         scheduled = [batch for batch in request.batches if batch.delayed.HasField("schedule")]

@@ -92,8 +92,9 @@ def unknown_fields(request: Message) -> client_pb2.Error | None:
 
 def unknown_produce_fields(request: client_pb2.ProduceRequest) -> client_pb2.Error | None:
     """As `unknown_fields`, without walking the payloads; batches and rows are looked at where they are checked."""
-    if len(UnknownFieldSet(request)) or any(len(UnknownFieldSet(batch)) for batch in request.batches):
-        return _strange(request)
+    for message in (request, *request.batches[:]):  # a slice is faster than protobuf's iterator
+        if len(UnknownFieldSet(message)):
+            return _strange(request)
     return None
 
 

@@ -198,7 +198,8 @@ class _MeteredCall:
     def _serialize(self, response: Message) -> bytes:
         if (listener := self._meter.listener) is not None:
             listener.on_response(self._method, self._context, response)
-        return cast("bytes", self._handler.response_serializer(response))
+        data: bytes = self._handler.response_serializer(response)
+        return data
 
     async def write(self, response: Message) -> None:
         data = self._serialize(response)

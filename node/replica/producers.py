@@ -151,6 +151,9 @@ class Producers(MutableMapping[int, Producer]):
             return _decode(self._quiet[producer_id][1])
         return self._recent[producer_id]
 
+    def __contains__(self, producer_id: object) -> bool:
+        return producer_id in self._recent or producer_id in self._quiet
+
     def __setitem__(self, producer_id: int, producer: Producer) -> None:
         self._quiet.pop(producer_id, None)
         self._recent.pop(producer_id, None)  # reinsert, to keep the dict ordered by last write

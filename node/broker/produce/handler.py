@@ -96,9 +96,10 @@ class ProduceHandler:
         timeout_seconds = request.timeout_ms / 1000 if request.timeout_ms else self._timeout_seconds
         arrived_at = self._clock.now()
         with_headers = []
-        for position, batch in enumerate(request.batches):
+        for position, batch in enumerate(request.batches[:]):  # a slice is faster than protobuf's iterator
             answer = _Answer(request.correlation_id, position, reply, arrived_at, options)
-            self._produce_batch(batch, answer)
+            produce_to = partial(self._produce_to, batch, answer)
+            self._router.look_up(batch.topic_id, batch.topic, batch.partition, produce_to)
             if not answer.given:
                 answer.timer = self._timers.at(arrived_at + timeout_seconds, answer.time_out)
             if answer.may_have_headers:
@@ -132,12 +133,7 @@ class ProduceHandler:
             )
         return None
 
-    def _produce_batch(self, request: client_pb2.PartitionBatch, answer: _Answer) -> None:
-        self._router.look_up(
-            request.topic_id, request.topic, request.partition, lambda found: self._produce_to(found, request, answer)
-        )
-
-    def _produce_to(self, found: Found | client_pb2.Error, request: client_pb2.PartitionBatch, answer: _Answer) -> None:
+    def _produce_to(self, request: client_pb2.PartitionBatch, answer: _Answer, found: Found | client_pb2.Error) -> None:
         if answer.given:
             return None  # it timed out while the metadata was catching up
         if isinstance(found, client_pb2.Error):
@@ -404,17 +400,15 @@ class _Answer:
         *,
         duplicate: bool = False,
     ) -> None:
-        self._send(
-            client_pb2.ProduceResult(
-                correlation_id=self._correlation_id,
-                batch=self._batch,
-                base_offset=base_offset,
-                leader_epoch=leader_epoch,
-                append_time_ms=append_time_ms if self.tells_time else 0,
-                log_start_offset=log_start_offset,
-                duplicate=duplicate,
-            )
-        )
+        result = client_pb2.ProduceResult()  # assigning fields is faster than passing them
+        result.correlation_id = self._correlation_id
+        result.batch = self._batch
+        result.base_offset = base_offset
+        result.leader_epoch = leader_epoch
+        result.append_time_ms = append_time_ms if self.tells_time else 0
+        result.log_start_offset = log_start_offset
+        result.duplicate = duplicate
+        self._send(result)
 
     def repeats(self, repeats: Receipt, result: object = None) -> None:
         if isinstance(result, client_pb2.Error):

@@ -45,7 +45,12 @@ class RefusalWatch:
 
     def on_response(self, method: str, context: Context, response: Message) -> None:
         """Count the errors of a response and of its parts, such as batches."""
-        for error in _errors_in([response], _DEPTH_MAX):
+        errors: Iterable[pb.Error]
+        if isinstance(response, pb.ProduceResponse):  # the commonest one is spared the general search
+            errors = [result.error for result in response.results[:] if result.HasField("error")]
+        else:
+            errors = _errors_in([response], _DEPTH_MAX)
+        for error in errors:
             self._on_error(method, context, error)
 
     def on_abort(self, method: str, context: Context, code: grpc.StatusCode, text: str, metadata: Any) -> None:

@@ -146,6 +146,24 @@ async def checked(response: ResponseT, context: Context) -> ResponseT:
     return response
 
 
+class _Wakeup:
+    """Wakes the one task that waits for it. It costs less than an `asyncio.Event`, most of all while nobody waits."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._waiter: asyncio.Future[None] | None = None
+
+    def wait(self) -> asyncio.Future[None]:
+        """Return a future that the next `wake` completes."""
+        assert self._waiter is None or self._waiter.done(), "only one task may wait"
+        self._waiter = self._loop.create_future()
+        return self._waiter
+
+    def wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+
 class Outgoing:
     """Answers of a stream, written in order by one task; several may be gathered into one message by `take`."""
 
@@ -153,23 +171,23 @@ class Outgoing:
         self._queue: deque[tuple[Message, int]] = deque()
         self._reservation = CURRENT_RESERVATION.get()
         self._taken_bytes = 0
-        self._filled = asyncio.Event()
-        self._changed = asyncio.Event()
+        self._filled = _Wakeup()
+        self._changed = _Wakeup()
         self.closing = False
 
     def put(self, item: Message, *, reserved: bool = False) -> None:
         """Add an answer. `reserved`: its sender holds memory for it, so it need not be serialized to be measured."""
         if not self._queue:
-            self._filled.set()
+            self._filled.wake()
         size_bytes = ITEM_BYTES if reserved else ITEM_BYTES + item.ByteSize()
         self._reservation.hold(size_bytes)
         self._queue.append((item, size_bytes))
-        self._changed.set()
+        self._changed.wake()
 
     def close(self) -> None:
         """Accept no more answers."""
         self.closing = True
-        self._filled.set()
+        self._filled.wake()
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -178,16 +196,18 @@ class Outgoing:
         """Wait for answers, and return up to `count_max`. Empty once closed and drained."""
         self._reservation.release(self._taken_bytes)
         while not self._queue and not self.closing:
-            self._filled.clear()
             await self._filled.wait()
-        self._changed.set()
-        taken = [self._queue.popleft() for _ in range(min(len(self._queue), count_max))]
-        self._taken_bytes = sum(size_bytes for _, size_bytes in taken)
-        return [item for item, _ in taken]
+        self._changed.wake()
+        self._taken_bytes = 0
+        taken: list[Message] = []
+        while self._queue and len(taken) < count_max:
+            item, size_bytes = self._queue.popleft()
+            taken.append(item)
+            self._taken_bytes += size_bytes
+        return taken
 
     async def changed(self) -> None:
         """Wait until an answer is put or taken. The stream's reader uses this for backpressure."""
-        self._changed.clear()
         await self._changed.wait()
 
 
