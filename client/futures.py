@@ -47,10 +47,13 @@ class Completion:
         Raises:
             ForkedProcess: it is not done, and its outcome will be known in the process that forked this one.
         """
-        if not self._done and self._process != PROCESS.generation:
+        if self._done:
+            _call(callback)
+            return
+        if self._process != PROCESS.generation:
             check_process(self._process, "future")
         self._callbacks.append(callback)
-        if self._done:
+        if self.done:  # another thread has finished it meanwhile
             # Whichever of this method and `call_back` removes the callback calls it. There is no lock, because a signal
             # handler could find it held by the call that it interrupted.
             with contextlib.suppress(ValueError):
@@ -125,7 +128,7 @@ class Completion:
 def _call(callback: Callable[[], None]) -> None:
     try:
         callback()
-    except Exception:  # noqa: BLE001 - logged, as in concurrent.futures, so that the other callbacks still run
+    except (Exception, asyncio.CancelledError):  # noqa: BLE001 - logged, so that the other callbacks still run
         _log.exception("a done callback raised")
 
 

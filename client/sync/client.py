@@ -23,7 +23,7 @@ from quorumlog.codecs import CodecLike
 from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetcher import OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where
-from quorumlog.core.producer.core import DELIVERY_SECONDS
+from quorumlog.core.producer.core import DELIVERY_SECONDS, LINGER_SECONDS
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.errors import leaving
 from quorumlog.records import K, Record, Reply, SentK, SentV, TopicPartition, V
@@ -92,7 +92,7 @@ class Client:
     def producer(
         self,
         *,
-        linger: Duration = 0.005,
+        linger: Duration = LINGER_SECONDS,
         batch_size: Size = 65536,
         compression: CompressionName | None = None,
         delivery_timeout: Timeout = DELIVERY_SECONDS,
@@ -108,6 +108,7 @@ class Client:
 
         Args:
             linger: the longest wait to fill a batch, unless there is a backlog. A lone record is sent at once.
+                Unless it is given, tiny batches also wait up to 50 ms for the answer of a leader that is under load.
             batch_size: the size at which a batch stops waiting.
             compression: applied to batches of 1 KiB or more. All but gzip need the `fast` extra.
             delivery_timeout: how long a record is retried. None means no limit, except for 12 hours where a later retry

@@ -173,6 +173,7 @@ def test_what_was_given_up_before_the_stream_was_connected_is_not_sent(cluster: 
             on_end=on_end,
             on_unsendable=lambda attempt, cause: unsendable.append(attempt),
             on_request_done=core.request_done,
+            on_progress=lambda: None,
         )
         given_up = append(core, "orders")
         ((address, attempts),) = core.poll(monotonic(), lambda sender: leader)

@@ -95,6 +95,64 @@ def test_a_stream_exchanges_more_than_the_windows_and_outlasts_a_graceful_stop(m
     asyncio.run(asyncio.wait_for(main(), 60))
 
 
+@contextlib.asynccontextmanager
+async def echo_streams():
+    async def handle(_requests, context):
+        while (request := await context.read()) is not grpc.aio.EOF:
+            if request == b"fail":
+                await context.abort(grpc.StatusCode.ABORTED, "as asked")
+            await context.write(request)
+
+    service = grpc.method_handlers_generic_handler("test", {"Echo": grpc.stream_stream_rpc_method_handler(handle)})
+    server = grpc.aio.server(handlers=[service])
+    channel = Channel(f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}", None, 4 << 20)
+    await server.start()
+    try:
+        yield channel.stream_stream("/test/Echo", bytes, bytes)
+    finally:
+        await channel.close()
+        await server.stop(None)
+
+
+def test_writing_at_once_keeps_to_flow_control_and_reading_each_reports_the_end():
+    async def main():
+        async with echo_streams() as open_call:
+            call = open_call()
+            assert not call.try_write(b"before the call is open")
+            await call.write(b"")
+            written = [b""]
+            while call.try_write(message := b"%08d" % len(written) * 100):  # no window update arrives meanwhile
+                written.append(message)
+            await call.write(b"fail")
+            heard = []
+            with pytest.raises(grpc.aio.AioRpcError, match="as asked"):
+                await call.read_each(heard.append)
+            assert heard == written
+            assert len(written) > 1
+            assert not call.try_write(b"after its end")
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
+@pytest.mark.parametrize("kind", [ValueError, asyncio.CancelledError, SystemExit])
+def test_what_a_reader_raises_ends_its_reading_but_no_other_call_of_the_connection(kind):
+    def handle(_message):
+        raise kind
+
+    async def main():
+        async with echo_streams() as open_call:
+            other, failing = open_call(), open_call()
+            await other.write(b"before")
+            assert await other.read() == b"before"
+            await failing.write(b"first")
+            with pytest.raises(kind):
+                await failing.read_each(handle)
+            await other.write(b"after")
+            assert await other.read() == b"after"
+
+    asyncio.run(asyncio.wait_for(main(), 60))
+
+
 @pytest.mark.parametrize(
     ("reply", "cause"),
     [

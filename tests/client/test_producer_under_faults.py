@@ -89,6 +89,7 @@ class Harness:
         def hear(attempt: Attempt, error: pb.Error | None, offset: int, duplicate: bool) -> None:
             if self.slow_links and self.rng.random() < 0.2:
                 self.core.flow.widen(address, attempt.batch.size_bytes)
+            self.core.pacing.answered(address, attempt.sent_at, self.now)
             self.answer(attempt, error, offset, duplicate)
 
         def carry(attempt: Attempt, batch: pb.RecordBatch, number: int) -> None:

@@ -36,7 +36,7 @@ from quorumlog.codecs import CodecLike, codec_for
 from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetcher import FetchSettings, OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
-from quorumlog.core.producer.core import DELIVERY_SECONDS, ProducerSettings
+from quorumlog.core.producer.core import DELIVERY_SECONDS, LINGER_SECONDS, ProducerSettings
 from quorumlog.core.producer.send_plan import HeadersLike, headers_of
 from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.queues.settings import positive
@@ -73,7 +73,7 @@ class Client(ClientBase):
     def producer(
         self,
         *,
-        linger: Duration = 0.005,
+        linger: Duration = LINGER_SECONDS,
         batch_size: Size = 65536,
         compression: CompressionName | None = None,
         delivery_timeout: Timeout = DELIVERY_SECONDS,
@@ -89,6 +89,7 @@ class Client(ClientBase):
 
         Args:
             linger: the longest wait to fill a batch, unless there is a backlog. A lone record is sent at once.
+                Unless it is given, tiny batches also wait up to 50 ms for the answer of a leader that is under load.
             batch_size: the size at which a batch stops waiting.
             compression: applied to batches of 1 KiB or more. All but gzip need the `fast` extra.
             delivery_timeout: how long a record is retried. None means no limit, except for 12 hours where a later retry
@@ -123,6 +124,7 @@ class Client(ClientBase):
             raise InvalidRequest(message, hint="give more than 0 seconds")
         settings = ProducerSettings(
             linger=seconds("linger", linger),
+            waits_for_answers=linger is LINGER_SECONDS,
             batch_size=min(batch_size, 1 << 20),
             bulk_batch_size=max(min(batch_size, 1 << 20), 262144),
             delivery_timeout=float("inf") if until is None else until,

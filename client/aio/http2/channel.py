@@ -186,31 +186,26 @@ class Call:
     async def write(self, request: object, *, last: bool = False) -> None:
         """Send a message. If the call has ended, `read` reports why."""
         connection, stream = await self._stream()
-        data = self._serialize(request)
         try:
-            await connection.send(stream, len(data).to_bytes(_PREFIX_BYTES) + data, last=last)
+            await connection.send(stream, self._framed(request), last=last)
         except asyncio.CancelledError:
             self.cancel()  # half a message may have been sent
             raise
+
+    def try_write(self, request: object) -> bool:
+        """Send a message if that needs no waiting, or else return False. No `write` may be under way."""
+        if self._opened is None:
+            return False
+        connection, stream = self._opened
+        return connection.try_send(stream, self._framed(request))
 
     async def read(self) -> Any:
         """Return the next message, or `grpc.aio.EOF` if the call has ended with OK."""
         _, stream = await self._stream()
         data = stream.data
         while True:
-            if len(data) >= _PREFIX_BYTES:
-                size = int.from_bytes(data[:_PREFIX_BYTES])
-                if size > self._bytes_max:
-                    self.cancel()
-                    raise _error(StatusCode.INTERNAL, "the response is too large, compressed, or not gRPC")
-                if len(data) >= (end := _PREFIX_BYTES + size):
-                    message = bytes(memoryview(data)[_PREFIX_BYTES:end])
-                    del data[:end]
-                    try:
-                        return self._deserialize(message)
-                    except DecodeError as error:
-                        self.cancel()
-                        raise _error(StatusCode.INTERNAL, f"the response cannot be decoded: {error}") from None
+            if (message := self._take_message(data)) is not None:
+                return message
             if stream.ended:
                 if (status := _status(stream)) is StatusCode.OK:
                     if data:
@@ -220,6 +215,34 @@ class Call:
                 raise _error(status, details, stream.headers)
             stream.changed.clear()
             await stream.changed.wait()
+
+    async def read_each(self, handle: Callable[[Any], None]) -> None:
+        """Pass each message to `handle` until the call ends. Raises what `read` or `handle` raises.
+
+        `handle` runs in the socket's callback, which saves waking a task for each message.
+        """
+        _, stream = await self._stream()
+        failures: list[BaseException] = []
+
+        def on_data() -> None:
+            try:
+                while not failures and (message := self._take_message(stream.data)) is not None:
+                    handle(message)
+            except BaseException as error:  # noqa: BLE001 - raised below: here it would close the shared connection
+                failures.append(error)
+                stream.changed.set()
+
+        stream.on_data = on_data
+        try:
+            on_data()
+            while not (stream.ended or failures):
+                stream.changed.clear()
+                await stream.changed.wait()
+        finally:
+            stream.on_data = stream.changed.set
+        if failures:
+            raise failures.pop()
+        await self.read()  # raises unless the call has ended with OK
 
     async def code(self) -> StatusCode:
         """Return the status, after `read` has reached the end."""
@@ -233,6 +256,29 @@ class Call:
         else:
             connection, stream = self._opened
             connection.cancel(stream)
+
+    def _framed(self, request: object) -> bytes:
+        data = self._serialize(request)
+        return len(data).to_bytes(_PREFIX_BYTES) + data
+
+    def _take_message(self, data: bytearray) -> Any:
+        """Remove the first message from `data` and return it; None while it is incomplete."""
+        if len(data) < _PREFIX_BYTES:
+            return None
+        size = int.from_bytes(data[:_PREFIX_BYTES])
+        if size > self._bytes_max:
+            self.cancel()
+            raise _error(StatusCode.INTERNAL, "the response is too large, compressed, or not gRPC")
+        end = _PREFIX_BYTES + size
+        if len(data) < end:
+            return None
+        message = bytes(memoryview(data)[_PREFIX_BYTES:end])
+        del data[:end]
+        try:
+            return self._deserialize(message)
+        except DecodeError as error:
+            self.cancel()
+            raise _error(StatusCode.INTERNAL, f"the response cannot be decoded: {error}") from None
 
     async def _stream(self) -> tuple[Http2Connection, Stream]:
         while self._opened is None:

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import cast
 
 from quorumlog.proto import hpack
@@ -17,7 +17,7 @@ _FRAME_BYTES_MAX = 1 << 20
 
 
 class Stream:
-    """One request and its response. `changed` is set when something arrives."""
+    """One request and its response. `changed` is set when it ends, and by default when data arrives."""
 
     def __init__(self, number: int, send_window: int) -> None:
         self.number = number
@@ -28,6 +28,8 @@ class Stream:
         """Trailers included."""
         self.data = bytearray()
         self.changed = asyncio.Event()
+        self.on_data: Callable[[], None] = self.changed.set
+        """Called when `data` has grown, from the socket's callback. It must not raise."""
         self.sent_all = False
         self.ended = False
         self.failure = ""
@@ -75,19 +77,22 @@ class Http2Connection(asyncio.Protocol):
         """Send part of a request as flow control allows. Returns early if the stream ends."""
         rest = memoryview(data)
         while not stream.ended:
-            size = max(
-                0, min(len(rest), stream.send_window, self._whole.send_window, self._settings[h2.MAX_FRAME_SIZE])
-            )
+            size = min(len(rest), self._sendable_bytes(stream))
             if rest and not size:
                 await self._more_capacity()
                 continue
-            stream.send_window -= size
-            self._whole.send_window -= size
             part, rest = rest[:size], rest[size:]
             stream.sent_all = last and not rest
-            self._write(h2.DATA, h2.END_STREAM if stream.sent_all else 0, stream.number, part)
+            self._write_data(stream, part)
             if not rest:
                 return
+
+    def try_send(self, stream: Stream, data: bytes) -> bool:
+        """Send part of a request if one frame can take all of it now. Otherwise send nothing, and return False."""
+        if stream.ended or len(data) > self._sendable_bytes(stream):
+            return False
+        self._write_data(stream, data)
+        return True
 
     def cancel(self, stream: Stream) -> None:
         """End a stream, unless it has ended."""
@@ -120,6 +125,15 @@ class Http2Connection(asyncio.Protocol):
     async def _more_capacity(self) -> None:
         self._capacity.clear()
         await self._capacity.wait()
+
+    def _sendable_bytes(self, stream: Stream) -> int:
+        """Return how much the stream's next frame may hold."""
+        return max(0, min(stream.send_window, self._whole.send_window, self._settings[h2.MAX_FRAME_SIZE]))
+
+    def _write_data(self, stream: Stream, data: bytes | memoryview) -> None:
+        stream.send_window -= len(data)
+        self._whole.send_window -= len(data)
+        self._write(h2.DATA, h2.END_STREAM if stream.sent_all else 0, stream.number, data)
 
     def _write(self, kind: int, flags: int, number: int, payload: bytes | memoryview) -> None:
         if not self._transport.is_closing():
@@ -199,7 +213,7 @@ class Http2Connection(asyncio.Protocol):
         if stream is not None:
             self._confirm(stream, len(payload))
             stream.data += _unpadded(flags, payload)
-            stream.changed.set()
+            stream.on_data()
             if flags & h2.END_STREAM:
                 self._end(stream, reset=not stream.sent_all)
 

@@ -200,7 +200,8 @@ class Dispatcher:
                 on_result=self._on_result,
                 on_end=self._on_end,
                 on_unsendable=self._on_unsendable,
-                on_request_done=self._on_request_done,
+                on_request_done=self._core.request_done,
+                on_progress=self._on_progress,
             )
         return stream
 
@@ -208,8 +209,10 @@ class Dispatcher:
 
     def _on_result(self, attempt: Attempt, result: pb.ProduceResult, address: str) -> None:
         self._cluster.heard(address)
+        now = monotonic()
+        self._core.pacing.answered(address, attempt.sent_at, now)
         # Twice as much in flight would take twice as long: still well within the time of a request, and of a ping.
-        if monotonic() - attempt.sent_at < REQUEST_SECONDS / 4:
+        if now - attempt.sent_at < REQUEST_SECONDS / 4:
             self._core.flow.widen(address, attempt.batch.size_bytes)
         if result.HasField("error") and result.error.code != pb.OK:
             self._on_error(attempt, result.error, address)
@@ -217,6 +220,9 @@ class Dispatcher:
             self._core.appended(
                 attempt, result.base_offset, append_time_ms=result.append_time_ms, duplicate=result.duplicate
             )
+
+    def _on_progress(self) -> None:
+        """Schedule a pass behind the tasks that the results have woken, so that their next records join it."""
         self.made_room()
         if self._core.unsettled or self._leaderless:
             self.wake()
@@ -240,14 +246,10 @@ class Dispatcher:
         self.made_room()
         self.wake()
 
-    def _on_request_done(self, address: str) -> None:
-        self._core.request_done(address)
-        if self._core.unsettled:
-            self.wake()
-
     def _on_end(self, stream: ProduceStream, lost: list[Request], cause: QuorumlogError) -> None:
         if self._streams.get(stream.address) is stream:
             del self._streams[stream.address]
+        self._core.pacing.forget(stream.address)
         now = monotonic()
         if not self._stopped:  # otherwise the node is not at fault
             self._cluster.cache.forget_node(stream.address)

@@ -4,9 +4,11 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
+from typing import TypeAlias, cast
 
 from grpc import aio
 
+from quorumlog.aio.http2.channel import Call
 from quorumlog.aio.rpc.channels import Connection, rpc_failed
 from quorumlog.core.producer.encoding import encode
 from quorumlog.core.producer.partition_sender import Attempt
@@ -16,6 +18,11 @@ from quorumlog.util.clock import monotonic
 
 _log = logging.getLogger("quorumlog")
 
+# A request with up to this many bytes of records is written at once if possible, which saves waking a task.
+DIRECT_BYTES_MAX = 8 << 10
+
+ProduceCall: TypeAlias = "aio.StreamStreamCall[pb.ProduceRequest, pb.ProduceResponse] | Call"
+"""A call of grpcio, or of the client's own transport."""
 ResultHandler = Callable[[Attempt, pb.ProduceResult, str], None]
 
 
@@ -42,6 +49,7 @@ class ProduceStream:
         on_end: called once, with what was still in flight and why the stream ended.
         on_unsendable: called for what cannot be put into a message, and why.
         on_request_done: called when a request has all its results.
+        on_progress: called after the last result of each response, and when a request ends without being sent.
     """
 
     def __init__(
@@ -55,6 +63,7 @@ class ProduceStream:
         on_end: Callable[["ProduceStream", list[Request], QuorumlogError], None],
         on_unsendable: Callable[[Attempt, QuorumlogError], None],
         on_request_done: Callable[[str], None],
+        on_progress: Callable[[], None],
     ) -> None:
         self.address = address
         self._connect = connect
@@ -64,7 +73,11 @@ class ProduceStream:
         self._on_end = on_end
         self._on_unsendable = on_unsendable
         self._on_request_done = on_request_done
-        self._outgoing: deque[Request] = deque()
+        self._on_progress = on_progress
+        self._outgoing: deque[Request | pb.ProduceRequest] = deque()
+        """What the writing task has yet to write. A request that could not be written at once is already encoded."""
+        self._idle_call: Call | None = None
+        """The call, while the writing task has nothing to do. Never one of grpcio, which only a task can write to."""
         self._in_flight: dict[int, Request] = {}
         self._wake = asyncio.Event()
         self._correlation_id = 0
@@ -74,14 +87,18 @@ class ProduceStream:
         self._task.add_done_callback(lambda task: self._end() if task.cancelled() else None)
 
     def send(self, attempts: list[Attempt]) -> None:
-        """Queue a request; its results, or the end of the stream, will tell what became of it."""
+        """Write or queue a request; its results, or the end of the stream, will tell what became of it."""
+        size_bytes = 0
         for attempt in attempts:
             attempt.held = True
+            size_bytes += attempt.batch.size_bytes
         self._correlation_id += 1
         request = Request(self._correlation_id, attempts, monotonic())
         self._in_flight[request.correlation_id] = request
-        self._outgoing.append(request)
-        self._wake.set()
+        if self._idle_call is not None and size_bytes <= DIRECT_BYTES_MAX:
+            self._write_at_once(self._idle_call, request)
+        else:
+            self._queue(request)
 
     def expire(self, now: float) -> None:
         """End the stream if its oldest request is overdue."""
@@ -113,19 +130,18 @@ class ProduceStream:
         await asyncio.wait([self._task])
 
     async def _run(self) -> None:
-        call: aio.StreamStreamCall[pb.ProduceRequest, pb.ProduceResponse] | None = None
+        call: ProduceCall | None = None
         writer: asyncio.Task[None] | None = None
         try:
             connection = await self._connect()
-            call = connection.log.Produce()
+            call = cast("ProduceCall", connection.log.Produce())
             writer = asyncio.ensure_future(self._write(call))
-            while True:
-                response = await call.read()
-                if response is aio.EOF:
-                    break
-                assert isinstance(response, pb.ProduceResponse)
-                for result in response.results:
-                    self._take(result)
+            if isinstance(call, Call):
+                await call.read_each(self._take_response)
+            else:
+                while (response := await call.read()) is not aio.EOF:
+                    assert isinstance(response, pb.ProduceResponse)
+                    self._take_response(response)
             status = await call.code()
             self._cause = TimedOut(f"{self.address} ended the stream ({status.name})", hint="the node may be stopping")
         except aio.AioRpcError as error:
@@ -147,6 +163,7 @@ class ProduceStream:
         lost = list(self._in_flight.values())
         self._in_flight.clear()
         self._outgoing.clear()
+        self._idle_call = None
         self._on_end(self, lost, self._cause)
 
     def _fail(self, error: Exception) -> None:
@@ -154,13 +171,29 @@ class ProduceStream:
         _log.exception("the stream to %s has failed", self.address)
         self._cause = unexpected(f"the stream to {self.address}", error)
 
-    async def _write(self, call: "aio.StreamStreamCall[pb.ProduceRequest, pb.ProduceResponse]") -> None:
+    def _queue(self, request: Request | pb.ProduceRequest) -> None:
+        self._outgoing.append(request)
+        self._idle_call = None  # later requests must not overtake it
+        self._wake.set()
+
+    def _write_at_once(self, call: Call, request: Request) -> None:
+        try:
+            message = self._message(request)
+            if message is not None and not call.try_write(message):
+                self._queue(message)
+        except Exception as error:  # noqa: BLE001 - the caller has requests for other streams too
+            self._fail(error)
+            self._task.cancel()
+
+    async def _write(self, call: ProduceCall) -> None:
         try:
             while True:
                 while self._outgoing:
-                    message = self._message(self._outgoing.popleft())
+                    message = self._next_message()
                     if message is not None:
                         await call.write(message)
+                if isinstance(call, Call):
+                    self._idle_call = call
                 self._wake.clear()
                 await self._wake.wait()
         except (aio.AioRpcError, asyncio.InvalidStateError):
@@ -168,6 +201,10 @@ class ProduceStream:
         except Exception as error:  # noqa: BLE001 - nobody awaits this task: the stream ends with it
             self._fail(error)
             self._task.cancel()
+
+    def _next_message(self) -> pb.ProduceRequest | None:
+        request = self._outgoing.popleft()
+        return self._message(request) if isinstance(request, Request) else request
 
     def _message(self, request: Request) -> pb.ProduceRequest | None:
         """Return what to write; None where nothing of the request is to be sent any more."""
@@ -193,6 +230,7 @@ class ProduceStream:
         if not sent:
             del self._in_flight[request.correlation_id]
             self._on_request_done(self.address)
+            self._on_progress()
             return None
         return message
 
@@ -205,6 +243,11 @@ class ProduceStream:
         else:
             records = encode(batch, sender.producer_id, self._compression, sender.transactional)
             part.delayed.CopyFrom(batch.trigger.wrap(records, batch.timestamps_ms))
+
+    def _take_response(self, response: pb.ProduceResponse) -> None:
+        for result in response.results[:]:  # a slice is faster than protobuf's iterator
+            self._take(result)
+        self._on_progress()
 
     def _take(self, result: pb.ProduceResult) -> None:
         request = self._in_flight.get(result.correlation_id)

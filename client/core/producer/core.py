@@ -14,6 +14,7 @@ from functools import partial
 
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, DelayedBatch, Headers, PendingBatch, headers_size_bytes
 from quorumlog.core.producer.flow import FlowControl
+from quorumlog.core.producer.pacing import TINY_BATCH_BYTES, Pacing
 from quorumlog.core.producer.partition_sender import MAX_IN_FLIGHT, Attempt, PartitionSender
 from quorumlog.core.producer.send_plan import too_large
 from quorumlog.core.producer.serializer import Serializer
@@ -52,13 +53,16 @@ class _Default(float):
 
 
 DELIVERY_SECONDS: float = _Default(120.0)
+LINGER_SECONDS: float = _Default(0.005)
 
 
 @dataclass(frozen=True, slots=True)
 class ProducerSettings:
     """Options of a producer, in seconds and bytes; see `aio.Client.producer` for what they mean."""
 
-    linger: float = 0.005
+    linger: float = LINGER_SECONDS
+    waits_for_answers: bool = True
+    """Whether tiny batches may wait beyond `linger` for a loaded leader; see `pacing`."""
     batch_size: int = 65536
     bulk_batch_size: int = 262144
     record_size_max: int = 1 << 20
@@ -114,6 +118,9 @@ class ProducerCore:
         # But a very low limit would create batches faster than they can be sent. Even if responses take half the
         # delivery timeout, the records that arrive meanwhile must fit into the next MAX_IN_FLIGHT batches.
         self._batch_age_max = max(settings.linger, settings.delivery_timeout / (2 * MAX_IN_FLIGHT))
+        self.pacing = Pacing(settings.linger, self._batch_age_max)
+        self._lingers: dict[PartitionSender, float] = {}
+        """The seconds that replace `linger` for the tiny open batches that the last `poll` has found."""
         self._unsplit_bytes = settings.batch_size
         """Batches up to this size are sent whole, unless the link has been slow: the largest chunk of `send_many`."""
         self._producer_id = producer_id
@@ -329,6 +336,7 @@ class ProducerCore:
         """
         with self.lock:
             self.needs_poll, self._next_turn_at = False, None
+            self._lingers.clear()
             by_leader: dict[str, list[PartitionSender]] = {}
             for sender in self._busy:
                 address = leader_of(sender)
@@ -336,7 +344,10 @@ class ProducerCore:
                     by_leader.setdefault(address, []).append(sender)
             requests: list[tuple[str, list[Attempt]]] = []
             for address, senders in by_leader.items():
-                requests.extend((address, attempts) for attempts in self._requests_for(address, senders, now))
+                for attempts in self._requests_for(address, senders, now):
+                    requests.append((address, attempts))
+                    self._requests[address] = self._requests.get(address, 0) + 1
+                    self.pacing.sent(address, now)
             return requests
 
     def _requests_for(self, address: str, senders: list[PartitionSender], now: float) -> Iterable[list[Attempt]]:
@@ -353,6 +364,8 @@ class ProducerCore:
         if waiting:
             busy, self._next_turn_at = True, now + TURN_SECONDS
             senders = [sender for sender in senders if sender not in waiting]
+        if not idle and may_wait and settings.waits_for_answers:
+            self._lingers.update(dict.fromkeys(_with_tiny_batches(senders), self.pacing.tiny_linger(address)))
         room = self.flow.window(address)
         send_limit = self.flow.send_limit(max(settings.batch_size, int(min(self._unsplit_bytes, room))))
         if room < math.inf:
@@ -365,13 +378,12 @@ class ProducerCore:
                 if room <= 0:
                     break
                 enough = int(min(settings.batch_size, sender.batch_size_max))
-                linger = math.inf if busy and sender.in_flight else settings.linger
+                linger = math.inf if busy and sender.in_flight else self._lingers.get(sender, settings.linger)
                 sender.send_limit = send_limit
                 attempt = sender.next_attempt(now, linger=linger, batch_size=enough, idle=idle)
                 if attempt is None:
                     continue
                 if attempts and size + attempt.batch.size_bytes > REQUEST_BYTES:
-                    self._requests[address] = self._requests.get(address, 0) + 1
                     yield attempts
                     attempts, size = [], 0
                 attempts.append(attempt)
@@ -381,7 +393,6 @@ class ProducerCore:
                     remaining.append(sender)
             senders = remaining
         if attempts:
-            self._requests[address] = self._requests.get(address, 0) + 1
             yield attempts
 
     def next_wakeup(self, now: float) -> float | None:
@@ -393,8 +404,9 @@ class ProducerCore:
                     times.append(sender.retry_at)
                 if sender.open is not None:
                     # A batch still open after its linger waits for a response, a leader or a backoff.
-                    if sender.open.created + self.settings.linger > now:
-                        times.append(sender.open.created + self.settings.linger)
+                    linger_ends_at = sender.open.created + self._lingers.get(sender, self.settings.linger)
+                    if linger_ends_at > now:
+                        times.append(linger_ends_at)
                     times.append(sender.open.deadline)
                 times += [attempt.batch.deadline for attempt in sender.in_flight.values()]
                 if sender.retry:
@@ -416,9 +428,11 @@ class ProducerCore:
 
     def appended(self, attempt: Attempt, base_offset: int, *, append_time_ms: int = 0, duplicate: bool = False) -> None:
         """The attempt was acknowledged; see `PartitionSender.appended`."""
-        with self._settling():
+        with self.lock:  # as `_settling`, whose generator would cost more than the rest
             attempt.sender.appended(attempt, base_offset, append_time_ms=append_time_ms, duplicate=duplicate)
             self._collect(attempt.sender)
+            settled = self._take_settled()
+        self._call_back(settled)
 
     def refused(self, attempt: Attempt, error: QuorumlogError, now: float, *, at_once: bool = False) -> None:
         """The attempt ended with an error; `at_once` as in `PartitionSender.refused`."""
@@ -443,12 +457,14 @@ class ProducerCore:
 
     def expire(self, now: float) -> bool:
         """Fail the batches that are past `delivery_timeout`; returns whether any buffer memory was freed."""
-        with self._settling():
+        with self.lock:  # as in `appended`
             for sender in list(self._busy):
                 sender.expire(now)
                 if sender.settled:
                     self._collect(sender)
-            return bool(self._settled)
+            settled = self._take_settled()
+        self._call_back(settled)
+        return bool(settled)
 
     def slept(self, seconds: float) -> None:
         """Account for a system suspend, which the monotonic clock does not count."""
@@ -479,12 +495,21 @@ class ProducerCore:
         """
         with self.lock:
             yield
-            if self.failure is not None:
-                self.closed = True
-                for sender in list(self._busy):
-                    sender.abandon(self.failure)
-                    self._collect(sender)
-            settled, self._settled = self._settled, []
+            settled = self._take_settled()
+        self._call_back(settled)
+
+    def _take_settled(self) -> list[PendingBatch]:
+        """Return the batches that have got their outcome. In a transaction, one failure first fails all others."""
+        if self.failure is not None:
+            self.closed = True
+            for sender in list(self._busy):
+                sender.abandon(self.failure)
+                self._collect(sender)
+        settled = self._settled
+        self._settled = []
+        return settled
+
+    def _call_back(self, settled: list[PendingBatch]) -> None:
         for batch in settled:
             for listener in self.on_settled:
                 # The batch is done, so `on_done` calls the listener at once, and logs any exception instead of raising
@@ -582,3 +607,7 @@ class ProducerCore:
             for told in self._flushes:
                 told.extend(failed)
             return failed
+
+
+def _with_tiny_batches(senders: list[PartitionSender]) -> list[PartitionSender]:
+    return [sender for sender in senders if sender.open is not None and sender.open.size_bytes < TINY_BATCH_BYTES]
