@@ -3735,6 +3735,7 @@ class DeleteRecordsRequest(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     BEFORE_OFFSET_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    COPIED_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     """used if topic_id is empty"""
@@ -3742,6 +3743,10 @@ class DeleteRecordsRequest(_message.Message):
     before_offset: _builtins.int
     """the first offset to keep; -1: the high watermark"""
     validate_only: _builtins.bool
+    @_builtins.property
+    def copied(self) -> Global___CopiedLog:
+        """refuse with DIVERGED if the log is another one now; since 0.7"""
+
     def __init__(
         self,
         *,
@@ -3750,14 +3755,44 @@ class DeleteRecordsRequest(_message.Message):
         partition: _builtins.int = ...,
         before_offset: _builtins.int = ...,
         validate_only: _builtins.bool = ...,
+        copied: Global___CopiedLog | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_offset", b"before_offset", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_offset", b"before_offset", "copied", b"copied", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteRecordsRequest: _TypeAlias = DeleteRecordsRequest  # noqa: Y015
+
+@_typing.final
+class CopiedLog(_message.Message):
+    """What a client has copied of a partition. After a restore or a recovery, the same offsets may hold other records."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CREATED_AT_MS_FIELD_NUMBER: _builtins.int
+    END_OFFSET_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    created_at_ms: _builtins.int
+    """as in TopicMetadata; 0: not compared"""
+    end_offset: _builtins.int
+    leader_epoch: _builtins.int
+    """of the record before `end_offset`; 0: not compared"""
+    def __init__(
+        self,
+        *,
+        created_at_ms: _builtins.int = ...,
+        end_offset: _builtins.int = ...,
+        leader_epoch: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "end_offset", b"end_offset", "leader_epoch", b"leader_epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopiedLog: _TypeAlias = CopiedLog  # noqa: Y015
 
 @_typing.final
 class DeleteRecordsResponse(_message.Message):

@@ -7,6 +7,7 @@ from functools import partial
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
+from quorumlog.node.broker.fetch.partition_reader import epoch_end
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import refuse_direct_change
@@ -51,6 +52,7 @@ class DeleteRecordsHandler:
             message = f"topic {found.topic.name!r} has cleanup.policy=compact"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="set cleanup.policy=compact,delete first"))
         await leader.confirmed()  # only a confirmed leader knows the high watermark
+        check(_refuse_replaced_log(found, leader, request.copied))
         return pb.DeleteRecordsResponse(log_start_offset=await self._propose(found, leader, request))
 
     async def _propose(self, found: Found, leader: LeaderTerm, request: pb.DeleteRecordsRequest) -> int:
@@ -85,3 +87,17 @@ class DeleteRecordsHandler:
             raise Refused(result)
         self._drops[Drop.RECORDS_DELETED] += offset - start
         return replica.log_start_offset
+
+
+def _refuse_replaced_log(found: Found, leader: LeaderTerm, copied: pb.CopiedLog) -> pb.Error | None:
+    """Why a client that deletes what it has copied would delete records that it has never seen."""
+    if copied.created_at_ms not in (0, found.topic.created_at_ms):
+        message = f"topic {found.topic.name!r} was restored after its records were copied"
+        return make_error(pb.DIVERGED, message, hint="copy the restored records first")
+    if copied.leader_epoch:
+        epoch, shared_end = epoch_end(leader.replica, copied.leader_epoch)
+        if shared_end < copied.end_offset:
+            message = f"a recovery has replaced the copied records of topic {found.topic.name!r} from {shared_end} on"
+            hint = "copy the new records first"
+            return make_error(pb.DIVERGED, message, hint=hint, end_offset=shared_end, leader_epoch=epoch)
+    return None
