@@ -48,6 +48,9 @@ class BucketStore:
             with _as_archive_errors():
                 self._objects.delete(paths)
 
+    def sync(self, folder: str) -> None:
+        """An object is durable once it is listed."""
+
 
 @contextmanager
 def _as_archive_errors() -> Iterator[None]:

@@ -179,6 +179,10 @@ class Chain:
         # The name was also free if it has expired while this writer was frozen. Then there are later files.
         return not names.name_offsets(self._page_from(name_offset + 1).names)
 
+    def make_durable(self) -> None:
+        """Call it before trimming the log up to a file of another writer, which may not have finished its `append`."""
+        self._store.sync(self._folder)
+
     def expire(self, appended_before_ms: int) -> int:
         """Delete the oldest files, as far as all their records were appended before that time. Return how many.
 

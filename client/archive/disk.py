@@ -83,6 +83,10 @@ class DiskStore:
             with self._explained("delete", path):
                 (self._root / path).unlink(missing_ok=True)
 
+    def sync(self, folder: str) -> None:
+        with self._explained("sync", folder):
+            _sync(self._root / folder)
+
     def _make_folder(self, folder: Path) -> None:
         if folder in self._synced_folders and folder.is_dir():
             return

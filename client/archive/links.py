@@ -25,15 +25,19 @@ class Link:
 
     continues: ChainId | None
     offsets: Mapping[int, int] = field(default_factory=dict)
+    recovery: bool = False
+    """The chain is no new life: `continues` has used offsets again, and only the partitions in `offsets` go on here."""
 
 
 def write_link(store: Store, chain: ChainId, link: Link) -> bool:
     """Store the link of `chain`, before its first file. Return False if it has another link, which then stays."""
     older = link.continues
-    fields = {
+    fields: dict[str, object] = {
         "continues": None if older is None else older.folder,
         "offsets": {str(partition): offset for partition, offset in link.offsets.items()},
     }
+    if link.recovery:
+        fields["recovery"] = True
     text = json.dumps({"version": FORMAT_VERSION, **fields, "crc": _crc(fields)}, sort_keys=True)
     return store.put_if_absent(f"{chain.folder}/{_FILE_NAME}", text.encode() + b"\n")
 
@@ -54,7 +58,8 @@ def read_link(store: Store, chain: ChainId) -> Link | None:
     older = parse_chain_id(topic, name)
     if older is None or topic in ("", ".", ".."):
         raise damaged(where, "it names no chain")
-    return Link(older, {int(partition): offset for partition, offset in fields["offsets"].items()})
+    offsets = {int(partition): offset for partition, offset in fields["offsets"].items()}
+    return Link(older, offsets, fields.get("recovery", False))
 
 
 def _crc(fields: Mapping[str, object]) -> int:

@@ -53,6 +53,9 @@ class Store(Protocol):
     def delete(self, paths: Sequence[str]) -> None:
         """Delete files. Those that are missing are ignored."""
 
+    def sync(self, folder: str) -> None:
+        """Make the files that a folder lists durable, even if their writer was killed before it had done so."""
+
 
 def all_names(store: Store, folder: str, after: str = "") -> list[str]:
     """List all files of a folder whose names sort after `after`."""
@@ -62,6 +65,11 @@ def all_names(store: Store, folder: str, after: str = "") -> list[str]:
         page = store.page(folder, names[-1])
         names += page.names
     return names
+
+
+def is_archive(store: Store) -> bool:
+    """Whether an archiver has ever started here."""
+    return store.read(_PROBE, 0, 1) is not None
 
 
 def check_conditional_writes(store: Store) -> None:

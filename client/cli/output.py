@@ -11,6 +11,8 @@ from quorumlog.util.clock import monotonic
 Cell = str | int | float | None
 
 PROGRESS_SECONDS = 0.2
+LOG_SECONDS = 30.0
+"""The interval between progress lines if standard error is not a terminal."""
 
 
 def table(header: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
@@ -83,6 +85,28 @@ class Progress:
             self._dirty = False
             sys.stderr.write("\r\x1b[K")
             sys.stderr.flush()
+
+
+class ServiceProgress(Progress):
+    """The progress of a command that may run as a service. Without a terminal, it is logged now and then."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._logged = ""
+        self._log_at = 0.0
+
+    def show(self, text: str) -> None:
+        """Show `text`, or log it if it has changed and the last line is LOG_SECONDS old."""
+        super().show(text)
+        if not self._shown and text != self._logged and monotonic() >= self._log_at:
+            self._logged = text
+            self._log_at = monotonic() + LOG_SECONDS
+            note(text)
+
+    def note(self, text: str) -> None:
+        """Print a line that stays."""
+        self.clear()
+        note(text)
 
 
 def plain(configs: Mapping[str, str]) -> str:

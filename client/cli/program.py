@@ -44,6 +44,7 @@ VERBS = {
     "cluster": ("commands.cluster", "initialize a cluster, manage its nodes, and move partitions and leaders"),
     "backup": ("commands.backup", "back up a running cluster, and restore it into a new one"),
     "mirror": ("commands.mirror", "follow a Kafka or quorumlog cluster, keeping offsets and commits"),
+    "archive": ("archive.command", "keep the history of topics in Parquet files, in a folder or S3"),
     "bench": (
         "bench.command",
         "measure throughput and latency of the cluster at -b, or of a temporary three-node cluster",

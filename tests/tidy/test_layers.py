@@ -21,7 +21,7 @@ LAYERS = {
     " < mirror < health < components < broker",
     "node/broker/core": "resources < peers < leader < supervisor < service registry < cluster < context < leader_rpc",
     "client": "errors records descriptions < util < waiting futures codecs s3 < core < archive"
-    " < aio schemas < backup sync < bridges celery definitions forms mirror sql testing"
+    " < aio schemas < backup sync < archiver bridges celery definitions forms mirror sql testing"
     " < diagnosis < cli < demo django __main__",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
     " < sim < outages",

@@ -6,7 +6,6 @@ import contextvars
 import random
 import re
 import signal
-import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from importlib.util import find_spec
@@ -26,7 +25,7 @@ from quorumlog.cli.arguments import (
     positive_32,
 )
 from quorumlog.cli.errors import FAILED, UsageError
-from quorumlog.cli.output import Cell, Progress, note, print_json, print_table
+from quorumlog.cli.output import Cell, Progress, ServiceProgress, note, print_json, print_table
 from quorumlog.core.old_wording import problem_code
 from quorumlog.errors import InvalidRequest
 from quorumlog.forms.text import counted
@@ -43,13 +42,10 @@ from quorumlog.proto.mirrors.health import NO_STANDBY, health_of, lag_of, way_ba
 from quorumlog.proto.paths import path_argument
 from quorumlog.proto.text import printable, size
 from quorumlog.util.addresses import parse_addresses
-from quorumlog.util.clock import monotonic
 from quorumlog.util.signals import handling_async
 
 KAFKA = "kafka://"
 KAFKA_PORT = 9092
-LOG_SECONDS = 30.0
-"""The interval between progress lines if standard error is not a terminal."""
 
 
 def mirror(parser: argparse.ArgumentParser) -> None:
@@ -158,30 +154,17 @@ async def _target(arguments: argparse.Namespace) -> AsyncIterator[Target]:
         yield Target(cluster, arguments.name or "", arguments.timeout)
 
 
-class _Display(Progress):
-    """The progress of `run`, on a terminal or in a log."""
-
-    _logged_at = -LOG_SECONDS
-    _logged = ""
-
-    def note(self, text: str) -> None:
-        self.clear()
-        note(text)
-
-    def on_progress(self, copied_bytes: int, lag: int) -> None:
-        self.show(text := f"{size(copied_bytes)} copied, lag {lag}")
-        if not sys.stderr.isatty() and text != self._logged and monotonic() >= self._logged_at + LOG_SECONDS:
-            self._logged, self._logged_at = text, monotonic()
-            note(text)
-
-
 async def _run(arguments: argparse.Namespace) -> int:
     topics, groups = _selector(arguments.topics, arguments.exclude), _selector(arguments.groups)
     options = Options(topics, groups, arguments.replicas, pairs("--config", arguments.config))
-    source, display = _source(arguments), _Display()
+    source, display = _source(arguments), ServiceProgress()
+
+    def on_progress(copied_bytes: int, lag: int) -> None:
+        display.show(f"{size(copied_bytes)} copied, lag {lag}")
+
     try:
         async with _target(arguments) as target:
-            run = MirrorRun(source, target, options, display.note, display.on_progress)
+            run = MirrorRun(source, target, options, display.note, on_progress)
             survey = await run.check(dry_run=arguments.dry_run)
             if arguments.dry_run:
                 return _print_plan(survey)

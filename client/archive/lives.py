@@ -1,0 +1,58 @@
+"""Which chains hold the history of a partition, when its topic was restored, promoted, recovered or created again."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from quorumlog.archive.links import Link, read_link
+from quorumlog.archive.names import ChainId, list_chains
+from quorumlog.archive.store import Store
+
+
+class Stage(NamedTuple):
+    """A chain that holds a partition's records from `start` on, up to the start of the next newer stage."""
+
+    chain: ChainId
+    start: int
+
+
+class Lives(NamedTuple):
+    """All chains of one topic name, oldest first, with their links.
+
+    A *life* is a topic as a cluster knows it: an id and a creation time. It has a chain of that name. A recovery uses
+    offsets again within one life, so each partition that it has changed goes on in a further chain.
+    """
+
+    links: dict[ChainId, Link | None]
+
+    def all(self) -> list[ChainId]:
+        """The lives, oldest first."""
+        return [chain for chain, link in self.links.items() if link is None or not link.recovery]
+
+    def life_of(self, topic: ChainId) -> ChainId:
+        """The life of a cluster's topic. Nodes before 0.7 tell no creation time, so then it is the id's newest."""
+        if topic.created_ms:
+            return topic
+        return next((life for life in reversed(self.all()) if life.topic_id == topic.topic_id), topic)
+
+    def is_undecided(self, life: ChainId) -> bool:
+        """Whether an operator has yet to say how a life relates to the others."""
+        return bool(self.links) and life not in self.links
+
+    def stages(self, life: ChainId, partition: int) -> Iterator[Stage]:
+        """Yield the stages of a partition's history, newest first. The archiver extends the first one."""
+        seen = set()
+        while life not in seen:
+            seen.add(life)
+            for chain, link in reversed(self.links.items()):
+                if link is not None and link.recovery and link.continues == life and partition in link.offsets:
+                    yield Stage(chain, link.offsets[partition])
+            own_link = self.links.get(life) or Link(None)
+            yield Stage(life, own_link.offsets.get(partition, 0))
+            if own_link.continues is None or partition not in own_link.offsets:
+                return
+            life = own_link.continues
+
+
+def read_lives(store: Store, topic: str) -> Lives:
+    """List a topic's chains and read their links. Raises ArchiveDamaged."""
+    return Lives({chain: read_link(store, chain) for chain in list_chains(store, topic)})

@@ -1,0 +1,1 @@
+"""`archive run`: copies partitions to files, trims the cluster and expires files. See docs/design/archive.md."""

@@ -1,0 +1,58 @@
+"""When a partition's next file is due.
+
+Records wait in the cluster, not in the archiver's memory. So a file has its full size however many partitions there
+are. The bytes that wait are estimated from samples: the first batch of each stretch of new offsets.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+RETENTION_SHARE: Final = 4
+"""A file is due when a topic's own retention is a quarter used up."""
+UNSAMPLED_RECORD_BYTES: Final = 1024
+"""The assumed size of a record while the samples have held only transaction markers."""
+
+
+class FileLimits(NamedTuple):
+    """A file is due when it would hold `size_bytes`, uncompressed, or its first record is `age_ms` old."""
+
+    size_bytes: int
+    age_ms: int
+
+    def within_retention(self, configs: Mapping[str, str]) -> "FileLimits":
+        """Lower the limits so that records are stored well before the retention in a topic's configs deletes them."""
+        retention_bytes = int(configs.get("retention.bytes", "-1"))
+        retention_ms = int(configs.get("retention.ms", "-1"))
+        return FileLimits(
+            self.size_bytes if retention_bytes < 0 else min(self.size_bytes, retention_bytes // RETENTION_SHARE),
+            self.age_ms if retention_ms < 0 else min(self.age_ms, retention_ms // RETENTION_SHARE),
+        )
+
+
+@dataclass(slots=True)
+class Backlog:
+    """What is known of the records of one partition that no file holds yet."""
+
+    sampled_end: int
+    """The offset up to which `size_bytes` counts. The next sample is taken here."""
+    size_bytes: float = 0.0
+    record_bytes: float = UNSAMPLED_RECORD_BYTES
+    """The size of a record in the latest sample."""
+    since_ms: int | None = None
+    """When the oldest record was appended; None before the first sample."""
+
+    def add_sample(self, end_offset: int, appended_ms: int, record_bytes: float | None) -> None:
+        """Count the offsets up to `end_offset` as being like the first of them, which may be a marker without size."""
+        if record_bytes is not None:
+            self.record_bytes = record_bytes
+        if self.since_ms is None:
+            self.since_ms = appended_ms
+        self.size_bytes += max(0, end_offset - self.sampled_end) * self.record_bytes
+        self.sampled_end = max(self.sampled_end, end_offset)
+
+    def is_due(self, limits: FileLimits, now_ms: int) -> bool:
+        """Whether enough waits for a file, or has waited long enough."""
+        if self.since_ms is None:
+            return False
+        return self.size_bytes >= limits.size_bytes or now_ms - self.since_ms >= limits.age_ms

@@ -1,0 +1,132 @@
+"""The copying in one round of `archive run`: find the chains' ends, look at the logs, write the files that are due."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from quorumlog.archive.store import Store
+from quorumlog.archiver.backlog import FileLimits
+from quorumlog.archiver.duty import for_a_round
+from quorumlog.archiver.partition import PartitionArchiver
+from quorumlog.archiver.progress import ArchiveGroup, check_not_vanished
+from quorumlog.archiver.source import Log, Source
+from quorumlog.archiver.topic import PartitionWork, TopicWork, chain_id_of, decided_lives
+from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Offset
+from quorumlog.util.clock import monotonic, wall_ms
+
+
+@dataclass(slots=True)
+class Totals:
+    """What this run has stored, and how many offsets still wait."""
+
+    records: int = 0
+    files: int = 0
+    lag: int = 0
+
+
+class Copier:
+    """Methods raise nothing: a failure is recorded in the `copying` duty of its partition."""
+
+    def __init__(self, source: Source, store: Store, group: ArchiveGroup, limits: FileLimits, totals: Totals) -> None:
+        self._source = source
+        self._store = store
+        self._group = group
+        self._limits = limits
+        self._large_file_turn = asyncio.Lock()
+        self._totals = totals
+
+    def limits_of(self, topic: TopicWork) -> FileLimits:
+        """When a file of this topic is due."""
+        return self._limits.within_retention({} if topic.description is None else topic.description.configs)
+
+    async def open_chains(self, topic: TopicWork) -> None:
+        """Give an archiver to each partition that has none."""
+        closed = [work for work in topic.partitions.values() if work.archiver is None and work.copying.is_due]
+        if topic.description is None or not closed:
+            return
+        try:
+            lives = await decided_lives(self._store, topic.description)
+        except QuorumlogError as error:
+            for work in closed:
+                work.copying.fail(error)
+            return
+        life = lives.life_of(chain_id_of(topic.description))
+
+        async def open_chain(work: PartitionWork) -> None:
+            stage = next(lives.stages(life, work.log.partition))
+            archiver = PartitionArchiver(self._source, self._store, work.log, stage)
+            try:
+                if not await archiver.find_end():
+                    await check_not_vanished(self._group, self._source, archiver)
+            except QuorumlogError as error:
+                work.copying.fail(error)
+            else:
+                work.archiver = archiver
+
+        await for_a_round(closed, open_chain)
+
+    async def look_at_logs(self, topics: Sequence[TopicWork], is_last_stretch: bool) -> None:
+        """Learn where each log ends, and whether it still has its chain's end."""
+        works = {log: work for topic in topics for log, work in topic.partitions.items() if work.copying.is_due}
+        archivers = {log: work.archiver for log, work in works.items() if work.archiver is not None}
+        found = await self._source.bounds({log: archiver.position for log, archiver in archivers.items()})
+        misplaced: dict[Log, OffsetOutOfRange | Diverged] = {}
+        answered = []
+        for log, result in found.items():
+            if isinstance(result, OffsetOutOfRange | Diverged):
+                misplaced[log] = result
+            elif isinstance(result, QuorumlogError):
+                works[log].copying.fail(result)
+            else:
+                archivers[log].note_bounds(result)
+                answered.append(archivers[log])
+                if is_last_stretch and works[log].final_offset is None:
+                    works[log].final_offset = result.last_stable_offset
+
+        async def reposition(log: Log) -> None:
+            with works[log].copying.attempt():
+                await archivers[log].reposition(misplaced[log])
+                works[log].note_move()
+
+        await for_a_round(misplaced, reposition)
+        await self._take_samples(answered)
+        for archiver in answered:
+            if not archiver.lag or not works[archiver.log].owes_file:
+                works[archiver.log].copying.succeed()
+        self._count_lag(topics)
+
+    async def _take_samples(self, archivers: Sequence[PartitionArchiver]) -> None:
+        grown = {one.log: one for one in archivers if one.backlog.sampled_end < (one.log_end or 0)}
+        positions = {log: Offset(archiver.backlog.sampled_end) for log, archiver in grown.items()}
+        for log, result in (await self._source.first_batches(positions)).items():
+            if isinstance(result, pb.FetchedPartition):
+                grown[log].note_sample(result)
+
+    async def write_files(self, topics: Sequence[TopicWork]) -> None:
+        """Write one file for each partition where one is due."""
+        now_ms = wall_ms()
+        due = []
+        for topic in topics:
+            limits = self.limits_of(topic)
+            due += [work for work in topic.partitions.values() if work.wants_file(limits, now_ms)]
+        due.sort(key=lambda work: work.last_write_at)
+        await for_a_round(due, partial(self._write_file, topics))
+
+    async def _write_file(self, topics: Sequence[TopicWork], work: PartitionWork) -> None:
+        assert work.archiver is not None
+        work.last_write_at = monotonic()
+        work.owes_file = True
+        with work.copying.attempt():
+            footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_turn)
+            work.owes_file = False
+            work.note_move()
+            if footer is not None:
+                self._totals.files += 1
+                self._totals.records += footer.records
+        self._count_lag(topics)
+
+    def _count_lag(self, topics: Sequence[TopicWork]) -> None:
+        self._totals.lag = sum(archiver.lag for topic in topics for archiver in topic.archivers())

@@ -1,0 +1,192 @@
+"""What an operator decides after archiving has stopped: `archive continue` and `archive accept-gap`."""
+
+from collections.abc import Mapping
+from functools import partial
+from typing import NamedTuple
+
+from quorumlog.archive.links import Link, write_link
+from quorumlog.archive.lives import Lives, read_lives
+from quorumlog.archive.names import ChainId
+from quorumlog.archive.store import Store
+from quorumlog.archive.writing import FileBuilder
+from quorumlog.archiver.comparison import History, shared_end
+from quorumlog.archiver.partition import PartitionArchiver
+from quorumlog.archiver.source import Log, Source, logs_of
+from quorumlog.archiver.topic import chain_id_of, decided_lives
+from quorumlog.backup.remote import for_each
+from quorumlog.descriptions import TopicDescription
+from quorumlog.errors import ArchiveError, Diverged, InvalidRequest, OffsetOutOfRange, QuorumlogError
+from quorumlog.util.clock import wall_ms
+from quorumlog.util.threads import in_thread
+
+
+class Joint(NamedTuple):
+    """A partition goes on at `offset`. What the archive has from there to `archived_end` is no longer part of it."""
+
+    partition: int
+    offset: int
+    archived_end: int
+
+
+class Continuation(NamedTuple):
+    """A link that `store_link` would give to `chain`."""
+
+    chain: ChainId
+    link: Link
+    joints: list[Joint]
+
+
+class Gap(NamedTuple):
+    """Offsets that neither the cluster nor the archive has."""
+
+    archiver: PartitionArchiver
+    lost: range
+
+
+class Decisions:
+    """Plans and stores an operator's decisions about one topic. Methods raise QuorumlogError."""
+
+    def __init__(self, source: Source, store: Store, topic: TopicDescription) -> None:
+        self._source = source
+        self._store = store
+        self._topic = topic
+
+    async def plan_unrelated(self) -> Continuation | None:
+        """Plan a chain that takes nothing from older ones. None if the topic has one already."""
+        lives, life = await self._lives()
+        if lives.is_undecided(life):
+            return Continuation(life, Link(None), [])
+        link = lives.links.get(life)
+        if link is not None and link.continues is not None:
+            raise InvalidRequest(
+                f"topic {self._topic.name!r} already continues {link.continues.name}",
+                hint="a link cannot be changed; archive the topic to another place",
+            )
+        return None
+
+    async def plan_continuation(self, older_name: str | None, chosen: Mapping[int, int]) -> Continuation | None:
+        """Plan where the topic goes on; None if nothing waits for that.
+
+        It continues the life `older_name`, by default the newest. Each partition does so at its `chosen` offset, or
+        else at its first record that the archive lacks.
+        """
+        lives, life = await self._lives()
+        if lives.is_undecided(life):
+            older = self._find_life(lives, older_name)
+            joints = await self._joints(lives, older, logs_of(self._topic), chosen)
+            if not chosen and not any(joint.offset for joint in joints) and any(joint.archived_end for joint in joints):
+                raise InvalidRequest(
+                    f"topic {self._topic.name!r} has no record in common with {older.name}",
+                    hint="add --unrelated if it is a new topic, or name another chain with --chain",
+                )
+            return Continuation(life, Link(older, _offsets(joints)), joints)
+        refusals = await self._refusals(lives, life)
+        diverged = [archiver.log for archiver, refusal in refusals if not _is_overtaken(archiver, refusal)]
+        if not diverged:
+            return None
+        joints = await self._joints(lives, life, diverged, chosen)
+        newest_ms = max(chain.created_ms for chain in lives.links)
+        chain = life._replace(created_ms=max(wall_ms(), newest_ms + 1))
+        return Continuation(chain, Link(life, _offsets(joints), recovery=True), joints)
+
+    async def store_link(self, planned: Continuation) -> None:
+        """Store what was planned. Running archivers notice it within seconds."""
+        if not await in_thread(partial(write_link, self._store, planned.chain, planned.link)):
+            message = f"somebody has just decided otherwise about topic {self._topic.name!r}"
+            raise ArchiveError(message, hint="see quorumlog archive status")
+
+    async def find_gaps(self) -> list[Gap]:
+        """The gaps at which partitions have stopped."""
+        lives = await decided_lives(self._store, self._topic)
+        refusals = await self._refusals(lives, lives.life_of(chain_id_of(self._topic)))
+        return [
+            Gap(archiver, range(archiver.position.offset, refusal.log_start_offset))
+            for archiver, refusal in refusals
+            if isinstance(refusal, OffsetOutOfRange) and _is_overtaken(archiver, refusal)
+        ]
+
+    async def accept(self, gap: Gap) -> None:
+        """Store a file without records, which tells readers of the gap."""
+        chain = gap.archiver.chain
+        previous = gap.archiver.newest
+        # A first file cannot tell of a gap, so a linked chain that has none gets an empty one before.
+        for start in [gap.lost.stop] if previous is not None else [gap.lost.start, gap.lost.stop]:
+            file = FileBuilder(chain.id, chain.partition, previous, start).build()
+            if not await in_thread(partial(chain.append, file)):
+                raise ArchiveError(f"the files of {gap.archiver.log} have just changed", hint="run the command again")
+            previous = file.footer
+
+    async def _lives(self) -> tuple[Lives, ChainId]:
+        lives = await in_thread(partial(read_lives, self._store, self._topic.name))
+        if not lives.links:
+            raise InvalidRequest(
+                f"{self._store.location} has no files of topic {self._topic.name!r}",
+                hint="check the place and the topic; a new archive needs only quorumlog archive run",
+            )
+        return lives, lives.life_of(chain_id_of(self._topic))
+
+    def _find_life(self, lives: Lives, name: str | None) -> ChainId:
+        by_name = {life.name: life for life in lives.all()}
+        if name is None:
+            return lives.all()[-1]
+        if name not in by_name:
+            raise InvalidRequest(
+                f"topic {self._topic.name!r} has no chain {name!r}", hint=f"use {' or '.join(by_name)}"
+            )
+        return by_name[name]
+
+    async def _refusals(
+        self, lives: Lives, life: ChainId
+    ) -> list[tuple[PartitionArchiver, OffsetOutOfRange | Diverged]]:
+        """The partitions whose log does not go on where their chain ends."""
+        refusals = []
+
+        async def check(log: Log) -> None:
+            archiver = PartitionArchiver(self._source, self._store, log, next(lives.stages(life, log.partition)))
+            await archiver.find_end()
+            while archiver.position.offset:
+                try:
+                    await self._source.batch_at(log, archiver.position)
+                except (OffsetOutOfRange, Diverged) as refusal:
+                    if await archiver.find_end():
+                        continue  # an archiver has gone on meanwhile
+                    refusals.append((archiver, refusal))
+                return
+
+        await for_each(logs_of(self._topic), check)
+        return sorted(refusals, key=lambda pair: pair[0].log)
+
+    async def _joints(self, lives: Lives, older: ChainId, logs: list[Log], chosen: Mapping[int, int]) -> list[Joint]:
+        if unknown := chosen.keys() - {log.partition for log in logs}:
+            raise InvalidRequest(
+                f"partition {min(unknown)} of topic {self._topic.name!r} does not wait for a decision",
+                hint="leave it out of --at",
+            )
+        joints = []
+
+        async def find(log: Log) -> None:
+            history = History(self._store, list(lives.stages(older, log.partition)), log.partition)
+            archived_end = await in_thread(history.end)
+            local = await self._source.offsets(log)
+            highest = min(archived_end, local.stop)
+            offset = chosen.get(log.partition)
+            if offset is None:
+                offset = await shared_end(self._source, log, history, range(min(local.start, highest), highest))
+            elif offset > highest:
+                raise InvalidRequest(
+                    f"{log} cannot go on at offset {offset}: "
+                    f"the archive ends at {archived_end}, and the cluster's log at {local.stop}",
+                    hint=f"give an offset of at most {highest}",
+                )
+            joints.append(Joint(log.partition, offset, archived_end))
+
+        await for_each(logs, find)
+        return sorted(joints)
+
+
+def _offsets(joints: list[Joint]) -> dict[int, int]:
+    return {joint.partition: joint.offset for joint in joints}
+
+
+def _is_overtaken(archiver: PartitionArchiver, refusal: QuorumlogError) -> bool:
+    return isinstance(refusal, OffsetOutOfRange) and refusal.log_start_offset > archiver.position.offset

@@ -1,0 +1,168 @@
+"""Archives one partition.
+
+Invariants:
+
+- `position` is where the chain ends in the store, or ended earlier. Nothing is trimmed beyond it.
+- A file begins at `position`, and holds what consecutive fetches returned from there.
+- The cluster is asked before the store. So if records are gone and the chain has not moved, no archiver has them.
+"""
+
+import asyncio
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final
+
+from quorumlog.archive.chain import Chain
+from quorumlog.archive.footer import Footer
+from quorumlog.archive.lives import Stage
+from quorumlog.archive.store import Store
+from quorumlog.archive.writing import FileBuilder
+from quorumlog.archiver import stops
+from quorumlog.archiver.backlog import Backlog
+from quorumlog.archiver.source import Log, Source
+from quorumlog.archiver.trimming import first_offset_after
+from quorumlog.errors import Diverged, OffsetOutOfRange
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import CONTROL
+from quorumlog.records import Offset
+from quorumlog.util.threads import in_thread
+
+SMALL_FILE_BYTES: Final = 4 << 20
+"""Several files may be built at once up to this size. A larger one waits for its turn, which bounds the memory."""
+
+
+class PartitionArchiver:
+    """Extends the chain of one log. Call `find_end` first. Methods raise QuorumlogError, and may be called again."""
+
+    def __init__(self, source: Source, store: Store, log: Log, stage: Stage) -> None:
+        self.log = log
+        self.chain = Chain(store, stage.chain, log.partition)
+        self._source = source
+        self.location = store.location
+        self._linked_start = stage.start
+        """Where the chain must begin, because an older one ends there. 0: wherever the log begins."""
+        self.newest: Footer | None = None
+        """Of the chain's newest file, as last seen; None if it had none."""
+        self.position = Offset(stage.start)
+        """Where the next file begins."""
+        self.backlog = Backlog(stage.start)
+        self.log_start = 0
+        self.log_end: int | None = None
+        """Where the log's committed records ended when last seen, before any open transaction. None until then."""
+
+    @property
+    def lag(self) -> int:
+        """The offsets that wait for a file."""
+        return max(0, (self.log_end or 0) - self.position.offset)
+
+    @property
+    def newest_path(self) -> str:
+        """The path of the newest file in the store; empty if there is none."""
+        return "" if self.newest is None else self.chain.path(self.newest.name_offset)
+
+    async def find_end(self) -> bool:
+        """Ask the store where the chain ends. Return whether it has grown, as through another archiver."""
+        known = None if self.newest is None else self.newest.name_offset
+        file = await in_thread(partial(self.chain.newest, known))
+        if file is None or file.footer == self.newest:
+            return False
+        self._advance(file.footer)
+        return True
+
+    def _advance(self, newest: Footer) -> None:
+        self.newest = newest
+        self._move_to(Offset(newest.end, newest.leader_epoch))
+
+    def _move_to(self, position: Offset) -> None:
+        self.position = position
+        self.backlog = Backlog(position.offset, record_bytes=self.backlog.record_bytes)
+
+    def note_bounds(self, fetched: pb.FetchedPartition) -> None:
+        """Take note of where the log begins and ends."""
+        self.log_start = fetched.log_start_offset
+        self.log_end = fetched.last_stable_offset
+
+    def note_sample(self, fetched: pb.FetchedPartition) -> None:
+        """Take the answer to a fetch at `backlog.sampled_end`."""
+        if fetched.batches:
+            batch = fetched.batches[0]
+            record_bytes = None if batch.flags & CONTROL else len(batch.payload) / max(1, batch.count)
+            self.backlog.add_sample(fetched.last_stable_offset, batch.append_time_ms, record_bytes)
+
+    async def reposition(self, refusal: OffsetOutOfRange | Diverged) -> None:
+        """Find out why the log lacks `position`, and move on if nothing is lost. Otherwise raise ArchivingStopped."""
+        if await self.find_end():
+            return
+        if isinstance(refusal, Diverged):
+            raise stops.diverged(self.location, self.log, refusal.end_offset)
+        if refusal.log_start_offset <= self.position.offset:
+            raise stops.diverged(self.location, self.log, refusal.log_end_offset)
+        if self.newest is not None or self._linked_start:
+            raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
+        self._move_to(Offset(refusal.log_start_offset))  # a first file begins with what the log still has
+
+    async def write_file(self, size_bytes: int, large_file_turn: asyncio.Lock) -> Footer | None:
+        """Store the waiting records, up to about `size_bytes`. None if none wait, or another archiver was first."""
+        if await self.find_end():
+            return None
+        builder = FileBuilder(self.chain.id, self.log.partition, self.newest, self.position.offset)
+        async with AsyncExitStack() as turn:
+            await self._fill(builder, min(size_bytes, SMALL_FILE_BYTES))
+            if SMALL_FILE_BYTES <= builder.size_bytes < size_bytes:
+                await turn.enter_async_context(large_file_turn)
+                await self._fill(builder, size_bytes)
+            if builder.end == self.position.offset:
+                return None
+            await self._note_last_append_time(builder)
+            await self._source.check_unchanged(self.log)
+            file = await asyncio.to_thread(builder.build)
+            del builder  # frees the batches before the upload
+            is_newest = await in_thread(partial(self.chain.append, file))
+        if not is_newest:
+            await self.find_end()
+            return None
+        self._advance(file.footer)
+        return file.footer
+
+    async def _fill(self, builder: FileBuilder, size_bytes: int) -> None:
+        while builder.size_bytes < size_bytes and builder.end < (self.log_end or 0):
+            position = Offset(builder.end, builder.leader_epoch or self.position.leader_epoch)
+            try:
+                fetched = await self._source.read(self.log, position)
+            except OffsetOutOfRange:
+                return  # what was read is worth storing, and the next look at the log's bounds finds the cause
+            except Diverged as error:
+                raise stops.diverged(self.location, self.log, error.end_offset) from None
+            if not fetched.batches:
+                return
+            for batch in fetched.batches:
+                builder.add(batch)
+                if builder.size_bytes >= size_bytes:
+                    return
+
+    async def _note_last_append_time(self, builder: FileBuilder) -> None:
+        """A merged batch tells only its first append time. Trusting that would expire and trim records too early."""
+        try:
+            last = await self._source.batch_at(self.log, Offset(builder.end - 1))
+        except OffsetOutOfRange:
+            return
+        if last is not None:
+            builder.append_time_ms = max(builder.append_time_ms, last.append_time_ms)
+
+    async def trimmable_end(self, appended_before_ms: int | None) -> int:
+        """The offset before which records are stored, and were appended before that time (None: at any time)."""
+        if self.newest is None:
+            return self.log_start
+        if appended_before_ms is None or self.newest.append_time_ms <= appended_before_ms:
+            return self.newest.end
+        return await first_offset_after(
+            self._source, self.log, range(self.log_start, self.newest.end), appended_before_ms
+        )
+
+    async def trim(self, before_offset: int) -> None:
+        """Delete records from the cluster, up to at most `trimmable_end`."""
+        if before_offset > self.log_start:
+            assert self.newest is not None, "only stored records may be trimmed"
+            await self.find_end()  # raises if the files are gone
+            await in_thread(self.chain.make_durable)
+            self.log_start = await self._source.trim(self.log, before_offset, stored=self.position)

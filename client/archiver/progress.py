@@ -1,0 +1,113 @@
+"""Commits the chains' ends as a consumer group, so that nodes can warn of an archiver that has died or fails.
+
+The files alone say where archiving goes on. The commits serve only to notice that all files of a partition are gone.
+"""
+
+import hashlib
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from quorumlog.aio.coordinator import Coordinator
+from quorumlog.archive.location import Location
+from quorumlog.archiver import stops
+from quorumlog.archiver.partition import PartitionArchiver
+from quorumlog.archiver.source import Log, Source
+from quorumlog.errors import OffsetOutOfRange, UnknownGroup, from_wire
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings.archives import GROUP_PREFIX, REPORT_SECONDS, Report
+from quorumlog.records import Offset
+from quorumlog.util.clock import monotonic
+
+
+def group_at(location: Location) -> str:
+    """The consumer group of all archivers that write to one place, however its path is written."""
+    place = str(location.resolve() if isinstance(location, Path) else location)
+    return GROUP_PREFIX + hashlib.sha256(place.encode(errors="surrogateescape")).hexdigest()[:8]
+
+
+class ChainEnd(NamedTuple):
+    """Where a chain ends, and the path of its newest file in the store, which is empty if there is none."""
+
+    position: Offset
+    path: str
+
+
+class Commit(NamedTuple):
+    """`state` is as in `Report`. `end` is None if the chain could not be opened; the committed one then stays."""
+
+    state: str
+    end: ChainEnd | None
+
+
+class ArchiveGroup:
+    """The consumer group of one archive. It has no members, so that several archivers can commit to it."""
+
+    def __init__(self, source: Source, name: str) -> None:
+        self.name = name
+        self._timeout = source.timeout
+        self._coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=name))
+        self._stored: dict[Log, Commit] = {}
+        """What was committed since the last renewal."""
+        self._renew_at = 0.0
+
+    async def commit(self, commits: Mapping[Log, Commit]) -> None:
+        """Store those that have changed, and every REPORT_SECONDS all of them, as a sign of life."""
+        if monotonic() >= self._renew_at:
+            self._renew_at = monotonic() + REPORT_SECONDS
+            self._stored = {}
+        changed = {log: commit for log, commit in commits.items() if self._stored.get(log) != commit}
+        if not changed:
+            return
+        earlier = await self.committed([log for log, commit in changed.items() if commit.end is None])
+        request = pb.CommitOffsetsRequest(group=self.name)
+        for log, commit in changed.items():
+            end = commit.end or earlier[log]
+            request.offsets.add(
+                partition=_partition(log),
+                offset=end.position.offset,
+                leader_epoch=end.position.leader_epoch,
+                metadata=Report(commit.state, end.path).to_metadata(),
+            )
+        response: pb.CommitOffsetsResponse = await self._coordinator.ask(
+            lambda to, t: to.groups.CommitOffsets(request, timeout=t), self._timeout
+        )
+        for result in response.results:
+            if result.error.code:
+                raise from_wire(result.error)
+        self._stored |= changed
+
+    async def committed(self, logs: Collection[Log]) -> dict[Log, ChainEnd]:
+        """What archivers have committed. A partition without a commit gets offset 0."""
+        ends = dict.fromkeys(logs, ChainEnd(Offset(0), ""))
+        if not logs:
+            return ends
+        request = pb.FetchOffsetsRequest(group=self.name, partitions=map(_partition, logs))
+        try:
+            response: pb.FetchOffsetsResponse = await self._coordinator.ask(
+                lambda to, t: to.groups.FetchOffsets(request, timeout=t), self._timeout
+            )
+        except UnknownGroup:
+            return ends
+        for log, one in zip(logs, response.offsets, strict=True):
+            if one.offset >= 0:
+                ends[log] = ChainEnd(
+                    Offset(one.offset, one.leader_epoch or None), Report.from_metadata(one.metadata).path
+                )
+        return ends
+
+
+def _partition(log: Log) -> pb.TopicPartition:
+    return pb.TopicPartition(topic_id=log.topic_id, topic=log.topic, partition=log.partition)
+
+
+async def check_not_vanished(group: ArchiveGroup, source: Source, archiver: PartitionArchiver) -> None:
+    """For a chain without files: raise ArchivingStopped if it had some, whose records the cluster no longer has."""
+    path = (await group.committed([archiver.log]))[archiver.log].path
+    if not path.startswith(f"{archiver.chain.id.folder}/"):
+        return
+    try:
+        await source.batch_at(archiver.log, archiver.position)
+    except OffsetOutOfRange:
+        if not await archiver.find_end():  # or another archiver has written that file just now
+            raise stops.vanished(archiver.location, path, group.name) from None

@@ -1,0 +1,200 @@
+"""The archiver's calls to the cluster. Each names its topic by id, so none can reach a later topic of that name."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
+from quorumlog.aio.rpc.channels import Connection
+from quorumlog.descriptions import TopicDescription
+from quorumlog.errors import NoLeader, NotYetAvailable, OffsetOutOfRange, QuorumlogError, from_wire
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Offset
+
+FETCH_BYTES: Final = 4 << 20
+RETENTION_CONFIGS: Final = ("retention.ms", "retention.bytes")
+
+
+class Log(NamedTuple):
+    """One partition of one topic. A topic that is created again, or restored, has other logs."""
+
+    topic: str
+    partition: int
+    topic_id: bytes
+    created_at_ms: int
+
+    def __str__(self) -> str:
+        return f"{self.topic}[{self.partition}]"
+
+
+Fetched = dict[Log, pb.FetchedPartition | QuorumlogError]
+
+
+def logs_of(topic: TopicDescription) -> list[Log]:
+    """The logs of all partitions of a topic."""
+    return [Log(topic.name, one.partition, topic.topic_id, topic.created_at_ms) for one in topic.partitions]
+
+
+def end_of(batch: pb.RecordBatch) -> int:
+    """The offset after a batch."""
+    return batch.base_offset + batch.last_offset_delta + 1
+
+
+class Source:
+    """The cluster whose topics are archived. Methods raise QuorumlogError, after retrying for `timeout` seconds."""
+
+    def __init__(self, cluster: Cluster, timeout: float) -> None:
+        self.cluster = cluster
+        self.timeout = timeout
+        self._topics: dict[str, TopicDescription | QuorumlogError] = {}
+        self._metadata_version = -1
+        """The version of the cluster's metadata at which `_topics` was read."""
+
+    async def topics(self, names: Collection[str]) -> dict[str, TopicDescription | QuorumlogError]:
+        """Describe topics as they are now. That takes one small call, unless the cluster's metadata has changed."""
+        version = (await self.cluster.ask_anyone(ask_nodes, self.timeout)).catalogue_version
+        if version > self._metadata_version or not self._topics.keys() >= set(names):
+            failed = await self.cluster.refresh(names, self.timeout)
+            for name in names:
+                self._topics[name] = failed.get(name) or self._described(name)
+            self._metadata_version = min(version, self.cluster.cache.catalogue_version)
+        return {name: self._topics[name] for name in names}
+
+    async def topic(self, name: str) -> TopicDescription:
+        """Describe one topic. Raises UnknownTopic."""
+        described = (await self.topics({name, *self._topics}))[name]
+        if isinstance(described, QuorumlogError):
+            raise described
+        return described
+
+    def _described(self, name: str) -> TopicDescription:
+        """During an upgrade to 0.7, only some nodes tell the creation time. One that was told stays."""
+        topic = self.cluster.cache.topics[name].description
+        known = self._topics.get(name)
+        if not topic.created_at_ms and isinstance(known, TopicDescription) and known.topic_id == topic.topic_id:
+            return replace(topic, created_at_ms=known.created_at_ms)
+        return topic
+
+    async def check_unchanged(self, log: Log) -> None:
+        """Raise if a log's topic was restored. It then has the same id, so a fetch cannot tell."""
+        topic = await self.topic(log.topic)
+        if topic.topic_id == log.topic_id and topic.created_at_ms != log.created_at_ms:
+            raise NotYetAvailable(f"topic {log.topic!r} was restored while it was being read")
+
+    async def bounds(self, positions: Mapping[Log, Offset]) -> Fetched:
+        """Ask each leader once where its logs begin and end, and whether these positions are in them."""
+        return await self._ask_leaders(positions, size_bytes=1)
+
+    async def first_batches(self, positions: Mapping[Log, Offset]) -> Fetched:
+        """Ask each leader once for the batch at each position. Those that exceed the response's size are left out."""
+        return await self._ask_leaders(positions, size_bytes=FETCH_BYTES)
+
+    async def _ask_leaders(self, positions: Mapping[Log, Offset], size_bytes: int) -> Fetched:
+        """Nothing is retried, so that a partition without a leader does not delay the others."""
+        results: Fetched = {}
+        by_node = defaultdict[str, list[Log]](list)
+        for log in positions:
+            if address := self._likely_leader(log):
+                by_node[address].append(log)
+            else:
+                results[log] = NoLeader(f"{log} has no leader", hint="run quorumlog doctor")
+
+        async def ask(address: str, logs: list[Log]) -> None:
+            wanted = [_wanted(log, positions[log], size_bytes=1) for log in logs]
+            request = pb.FetchRequest(partitions=wanted, max_bytes=size_bytes, kafka_batches=True)
+            try:
+                response: pb.FetchResponse = await self.cluster.ask(
+                    address, lambda to, t: to.log.Fetch(request, timeout=t), ATTEMPT_SECONDS, awaited=False
+                )
+            except QuorumlogError as error:
+                self.cluster.cache.forget_node(address)
+                results.update(dict.fromkeys(logs, error))
+                return
+            for log, fetched in zip(logs, response.partitions, strict=True):
+                results[log] = from_wire(fetched.error) if fetched.error.code else fetched
+                if fetched.error.retriable:
+                    self.cluster.cache.forget_leader(log.topic, log.partition, address)
+                    self.cluster.cache.learn_leader(log.topic, log.partition, fetched.error.leader)
+
+        await asyncio.gather(*(ask(address, logs) for address, logs in by_node.items()))
+        return results
+
+    def _likely_leader(self, log: Log) -> str:
+        """The known leader's address, or else that of a replica, which will name the leader."""
+        if leader := self.cluster.cache.leader(log.topic, log.partition):
+            return leader
+        replicas = self.cluster.cache.replicas(log.topic, log.partition)
+        return self.cluster.rng.choice(replicas).address if replicas else ""
+
+    async def read(self, log: Log, position: Offset) -> pb.FetchedPartition:
+        """Fetch committed batches from a position on. Small ones are merged, and keep the first one's append time."""
+        wanted = _wanted(log, position, FETCH_BYTES)
+        wanted.merging = pb.MERGE_SMALL
+        return await self._fetch(log, wanted)
+
+    async def batch_at(self, log: Log, position: Offset) -> pb.RecordBatch | None:
+        """Fetch the stored batch at a position; None at the end of the log."""
+        fetched = await self._fetch(log, _wanted(log, position, size_bytes=1))
+        return fetched.batches[0] if fetched.batches else None
+
+    async def _fetch(self, log: Log, wanted: pb.FetchPartition) -> pb.FetchedPartition:
+        request = pb.FetchRequest(partitions=[wanted], max_bytes=wanted.max_bytes, kafka_batches=True)
+
+        async def call(connection: Connection, seconds: float) -> pb.FetchedPartition:
+            response: pb.FetchResponse = await connection.log.Fetch(request, timeout=seconds)
+            if response.error.code:
+                raise from_wire(response.error)
+            return response.partitions[0]
+
+        return await self.cluster.ask_partition_leader(log.topic, log.partition, call, self.timeout)
+
+    async def offsets(self, log: Log) -> range:
+        """The offsets that a log has, up to any open transaction."""
+        offset = 0
+        while True:
+            try:
+                fetched = await self._fetch(log, _wanted(log, Offset(offset), size_bytes=1))
+            except OffsetOutOfRange as error:
+                offset = error.log_start_offset
+            else:
+                return range(fetched.log_start_offset, fetched.last_stable_offset)
+
+    async def trim(self, log: Log, before_offset: int, stored: Offset) -> int:
+        """Delete the records before an offset, and return the log's new start.
+
+        The leader refuses if a restore or a recovery has replaced the records that are `stored` up to that position.
+        """
+        assert before_offset <= stored.offset
+        copied = pb.CopiedLog(
+            created_at_ms=log.created_at_ms, end_offset=stored.offset, leader_epoch=stored.leader_epoch or 0
+        )
+        request = pb.DeleteRecordsRequest(
+            topic_id=log.topic_id, partition=log.partition, before_offset=before_offset, copied=copied
+        )
+        response: pb.DeleteRecordsResponse = await self.cluster.ask_partition_leader(
+            log.topic, log.partition, lambda to, t: to.admin.DeleteRecords(request, timeout=t), self.timeout
+        )
+        return response.log_start_offset
+
+    async def turn_retention_off(self, topic: TopicDescription) -> None:
+        """Make the cluster keep a topic's records until the archiver deletes them."""
+        configs = dict.fromkeys(RETENTION_CONFIGS, "-1")
+        request = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, set=configs)
+        await self.cluster.ask_cluster_leader(lambda to, t: to.admin.AlterTopic(request, timeout=t), self.timeout)
+
+    def deadline(self) -> Deadline:
+        """The deadline for a step that begins now."""
+        return Deadline(self.timeout)
+
+
+def _wanted(log: Log, position: Offset, size_bytes: int) -> pb.FetchPartition:
+    return pb.FetchPartition(
+        topic_id=log.topic_id,
+        topic=log.topic,
+        partition=log.partition,
+        offset=position.offset,
+        last_leader_epoch=position.leader_epoch or None,
+        max_bytes=size_bytes,
+    )

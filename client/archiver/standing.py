@@ -1,0 +1,79 @@
+"""How far the archive is behind the cluster, and whether an archiver could go on. It changes nothing."""
+
+from dataclasses import dataclass, field
+
+from quorumlog.archive.names import ChainId
+from quorumlog.archive.store import Store
+from quorumlog.archiver.partition import PartitionArchiver
+from quorumlog.archiver.progress import ArchiveGroup, check_not_vanished
+from quorumlog.archiver.source import Log, Source, logs_of
+from quorumlog.archiver.topic import chain_id_of, check_not_compacted, decided_lives
+from quorumlog.archiver.trimming import Hold, find_readers
+from quorumlog.backup.remote import for_each
+from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError
+
+
+@dataclass(slots=True)
+class PartitionStanding:
+    """A partition of the cluster beside its chain. Numbers that could not be learned are None."""
+
+    chain: ChainId
+    local: range | None = None
+    """The offsets that the cluster has."""
+    lag: int | None = None
+    """How many of them no file holds."""
+    waiting_since_ms: int | None = None
+    """When the oldest of those was appended."""
+    hold: Hold | None = None
+    """What keeps `--local` from trimming archived records."""
+
+
+@dataclass(slots=True)
+class TopicStanding:
+    """`problems` are the reasons why an archiver would stop."""
+
+    partitions: dict[int, PartitionStanding] = field(default_factory=dict)
+    problems: list[QuorumlogError] = field(default_factory=list)
+
+
+async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: str) -> TopicStanding:
+    """Compare a topic with its archive. Raises UnknownTopic, or the failure of the cluster."""
+    standing = TopicStanding()
+    topic = await source.topic(name)
+    readers = await find_readers(source)
+    try:
+        check_not_compacted(topic)
+        lives = await decided_lives(store, topic)
+    except QuorumlogError as error:
+        standing.problems.append(error)
+        return standing
+    life = lives.life_of(chain_id_of(topic))
+
+    async def compare(log: Log) -> None:
+        archiver = PartitionArchiver(source, store, log, next(lives.stages(life, log.partition)))
+        partition = PartitionStanding(archiver.chain.id)
+        standing.partitions[log.partition] = partition
+        try:
+            partition.local = await source.offsets(log)
+            if not await archiver.find_end():
+                await check_not_vanished(group, source, archiver)
+            partition.waiting_since_ms = await _waiting_since_ms(source, archiver)
+            partition.lag = max(0, partition.local.stop - archiver.position.offset)
+            hold = await readers.hold(log)
+            if hold is not None and max(hold.offset, partition.local.start) < archiver.position.offset:
+                partition.hold = hold
+        except QuorumlogError as error:
+            standing.problems.append(error)
+
+    await for_each(logs_of(topic), compare)
+    return standing
+
+
+async def _waiting_since_ms(source: Source, archiver: PartitionArchiver) -> int | None:
+    while True:
+        try:
+            batch = await source.batch_at(archiver.log, archiver.position)
+        except (OffsetOutOfRange, Diverged) as refusal:
+            await archiver.reposition(refusal)
+        else:
+            return None if batch is None else batch.append_time_ms

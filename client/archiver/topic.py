@@ -1,0 +1,144 @@
+"""The state of one archived topic, and of its partitions."""
+
+from collections.abc import Container, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+
+from quorumlog.archive.chain import Chain
+from quorumlog.archive.lives import Lives, read_lives
+from quorumlog.archive.names import ChainId, list_chains, list_partitions
+from quorumlog.archive.store import Store
+from quorumlog.archiver import stops
+from quorumlog.archiver.backlog import FileLimits
+from quorumlog.archiver.duty import Duty
+from quorumlog.archiver.partition import PartitionArchiver
+from quorumlog.archiver.progress import ChainEnd, Commit
+from quorumlog.archiver.source import Log, logs_of
+from quorumlog.descriptions import TopicDescription
+from quorumlog.errors import QuorumlogError
+from quorumlog.proto.findings.archives import FAILING, FINISHED, REPORT_SECONDS
+from quorumlog.util.threads import in_thread
+
+
+@dataclass(slots=True)
+class PartitionWork:
+    """What a run has to do for one partition."""
+
+    log: Log
+    archiver: PartitionArchiver | None = None
+    """None until the chain's end is found, and again after a stop, since an operator may move it to another chain."""
+    final_offset: int | None = None
+    """While the run is finishing: the end of the log when that began."""
+    last_write_at: float = 0.0
+    """When its latest file was begun, in monotonic seconds. The partition that has waited longest comes first."""
+    owes_file: bool = False
+    """Whether its latest file has failed. `copying` then keeps that error, although the log answers."""
+    copying: Duty = field(default_factory=Duty)
+    trimming: Duty = field(default_factory=Duty)
+    expiring: Duty = field(default_factory=Duty)
+
+    def wants_file(self, limits: FileLimits, now_ms: int) -> bool:
+        """Whether to write a file now."""
+        if self.archiver is None or not self.archiver.lag or not self.copying.is_due:
+            return False
+        if self.final_offset is not None:
+            return not self.is_finished
+        return self.owes_file or self.archiver.backlog.is_due(limits, now_ms)
+
+    def note_move(self) -> None:
+        """The chain has grown, so more may be trimmed, and its former newest file may expire."""
+        self.trimming.request()
+        self.expiring.request()
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether everything up to `final_offset` is stored."""
+        if self.archiver is None or self.final_offset is None:
+            return False
+        return self.archiver.position.offset >= self.final_offset or not self.archiver.lag
+
+
+@dataclass(slots=True)
+class TopicWork:
+    """What a run has to do for one topic name."""
+
+    name: str
+    description: TopicDescription | None = None
+    """None until the topic is accepted, and while `checking` fails."""
+    partitions: dict[Log, PartitionWork] = field(default_factory=dict)
+    refused_logs: list[Log] = field(default_factory=list)
+    """Those of a topic that exists, but is not accepted."""
+    checking: Duty = field(default_factory=Duty)
+    """Makes sure that the topic exists, and may be archived."""
+    expiring: Duty = field(default_factory=Duty)
+    """Of the chains that no partition extends any more."""
+
+    def accept(self, description: TopicDescription) -> None:
+        """Archive the topic as it is described. Known partitions keep their state."""
+        self.description = description
+        self.partitions = {log: self.partitions.get(log) or PartitionWork(log) for log in logs_of(description)}
+        self.refused_logs = []
+
+    def refuse(self, described: TopicDescription | QuorumlogError) -> None:
+        """Archive nothing of the topic, until it is accepted again."""
+        self.description = None
+        self.partitions = {}
+        self.refused_logs = logs_of(described) if isinstance(described, TopicDescription) else []
+
+    def commits(self, healthy_state: str) -> Iterator[tuple[Log, Commit]]:
+        """Yield what to tell the cluster of each partition."""
+        patience_seconds = 0 if healthy_state == FINISHED else REPORT_SECONDS  # a running one outlasts an election
+        for log in self.refused_logs:
+            yield log, Commit(FAILING, None)
+        for log, work in self.partitions.items():
+            is_failing = any(duty.has_failed_for(patience_seconds) for duty in (work.copying, work.trimming))
+            end = None if work.archiver is None else ChainEnd(work.archiver.position, work.archiver.newest_path)
+            yield log, Commit(FAILING if is_failing else healthy_state, end)
+
+    def duties(self) -> Iterator[tuple[str, Duty]]:
+        """Yield each duty, with what its failure means."""
+        yield f"{self.name} is not archived", self.checking
+        yield f"older chains of {self.name} do not expire", self.expiring
+        for work in self.partitions.values():
+            yield f"{work.log} is not archived", work.copying
+            yield f"{work.log} is not trimmed", work.trimming
+            yield f"files of {work.log} do not expire", work.expiring
+
+    def archivers(self) -> list[PartitionArchiver]:
+        """Those of the partitions whose chain is open."""
+        return [work.archiver for work in self.partitions.values() if work.archiver is not None]
+
+    @property
+    def has_stopped(self) -> bool:
+        """Whether nothing of it can be archived before an operator acts."""
+        copying = [work.copying for work in self.partitions.values()]
+        return all(duty.needs_operator for duty in copying or [self.checking])
+
+
+def chain_id_of(topic: TopicDescription) -> ChainId:
+    """The name that a topic's own chain has."""
+    return ChainId(topic.name, topic.topic_id, topic.created_at_ms)
+
+
+def check_not_compacted(topic: TopicDescription) -> None:
+    """Raise ArchivingStopped for a compacted topic."""
+    if "compact" in topic.configs.get("cleanup.policy", ""):
+        raise stops.compacted(topic.name)
+
+
+async def decided_lives(store: Store, topic: TopicDescription) -> Lives:
+    """Read a topic's chains. Raises ArchivingStopped if an operator must first say how the topic relates to them."""
+    lives = await in_thread(partial(read_lives, store, topic.name))
+    if lives.is_undecided(lives.life_of(chain_id_of(topic))):
+        raise stops.undecided(store.location, topic.name, lives.all()[-1])
+    return lives
+
+
+def expire_other_chains(
+    store: Store, topic: str, current: Container[tuple[ChainId, int]], appended_before_ms: int
+) -> None:
+    """Expire the files of all chains of a topic, except those of the `current` chains and partitions."""
+    for chain_id in list_chains(store, topic):
+        for partition in list_partitions(store, chain_id):
+            if (chain_id, partition) not in current:
+                Chain(store, chain_id, partition).expire(appended_before_ms)

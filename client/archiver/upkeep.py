@@ -1,0 +1,91 @@
+"""What follows the copying: trimming the cluster (`--local`), and expiring files (`--keep`)."""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from quorumlog.archive.store import Store
+from quorumlog.archiver.duty import for_a_round
+from quorumlog.archiver.source import Source
+from quorumlog.archiver.topic import PartitionWork, TopicWork, expire_other_chains
+from quorumlog.archiver.trimming import Readers, find_readers
+from quorumlog.errors import QuorumlogError
+from quorumlog.util.clock import wall_ms
+from quorumlog.util.threads import in_thread
+
+CHECKS_PER_PERIOD: Final = 20
+"""Records outlive `--local`, and files `--keep`, by at most a twentieth of it, within the limits below."""
+CHECK_SECONDS_MIN: Final = 5.0
+TRIM_SECONDS_MAX: Final = 300.0
+EXPIRY_SECONDS_MAX: Final = 3600.0
+
+
+class Trimmer:
+    """Deletes the records from the cluster that are stored, older than `local_ms`, and not needed by a reader."""
+
+    def __init__(self, source: Source, local_ms: int, note: Callable[[str], None]) -> None:
+        self._source = source
+        self._local_ms = local_ms
+        self._note = note
+        self._interval_seconds = _interval_seconds(local_ms, TRIM_SECONDS_MAX)
+        self._told: set[str] = set()
+
+    async def trim(self, due: Sequence[PartitionWork]) -> None:
+        """Trim these partitions, or as many as a round has time for."""
+        trimmable = []
+        for work in due:
+            assert work.archiver is not None
+            if work.archiver.newest is not None and work.archiver.log_start < work.archiver.newest.end:
+                trimmable.append(work)
+            else:
+                work.trimming.succeed(self._interval_seconds)
+        if not trimmable:
+            return
+        try:
+            readers = await find_readers(self._source)
+        except QuorumlogError as error:
+            for work in trimmable:
+                work.trimming.fail(error)
+            return
+        await for_a_round(trimmable, partial(self._trim, readers))
+
+    async def _trim(self, readers: Readers, work: PartitionWork) -> None:
+        assert work.archiver is not None
+        with work.trimming.attempt(self._interval_seconds):
+            # Without a period, a clock that is behind the cluster's must not hold records back.
+            end = await work.archiver.trimmable_end(wall_ms() - self._local_ms if self._local_ms else None)
+            hold = await readers.hold(work.log)
+            if hold is not None and hold.offset < end:
+                end = hold.offset
+                self._tell_once(f"{work.log.topic}: archived records stay in the cluster, because {hold.reason}")
+            await work.archiver.trim(end)
+
+    def _tell_once(self, text: str) -> None:
+        if text not in self._told:
+            self._told.add(text)
+            self._note(text)
+
+
+class Expirer:
+    """Deletes the files whose records are all older than `keep_ms`. Each chain keeps its newest."""
+
+    def __init__(self, store: Store, keep_ms: int) -> None:
+        self._store = store
+        self._keep_ms = keep_ms
+        self._interval_seconds = _interval_seconds(keep_ms, EXPIRY_SECONDS_MAX)
+
+    async def expire(self, work: PartitionWork) -> None:
+        """Expire the chain that a partition extends."""
+        assert work.archiver is not None
+        with work.expiring.attempt(self._interval_seconds):
+            await in_thread(partial(work.archiver.chain.expire, wall_ms() - self._keep_ms))
+
+    async def expire_older_chains(self, topic: TopicWork) -> None:
+        """Expire the chains from before a restore, a promotion or a recovery."""
+        current = {(archiver.chain.id, archiver.log.partition) for archiver in topic.archivers()}
+        with topic.expiring.attempt(self._interval_seconds):
+            await in_thread(partial(expire_other_chains, self._store, topic.name, current, wall_ms() - self._keep_ms))
+
+
+def _interval_seconds(period_ms: int, seconds_max: float) -> float:
+    return min(seconds_max, max(CHECK_SECONDS_MIN, period_ms / 1000 / CHECKS_PER_PERIOD))

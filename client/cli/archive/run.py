@@ -1,0 +1,147 @@
+"""`quorumlog archive run`."""
+
+import argparse
+import asyncio
+import signal
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from quorumlog.archiver.backlog import FileLimits
+from quorumlog.archiver.copier import Totals
+from quorumlog.archiver.duty import FAILURES_SHOWN, Failure
+from quorumlog.archiver.progress import group_at
+from quorumlog.archiver.run import ArchiveRun, Options
+from quorumlog.cli.archive.place import add_connection, add_place, open_source, store_of, topic_name
+from quorumlog.cli.arguments import argument_type, duration
+from quorumlog.cli.errors import FAILED, CommandFailed, describe
+from quorumlog.cli.output import ServiceProgress, note
+from quorumlog.forms.text import counted
+from quorumlog.proto.units import parse_duration, parse_size
+from quorumlog.util.signals import handling_async
+
+STOP_SECONDS = 10.0
+"""For how long a run that is told to stop goes on storing. What is left then stays in the cluster."""
+PROGRESS_SECONDS = 0.5
+FILE_BYTES_MAX = 1 << 30
+
+
+def add_run(verbs: Any) -> None:
+    """Add the subcommand."""
+    parser = verbs.add_parser(
+        "run",
+        help="copy topics to Parquet files, each committed record once; continues where the files end",
+        description="Copy topics to Parquet files, each committed record once. It continues where the files end, waits "
+        "out failures of nodes and of the store, and two may run at once. On SIGTERM it stores what waits, for up to "
+        f"{STOP_SECONDS:g} s, and exits with 0. It exits with 1 when all partitions have stopped. "
+        "Compacted topics, and topics that belong to a queue, are refused.",
+    )
+    add_place(parser)
+    add = parser.add_argument
+    add("topics", type=topic_name, nargs="+", metavar="topic", help="topics to archive")
+    add(
+        "--local",
+        type=argument_type(parse_duration),
+        metavar="DURATION",
+        help="turn the topics' retention off, and delete records from the cluster that are archived and this old; "
+        "those that a queue has not settled, or a group with members has not read, stay (default: only copy)",
+    )
+    add(
+        "--keep",
+        type=argument_type(parse_duration),
+        metavar="DURATION",
+        help="delete files whose records are all this old, except each partition's newest (default: keep all)",
+    )
+    add("--until-idle", action="store_true", help="store what the topics hold now, trim, expire, and exit")
+    add(
+        "--file-size",
+        type=argument_type(_file_size),
+        default="64MB",
+        metavar="SIZE",
+        help="write a partition's next file when this much waits; it needs about four times that in memory "
+        "(default 64MB)",
+    )
+    add(
+        "--file-age",
+        type=duration,
+        default="1h",
+        metavar="DURATION",
+        help="or when its oldest record has waited this long, or a quarter of the topic's retention (default 1h)",
+    )
+    add_connection(parser)
+    parser.set_defaults(run=lambda arguments: asyncio.run(_until_stopped(arguments)))
+
+
+def _file_size(text: str) -> int:
+    size_bytes = parse_size(text)
+    if not 0 < size_bytes <= FILE_BYTES_MAX:
+        raise ValueError(f"{text!r} is not a size between 1 byte and 1GiB")
+    return size_bytes
+
+
+def _milliseconds(seconds: float | None) -> int | None:
+    return None if seconds is None else round(seconds * 1000)
+
+
+async def _until_stopped(arguments: argparse.Namespace) -> int:
+    terminated = asyncio.Event()
+    display = ServiceProgress()
+    totals = Totals()
+    running = asyncio.create_task(_run(arguments, terminated, totals, display))
+    with handling_async(lambda _: terminated.set(), [signal.SIGTERM]):
+        stopping = asyncio.create_task(_stop(running, terminated))
+        showing = asyncio.create_task(_show_progress(totals, display))
+        try:
+            await asyncio.wait([running])
+        finally:
+            for task in (running, stopping, showing):
+                task.cancel()
+            await asyncio.gather(running, stopping, showing, return_exceptions=True)
+            display.clear()
+    failures = [] if running.cancelled() else running.result()
+    _print_failures(failures)
+    note(_summary(totals))
+    return FAILED if failures and not terminated.is_set() else 0
+
+
+async def _run(
+    arguments: argparse.Namespace, terminated: asyncio.Event, totals: Totals, display: ServiceProgress
+) -> list[Failure]:
+    options = Options(
+        topics=arguments.topics,
+        group=group_at(arguments.place),
+        limits=FileLimits(arguments.file_size, round(arguments.file_age * 1000)),
+        local_ms=_milliseconds(arguments.local),
+        keep_ms=_milliseconds(arguments.keep),
+        until_idle=arguments.until_idle,
+    )
+    store = store_of(arguments)
+    async with open_source(arguments) as source:
+        run = ArchiveRun(source, store, options, totals, display.note)
+        await run.check()
+        display.note(f"archiving {', '.join(arguments.topics)} to {store.location}, as group {options.group}")
+        return await run.run(terminated)
+
+
+async def _stop(running: asyncio.Task[Any], terminated: asyncio.Event) -> None:
+    await terminated.wait()
+    await asyncio.sleep(STOP_SECONDS)
+    running.cancel()
+
+
+async def _show_progress(totals: Totals, display: ServiceProgress) -> None:
+    while True:
+        await asyncio.sleep(PROGRESS_SECONDS)
+        if totals.files or totals.lag:
+            display.show(_summary(totals))
+
+
+def _summary(totals: Totals) -> str:
+    return f"{counted(totals.records, 'record')} archived in {counted(totals.files, 'file')}, lag {totals.lag}"
+
+
+def _print_failures(failures: Sequence[Failure]) -> None:
+    for failure in failures[:FAILURES_SHOWN]:
+        sys.stderr.write(describe(CommandFailed(f"{failure.effect}: {failure.error.message}", failure.error.hint)))
+    if len(failures) > FAILURES_SHOWN:
+        note(f"and {len(failures) - FAILURES_SHOWN} more failures; see quorumlog archive status")

@@ -1,0 +1,96 @@
+"""After a restore, a recovery or a new topic of the same name, archiving goes on only where the operator says."""
+
+import json
+
+import grpc
+import pytest
+
+import quorumlog
+from quorumlog.proto import client_pb2 as pb
+from tests.archive.archivers import Archive, read, send
+from tests.harness.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+def continued(archive, *arguments):
+    """The offset at which each partition goes on."""
+    found = json.loads(archive.command("continue", *arguments, "--output", "json").stdout)
+    return [one["offset"] for one in found["partitions"]]
+
+
+def assert_refuses_late_trim(node, topic, copied):
+    """The trim of an archiver that was frozen just before it."""
+    request = pb.DeleteRecordsRequest(topic_id=topic.topic_id, before_offset=copied.end_offset, copied=copied)
+    with pytest.raises(grpc.RpcError) as refused:
+        node.admin.DeleteRecords(request, timeout=30)
+    assert refused.value.code() == grpc.StatusCode.DATA_LOSS
+
+
+def test_a_restored_topic_continues_at_its_first_new_record_and_a_new_one_is_unrelated(make_cluster, tmp_path):
+    cluster = make_cluster(1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        original = client.topics.create("logs")
+        send(client, "logs", range(10))
+        archive.run("logs", "--local", "0s")
+        send(client, "logs", range(10, 20))
+        archive.program.run("backup", "create", tmp_path / "backup")
+        send(client, "logs", range(20, 30))
+        archive.run("logs", "--local", "0s")
+        client.topics.delete("logs")
+        archive.program.run("backup", "restore", tmp_path / "backup")
+        send(client, "logs", range(120, 140))
+        assert client.topics.describe("logs").topic_id == original.topic_id
+        copied = pb.CopiedLog(created_at_ms=original.created_at_ms, end_offset=30)
+        assert_refuses_late_trim(cluster.node(1), original, copied)
+
+        assert "archive continue" in archive.run("logs", "--local", "0s", code=1)
+        assert continued(archive, "logs", "--dry-run") == [20]
+        assert continued(archive, "logs", "--dry-run", "--at", "0=15") == [15]
+        archive.command("continue", "logs", "--at", "0=31", code=2)
+        assert [problem["code"] for problem in archive.problems()] == ["ARCHIVE_UNDECIDED"]
+        assert continued(archive, "logs") == [20]
+        assert continued(archive, "logs") == []
+        archive.run("logs", "--local", "0s")
+        assert archive.values("logs") == [*range(30), *range(120, 140)]
+        assert read(client, "logs") == []
+
+        client.topics.delete("logs")
+        client.topics.create("logs")
+        send(client, "logs", range(200, 205))
+        archive.run("logs", code=1)
+        assert "--unrelated" in archive.command("continue", "logs", code=2).stderr
+        archive.command("continue", "logs", "--unrelated")
+        archive.run("logs", "--keep", "0s")
+        # Each chain keeps its newest file.
+        assert archive.values("logs") == [*range(10, 30), *range(120, 140), *range(200, 205)]
+        assert [chain["current"] for chain in archive.status()["chains"]] == [False, False, True]
+
+
+def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_continued(make_cluster, tmp_path):
+    cluster = make_cluster(3).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        topic = client.topics.create("logs", replicas=3)
+        send(client, "logs", range(10))
+        behind = cluster.node(3)
+        until(lambda: (replica := behind.replica("logs", 0)) and replica.high_watermark == 10)
+        behind.kill()
+        send(client, "logs", range(10, 20))
+        archive.run("logs")
+        with client.consumer("logs", start="earliest", stop="latest") as consumer:
+            epoch = list(consumer)[-1].leader_epoch
+    cluster.node(1).kill()
+    cluster.node(2).kill()
+    behind.start()
+    until(behind.status)
+    archive.program.run("cluster", "recover", "--all", "--accept-loss", "-b", behind.client_address)
+    with quorumlog.connect(behind.client_address) as client:
+        send(client, "logs", range(110, 125))
+        assert_refuses_late_trim(behind, topic, pb.CopiedLog(end_offset=20, leader_epoch=epoch))
+        assert "archive continue" in archive.run("logs", "--local", "0s", code=1)
+        assert read(client, "logs") == [*range(10), *range(110, 125)]
+        assert continued(archive, "logs") == [10]
+        archive.run("logs", "--local", "0s")
+        assert (archive.values("logs"), read(client, "logs")) == ([*range(20), *range(110, 125)], [])

@@ -1,0 +1,174 @@
+"""`archive run` and `archive status`, with a node and a folder."""
+
+import shutil
+import socket
+import time
+from contextlib import suppress
+from itertools import islice
+
+import pytest
+
+from quorumlog.proto.findings.archives import GROUP_PREFIX
+from tests.archive.archivers import Archive, read, send
+from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Cluster(1, bare=True) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(node):
+    with node.connect() as client:
+        yield client
+
+
+@pytest.fixture
+def archive(node, tmp_path):
+    return Archive(node, tmp_path / "lake")
+
+
+@pytest.mark.main_path
+def test_committed_records_move_to_files_once_and_the_group_tells_how_far(client, archive):
+    client.topics.create("moved", partitions=2)
+    send(client, "moved", range(100), partition=0)
+    with client.producer(transactional_id="moved") as producer:
+        with suppress(KeyError), producer.transaction():
+            producer.send("moved", b"-1", partition=1)
+            producer.flush()
+            raise KeyError
+        archive.run("moved")
+        assert read(client, "moved") == archive.values("moved") == list(range(100))
+        assert "retention.ms" not in client.topics.describe("moved").configs
+        with producer.transaction():
+            producer.send("moved", b"100", partition=1)
+            producer.flush()
+            assert "retention.ms" in archive.run("moved", "--local", "0s")
+            assert archive.values("moved") == list(range(100))
+    assert read(client, "moved") == [100]
+    assert client.topics.describe("moved").configs == {"retention.ms": "-1", "retention.bytes": "-1"}
+    status = archive.status()
+    assert [bool(one["lag"]) for one in status["chains"][0]["partitions"]] == [False, True]
+    assert status["group"].startswith(GROUP_PREFIX)
+    assert client.groups.describe(status["group"]).lag == 1
+    archive.run("moved", "--local", "0s")
+    assert (archive.values("moved"), read(client, "moved")) == (list(range(101)), [])
+    assert client.groups.describe(status["group"]).lag == 0
+
+
+def test_local_and_keep_count_from_the_append(client, archive):
+    client.topics.create("aged")
+    for number in range(3):
+        send(client, "aged", [number], timestamp=1e9)
+    archive.run("aged", "--local", "1h", "--keep", "1h", "--file-size", "1B")
+    assert read(client, "aged") == [0, 1, 2]
+    assert len(archive.files("aged")) > 0
+    for number in range(3, 9):  # small batches, which a fetch merges
+        send(client, "aged", [number])
+    time.sleep(3)
+    boundary = time.time()
+    time.sleep(3)
+    send(client, "aged", [9])
+    young = f"{time.time() - boundary:.3f}s"
+    archive.run("aged", "--local", young, "--keep", young)
+    # On a busy machine even the last record may be old by now.
+    assert read(client, "aged") == [9] or time.time() - boundary > 6
+    assert archive.values("aged") == list(range(3, 10))
+
+
+def test_a_trim_spares_what_queues_timers_and_running_groups_need(client, archive):
+    client.topics.create("needed")
+    client.queues.create("needed-jobs", topic="needed")
+    with client.producer() as producer:
+        producer.send("needed", b"10", delay=8)
+    send(client, "needed", range(10))
+    assert "needed-jobs" in archive.run("needed", "--local", "0s")
+    assert read(client, "needed")[:10] == list(range(10))
+    client.queues.delete("needed-jobs")
+    with client.consumer("needed", group="needed-readers", start="earliest", commit="manual") as consumer:
+        consumer.commit(list(islice(consumer, 4))[-1])
+        assert "needed-readers" in archive.run("needed", "--local", "0s")
+        assert "needed-readers" in archive.status()["chains"][0]["partitions"][0]["held_by"]
+        assert client.offsets("needed", at="earliest") == {0: 4}
+    archive.run("needed", "--local", "0s")
+    assert client.offsets("needed", at="earliest")[0] >= 10
+    until(lambda: client.offsets("needed") == {0: 11}, "the timer has fired")
+
+
+def test_a_service_follows_added_partitions_outlasts_its_store_and_stores_the_rest_on_sigterm(client, archive):
+    client.topics.create("served")
+    with archive.service("served", "--local", "0s", "--file-size", "10kB") as process:
+        send(client, "served", range(10_000))
+        until(lambda: client.offsets("served", at="earliest")[0], "a full file is written and trimmed")
+        away = archive.folder.rename(archive.folder.with_name("away"))
+        archive.folder.write_text("not a folder")
+        client.topics.add_partitions("served", total=2)
+        send(client, "served", range(10_000, 20_000), partition=1)
+        assert any("served[1] is not archived" in line for line in process.stderr)
+        assert client.offsets("served", at="earliest")[1] == 0
+        archive.folder.unlink()
+        away.rename(archive.folder)
+        assert any("all is well" in line for line in process.stderr)
+        send(client, "served", [20_000], partition=1)
+        process.terminate()
+        assert process.wait() == 0
+    assert archive.values("served") == list(range(20_001))
+
+
+def test_topics_that_cannot_be_archived_are_refused_before_anything_changes(client, archive):
+    client.topics.create("plain")
+    client.topics.create("latest", configs={"cleanup.policy": "compact"})
+    client.queues.create("own")
+    for topic, cause in (("latest", "compacted"), ("own", "queue"), ("absent", "absent")):
+        assert cause in archive.run("plain", topic, "--local", "0s", code=1)
+    archive.run("../plain", code=2)
+    archive.command("status", code=1)
+    assert not archive.folder.exists()
+    assert client.topics.describe("plain").configs == {}
+
+
+def test_a_gap_stops_its_partition_until_it_is_accepted(client, archive):
+    client.topics.create("gappy", partitions=2)
+    send(client, "gappy", range(5), partition=0)
+    client.topics.delete_records("gappy", before={0: 2})  # before the first file, that is no gap
+    archive.run("gappy")
+    send(client, "gappy", range(5, 10), partition=0)
+    send(client, "gappy", [10], partition=1)
+    client.topics.delete_records("gappy", before={0: 7})
+    assert "accept-gap" in archive.run("gappy", "--local", "0s", code=1)
+    assert (archive.values("gappy"), read(client, "gappy")) == ([2, 3, 4, 10], [7, 8, 9])
+    archive.command("accept-gap", "gappy", "--dry-run")
+    assert [problem["code"] for problem in archive.problems()] == ["ARCHIVE_GAP"]
+    archive.command("accept-gap", "gappy")
+    archive.run("gappy")
+    assert archive.values("gappy") == [2, 3, 4, 7, 8, 9, 10]
+    assert archive.status()["chains"][0]["partitions"][0]["gaps"] == [{"start": 5, "end": 7}]
+
+
+def test_damaged_and_missing_files_are_named(client, archive):
+    client.topics.create("hurt")
+    for number in range(5):
+        send(client, "hurt", [number])
+        archive.run("hurt", "--local", "0s")
+    flipped, _, missing, _, cut = archive.files("hurt")
+    content = bytearray(flipped.read_bytes())
+    content[20] ^= 1
+    flipped.write_bytes(content)
+    missing.unlink()
+    cut.write_bytes(cut.read_bytes()[:-9])
+    for path, problem in zip((flipped, missing, cut), archive.problems(), strict=True):
+        assert str(path) in problem["message"]
+    with socket.socket() as closed:  # the files alone tell it
+        closed.bind(("127.0.0.1", 0))
+        no_cluster = f"127.0.0.1:{closed.getsockname()[1]}"
+        assert str(missing) in archive.command("status", "-b", no_cluster, "--timeout", "0.2s", code=1).stdout
+    send(client, "hurt", [5])
+    assert str(cut) in archive.run("hurt", "--local", "0s", code=1)
+    shutil.rmtree(archive.folder)
+    assert str(cut) in archive.run("hurt", "--local", "0s", code=1)
+    assert read(client, "hurt") == [5]
