@@ -253,7 +253,7 @@ def test_hosts_by_name_without_an_index(operator, files, tmp_path):
         operator(f"{create} host1 host2")
         on_each(hosts, install)
         operator("quorumlog setup finish prod; . prod/admin.env; quorumlog topic create orders -r 2")
-        assert "PROBLEM" not in operator(". prod/admin.env; quorumlog doctor || true")
+        assert "two replicas" in operator(". prod/admin.env; quorumlog doctor")
         login = 'printf "user = admin:%s" $(cat prod/admin-password) | curl -K - --cacert prod/pki/client-admin/ca.crt'
         assert "orders" in operator(f"{login} -fsS https://host2:7370/api/topics")
 
