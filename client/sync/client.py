@@ -4,6 +4,7 @@ import inspect
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from os import PathLike
 from types import TracebackType
 from typing import Any, Self, cast, overload
 
@@ -170,6 +171,7 @@ class Client:
         key_codec: CodecLike[K] | None = None,
         on_decode_error: OnDecodeError = "raise",
         isolation: Isolation = "read_committed",
+        archive: str | PathLike[str] | None = None,
     ) -> Consumer[V, K]:
         """Return a consumer; see `quorumlog.aio.Client.consumer`.
 
@@ -208,6 +210,11 @@ class Client:
                 called with the error, and the record is skipped if it returns.
             isolation: "read_committed" waits for open transactions and skips aborted ones. "read_uncommitted" delivers
                 the records of both.
+            archive: the folder or `s3://BUCKET/PREFIX` that `quorumlog archive run` writes to. Offsets that the cluster
+                no longer has are read from there, and "earliest" and times reach back into it. It holds only committed
+                records. A damaged or missing file raises ArchiveDamaged; while the store is down, the consumer waits.
+                Offsets that have expired there too, or lie in an accepted gap, follow `reset`. Needs the `archive`
+                extra.
         """
         consumer = self._client.consumer(
             *topics,
@@ -232,6 +239,7 @@ class Client:
             key_codec=key_codec,
             on_decode_error=on_decode_error,
             isolation=isolation,
+            archive=archive,
         )
         return Consumer(self._session, consumer)
 

@@ -2,8 +2,10 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime
+from os import PathLike
 from typing import Literal
 
+from quorumlog.archive.store import Store
 from quorumlog.core.consumer.positions import Partitions, Where, one_of, text
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
@@ -28,6 +30,12 @@ def compression_of(name: str | None) -> int:
     except CodecUnavailable as error:
         raise InvalidRequest(str(error), hint=error.hint) from error
     return codec
+
+
+def archive_store(location: str | PathLike[str]) -> Store:
+    from quorumlog.archive.location import open_store, parse_location  # most programs never need to load it
+
+    return open_store(parse_location(location))
 
 
 def awaited(callback: Callback | None) -> Callable[[set[TopicPartition]], Awaitable[None]] | None:

@@ -3,12 +3,21 @@
 import re
 from collections.abc import Iterable, Sequence
 from functools import partial
+from os import PathLike
 from typing import Any, SupportsIndex, Unpack, cast, overload
 
 from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics
 from quorumlog.aio.amqp import Amqp
-from quorumlog.aio.client.arguments import Callback, CompressionName, Isolation, awaited, check_consumer, compression_of
+from quorumlog.aio.client.arguments import (
+    Callback,
+    CompressionName,
+    Isolation,
+    archive_store,
+    awaited,
+    check_consumer,
+    compression_of,
+)
 from quorumlog.aio.client.base import ClientBase
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.cluster_admin import ClusterAdmin
@@ -165,6 +174,7 @@ class Client(ClientBase):
         key_codec: CodecLike[K] | None = None,
         on_decode_error: OnDecodeError = "raise",
         isolation: Isolation = "read_committed",
+        archive: str | PathLike[str] | None = None,
     ) -> Consumer[V, K]:
         """Return a consumer of topics, or of explicit partitions.
 
@@ -203,6 +213,11 @@ class Client(ClientBase):
                 called with the error, and the record is skipped if it returns.
             isolation: "read_committed" waits for open transactions and skips aborted ones. "read_uncommitted" delivers
                 the records of both.
+            archive: the folder or `s3://BUCKET/PREFIX` that `quorumlog archive run` writes to. Offsets that the cluster
+                no longer has are read from there, and "earliest" and times reach back into it. It holds only committed
+                records. A damaged or missing file raises ArchiveDamaged; while the store is down, the consumer waits.
+                Offsets that have expired there too, or lie in an accepted gap, follow `reset`. Needs the `archive`
+                extra.
         """
         self._check_usable()
         check_consumer(topics, pattern is not None, group, partitions, stop)
@@ -223,7 +238,9 @@ class Client(ClientBase):
             on_assign=awaited(on_assign),
             on_revoke=awaited(on_revoke),
             on_lost=awaited(on_lost),
+            archive=None if archive is None else archive_store(archive),
             fetch=FetchSettings(
+                has_archive=archive is not None,
                 start=first,
                 stop=None if stop is None or stop_offset is not None else to_start("stop", stop),
                 stop_offset=stop_offset,

@@ -32,7 +32,8 @@ class Fetcher:
         self._core = core
         self._streams = FetchStreams()
         self._loop = asyncio.get_running_loop()
-        self._tasks: dict[Fetch | Lookup, asyncio.Task[None]] = {}
+        self._tasks: dict[object, asyncio.Task[None]] = {}
+        """The task of each request in flight."""
         self._timer: asyncio.TimerHandle | None = None
         self._refresher: asyncio.Task[None] | None = None
         self._scheduled = False
@@ -69,13 +70,7 @@ class Fetcher:
             return
         now = monotonic()
         core = self._core
-        for lookup in core.lookups(now):
-            self._spawn(lookup, self._look_up(lookup))
-        for fetch in core.give_up_idle(now):
-            if fetch in self._tasks:  # a channel that closes cancels its calls
-                self._tasks[fetch].cancel()
-        for fetch in core.fetches(now):
-            self._spawn(fetch, self._fetch(fetch))
+        self._start_requests(now)
         if core.leaderless and self._refresher is None:
             self._refresher = asyncio.ensure_future(self._find_leaders())
         if self._timer is not None:
@@ -85,7 +80,16 @@ class Fetcher:
         if at is not None:
             self._timer = self._loop.call_later(max(0.001, at - now), self.wake)
 
-    def _spawn(self, asked: Fetch | Lookup, work: Coroutine[Any, Any, None]) -> None:
+    def _start_requests(self, now: float) -> None:
+        for lookup in self._core.lookups(now):
+            self._spawn(lookup, self._look_up(lookup))
+        for fetch in self._core.give_up_idle(now):
+            if fetch in self._tasks:  # a channel that closes cancels its calls
+                self._tasks[fetch].cancel()
+        for fetch in self._core.fetches(now):
+            self._spawn(fetch, self._fetch(fetch))
+
+    def _spawn(self, asked: object, work: Coroutine[Any, Any, None]) -> None:
         task = self._tasks[asked] = self._loop.create_task(work)
         task.add_done_callback(lambda _: self._tasks.pop(asked))
 
@@ -112,8 +116,8 @@ class Fetcher:
         began = monotonic()
         try:
             connection = await self._cluster.pool.get(lookup.address, ATTEMPT_SECONDS)
-            stops = await _list_offsets(connection, lookup.stops)
-            starts = await _list_offsets(connection, lookup.starts)
+            stops = await self._list_offsets(connection, lookup, lookup.stops)
+            starts = await self._list_offsets(connection, lookup, lookup.starts)
             self._core.looked_up(lookup, stops, starts, monotonic())
         except aio.AioRpcError as error:
             self._core.failed(lookup, rpc_failed(lookup.address, error), monotonic())
@@ -124,6 +128,12 @@ class Fetcher:
             self._core.failed(lookup, unexpected(f"asking {lookup.address} for offsets", error), monotonic())
         self.news.set()
         self.wake()
+
+    async def _list_offsets(
+        self, connection: Connection, lookup: Lookup, request: pb.ListOffsetsRequest
+    ) -> pb.ListOffsetsResponse:
+        """Answer one of a lookup's two requests."""
+        return await list_offsets(connection, request)
 
     async def _find_leaders(self) -> None:
         began = monotonic()
@@ -157,7 +167,8 @@ class Fetcher:
         self.news.set()
 
 
-async def _list_offsets(connection: Connection, request: pb.ListOffsetsRequest) -> pb.ListOffsetsResponse:
+async def list_offsets(connection: Connection, request: pb.ListOffsetsRequest) -> pb.ListOffsetsResponse:
+    """Ask one node, unless the request is empty."""
     if not request.partitions:
         return pb.ListOffsetsResponse()
     return await connection.log.ListOffsets(request, timeout=ATTEMPT_SECONDS)

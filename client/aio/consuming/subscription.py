@@ -11,6 +11,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consuming.discovery import TopicWatcher
 from quorumlog.aio.consuming.fetcher import Fetcher
 from quorumlog.aio.consuming.membership import Callback, Membership
+from quorumlog.archive.store import Store
 from quorumlog.core.consumer.fetcher import FetchCore, FetchSettings
 from quorumlog.core.consumer.group_member import Member
 from quorumlog.core.consumer.positions import Partitions
@@ -43,6 +44,12 @@ class ConsumerSettings:
     on_assign: Callback | None = None
     on_revoke: Callback | None = None
     on_lost: Callback | None = None
+    archive: Store | None = None
+
+    def includes(self, topic: str) -> bool:
+        """Whether the consumer reads a topic of this name."""
+        is_named = topic in self.topics or topic in (self.partitions or ())
+        return is_named or (self.pattern is not None and self.pattern.fullmatch(topic) is not None)
 
 
 class Subscription:
@@ -113,13 +120,21 @@ class Subscription:
                 await self._take({topic.name: range(len(topic.leaders)) for topic in topics}, deadline)
             else:
                 self._join(settings.group, settings.topics)
-        self._fetcher = Fetcher(self._cluster, self._core)
+        self._fetcher = self._new_fetcher()
         self._fetcher.wake()
         has_stop = settings.fetch.stop is not None or settings.fetch.stop_offset is not None
         if settings.group is None and settings.partitions is None and not has_stop:
             self._cluster.cache.listeners.add(self)
             for topic in self._cluster.cache.topics.values():
                 self._on_topic(topic)
+
+    def _new_fetcher(self) -> Fetcher:
+        if self._settings.archive is None:
+            return Fetcher(self._cluster, self._core)
+        from quorumlog.aio.consuming.archive_fetcher import ArchiveFetcher
+        from quorumlog.aio.consuming.archive_source import ArchiveSource
+
+        return ArchiveFetcher(self._cluster, self._core, ArchiveSource(self._settings.archive, self._settings.includes))
 
     def _on_topic(self, topic: Topic) -> None:
         """Read partitions that were added to a topic. A group gets them from its coordinator instead."""

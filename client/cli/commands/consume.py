@@ -9,7 +9,8 @@ from contextlib import closing, nullcontext
 from functools import partial
 from itertools import islice
 
-from quorumlog.cli.arguments import add_bootstrap, open_client, position, positive, positive_32, whole_32
+from quorumlog.archive.location import parse_location
+from quorumlog.cli.arguments import add_bootstrap, argument_type, open_client, position, positive, positive_32, whole_32
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.filters import add_filter, filter_parts, note_unreadable, reader_of
 from quorumlog.cli.formats import FORMAT_HELP
@@ -55,6 +56,17 @@ def consume(parser: argparse.ArgumentParser) -> None:
         choices=("read_committed", "read_uncommitted"),
         default="read_committed",
         help="read_uncommitted also shows open and aborted transactions (default read_committed)",
+    )
+    parser.add_argument(
+        "--archive",
+        type=argument_type(parse_location),
+        metavar="FOLDER|s3://BUCKET/PREFIX",
+        help="read what the cluster no longer has from the files of `archive run`; start and @TIME reach into them",
+    )
+    parser.add_argument(
+        "--skip-gaps",
+        action="store_true",
+        help="where records have expired or were lost, go on at the next one that exists instead of failing",
     )
     parser.add_argument("--format", default="%v", metavar="FORMAT", help=FORMAT_HELP)
     parser.add_argument(
@@ -153,9 +165,15 @@ def _consumer(client: Client, arguments: argparse.Namespace) -> Consumer:
     begin: Position = Position(offset=-arguments.last) if near_end else arguments.offset
     until: Position = arguments.until or Position(word="latest" if arguments.last or arguments.parquet else None)
     stop = until.offset if until.offset is not None else until.word or until.time
-    consumer = partial(client.consumer, stop=stop, isolation=arguments.isolation)
+    consumer = partial(
+        client.consumer,
+        stop=stop,
+        isolation=arguments.isolation,
+        reset="earliest" if arguments.skip_gaps else "raise",
+        archive=None if arguments.archive is None else str(arguments.archive),
+    )
     if begin.offset is not None:
-        offsets = {topic: _start_offsets(client, topic, arguments.partition, begin.offset) for topic in topics}
+        offsets = {topic: _start_offsets(client, topic, arguments, begin.offset) for topic in topics}
         return consumer(partitions=offsets)
     start = begin.word or (begin.time if begin.time is not None else "earliest")
     if arguments.partition:
@@ -164,14 +182,26 @@ def _consumer(client: Client, arguments: argparse.Namespace) -> Consumer:
     return consumer(*topics, group=arguments.group, start=start, commit="manual" if arguments.parquet else "after")
 
 
-def _start_offsets(client: Client, topic: str, partitions: list[int] | None, offset: int) -> dict[int, int]:
+def _start_offsets(client: Client, topic: str, arguments: argparse.Namespace, offset: int) -> dict[int, int]:
     """A negative offset counts back from the end. The consumer reports partitions that do not exist."""
     with needing("read"):
-        partitions = partitions or [part.partition for part in client.topics.describe(topic).partitions]
+        partitions = arguments.partition or [part.partition for part in client.topics.describe(topic).partitions]
     if offset >= 0:
         return dict.fromkeys(partitions, offset)
     ends, starts = client.offsets(topic, at="latest"), client.offsets(topic, at="earliest")
+    if arguments.archive is not None:
+        short = [number for number in partitions if number in ends and ends[number] + offset < starts[number]]
+        starts = {**starts, **_archived_starts(client, topic, short, str(arguments.archive))}
     return {number: max(starts.get(number, 0), ends.get(number, 0) + offset) for number in partitions}
+
+
+def _archived_starts(client: Client, topic: str, partitions: list[int], archive: str) -> dict[int, int]:
+    """The earliest offsets with the archive. A consumer that stops at offset 0 looks them up, and reads nothing."""
+    if not partitions:
+        return {}
+    with client.consumer(partitions={topic: partitions}, stop=0, archive=archive) as consumer:
+        consumer.poll(timeout=None)
+        return {tp.partition: offset for tp, offset in consumer.positions().items()}
 
 
 def _batches(

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import index
 from typing import Any, Literal, NamedTuple, TypeAlias
 
+from quorumlog.core.consumer.decoded_batch import Batch, DecodedBatch, memory_bytes
 from quorumlog.core.consumer.opened import OpenedBatch
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
 from quorumlog.futures import BatchCompletion
@@ -27,8 +28,6 @@ LIMITS = BatchLimits(size_bytes_max=64 << 20, inflated_size_bytes_max=64 << 20, 
 # Batches are merged into one list until it has this many records, or this many uncompressed bytes.
 LIST_RECORDS = 500
 LIST_BYTES = 1 << 20
-# The memory that a fetched batch takes beside its payload.
-BATCH_OVERHEAD_BYTES = 64
 
 _log = logging.getLogger("quorumlog")
 
@@ -131,6 +130,7 @@ class Cursor:
 
     __slots__ = (
         "active",
+        "archived_below",
         "asked_at",
         "backlogged",
         "buffered",
@@ -182,6 +182,8 @@ class Cursor:
         self.told: Record | Mark | None = None
         """The last record that an explicit commit covers."""
         self.high_watermark = -1
+        self.archived_below = 0
+        """Offsets below this one are read from the consumer's archive: the log's start, as a node last told it."""
         self.compacted_offset = 0
         self.tombstones_removed_below: int | None = None
         self.missed_tombstones = False
@@ -198,7 +200,7 @@ class Cursor:
         self.in_doubt = False
         self.is_processing = False
         self.unreadable = False
-        self.buffered: deque[pb.RecordBatch] = deque()
+        self.buffered: deque[Batch] = deque()
         self.parked: Chunk | None = None
         """What was left when its turn ended. These records precede those in `buffered`."""
         self.parked_bytes = 0
@@ -322,7 +324,7 @@ class Chunk:
 
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
-        self.batches: deque[pb.RecordBatch] = deque()
+        self.batches: deque[Batch] = deque()
         self._generation = cursor.generation
         self._reading = cursor.reading
         self._opened: deque[OpenedBatch] = deque()
@@ -342,7 +344,7 @@ class Chunk:
     @property
     def size_bytes(self) -> int:
         """About how large the undelivered batches are."""
-        closed = sum([len(batch.payload) + BATCH_OVERHEAD_BYTES for batch in self.batches])
+        closed = sum(map(memory_bytes, self.batches))
         return closed + sum([opened.size_bytes(0) for opened in self._opened])
 
     @property
@@ -497,19 +499,26 @@ class Chunk:
         batch = self.batches[0]
         columns, offsets, first, last = self._open(batch, position)
         if first < last:
-            size = None if batch.compression else len(batch.payload)
+            if isinstance(batch, DecodedBatch):
+                size: int | None = batch.size_bytes
+            else:
+                size = None if batch.compression else len(batch.payload)
             self._opened.append(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last], size))
         # Remove the batch last. Otherwise an exception from a signal handler would make the next read skip it.
         del self.batches[0]
         return first < last
 
-    def _open(self, batch: pb.RecordBatch, position: int) -> tuple[RecordColumns, Sequence[int], int, int]:
+    def _open(self, batch: Batch, position: int) -> tuple[RecordColumns, Sequence[int], int, int]:
         """Decode a batch. Return its columns, its offsets, and the start and end index of the records to deliver.
 
         Those are the records from offset `position` up to the cursor's stop offset.
         """
         cursor = self.cursor
-        columns, offsets = read_batch(cursor.tp, batch)
+        if isinstance(batch, DecodedBatch):
+            columns = batch.columns
+            offsets = batch.offsets
+        else:
+            columns, offsets = read_batch(cursor.tp, batch)
         columns = with_plain_headers(columns)
         if not self.valid:  # opening takes long enough for another thread to seek
             return columns, offsets, 0, 0
@@ -521,7 +530,7 @@ class Chunk:
             cursor.stop = offsets[last - 1] + 1 if first < last else min(cursor.stop, position)
         return columns, offsets, first, last
 
-    def _skip(self, batch: pb.RecordBatch) -> None:
+    def _skip(self, batch: Batch) -> None:
         """Move past a batch that has nothing to deliver, such as a transaction marker."""
         reading, stop = self._reading, self.cursor.stop
         end = batch.base_offset + batch.last_offset_delta + 1

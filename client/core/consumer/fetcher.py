@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Literal
 
-from quorumlog.core.consumer.cursor import BATCH_OVERHEAD_BYTES, LIST_RECORDS, Chunk, Cursor, Start
+from quorumlog.core.consumer.cursor import LIST_RECORDS, Chunk, Cursor, Start
+from quorumlog.core.consumer.decoded_batch import BATCH_OVERHEAD_BYTES
 from quorumlog.core.consumer.replica_selector import ReplicaSelector
 from quorumlog.core.consumer.turns import Turns
 from quorumlog.core.metadata import MetadataCache
@@ -49,6 +50,8 @@ class FetchSettings:
     read_uncommitted: bool = False
     stop_offsets: dict[int, int] | None = None
     """Stop offsets by partition, if the caller reads a single topic and has already looked them up."""
+    has_archive: bool = False
+    """Whether offsets below a log's start are left to `ArchiveReads`, instead of being out of range."""
 
 
 @dataclass(slots=True, eq=False)
@@ -298,7 +301,8 @@ class FetchCore:
         enough = min(self.settings.partition_bytes, ration or self.settings.partition_bytes) // 2
         wanted: dict[tuple[bool, str], list[Cursor]] = {}
         for cursor in self.cursors.values():
-            if not cursor.fetching and self._wants(cursor, now, enough):
+            is_live = cursor.fetch_offset >= cursor.archived_below
+            if is_live and not cursor.fetching and self._wants(cursor, now, enough):
                 address = self._source(cursor, now)
                 if address is not None:
                     # While memory is short, backlogs get fetches of their own, after those of the quiet partitions.
@@ -356,6 +360,11 @@ class FetchCore:
             self._land(poll)
             poll.wanted.clear()
         return given_up
+
+    def wants_archive(self, cursor: Cursor, now: float) -> bool:
+        """Whether a partition is ready for more records, which only the archive has."""
+        is_live = cursor.fetch_offset >= cursor.archived_below
+        return not is_live and not cursor.fetching and self._wants(cursor, now, self.settings.partition_bytes // 2)
 
     def _wants(self, cursor: Cursor, now: float, enough_bytes: int) -> bool:
         if not cursor.resolved or cursor.error is not None or now < cursor.retry_at:
@@ -483,7 +492,12 @@ class FetchCore:
 
     def _refused(self, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
         error = from_wire(wire)
-        if isinstance(error, OffsetOutOfRange):
+        is_trimmed = isinstance(error, OffsetOutOfRange) and cursor.fetch_offset < wire.log_start_offset
+        if is_trimmed and self.settings.has_archive:
+            cursor.archived_below = wire.log_start_offset
+            cursor.high_watermark = wire.log_end_offset
+            cursor.in_doubt = False
+        elif isinstance(error, OffsetOutOfRange):
             self._out_of_range(cursor, error, wire)
         elif isinstance(error, Diverged) and self.settings.on_diverged == "reset":
             cursor.rewind()  # the logs may diverge among records fetched but not yet delivered

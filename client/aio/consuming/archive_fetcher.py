@@ -1,0 +1,164 @@
+"""The fetcher of a consumer that has an archive."""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.consuming.archive_source import ArchiveSource, Brought
+from quorumlog.aio.consuming.fetcher import Fetcher, list_offsets
+from quorumlog.aio.rpc.channels import Connection
+from quorumlog.archive.names import ChainId
+from quorumlog.archive.reading import ArchiveFile
+from quorumlog.core.consumer.archive_reads import ArchiveRead, ArchiveReads
+from quorumlog.core.consumer.cursor import Cursor
+from quorumlog.core.consumer.fetcher import FetchCore, Lookup, list_offsets_partition
+from quorumlog.errors import QuorumlogError, from_wire, unexpected
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import TopicPartition
+from quorumlog.util.clock import monotonic
+from quorumlog.util.threads import in_thread
+
+THREADS_MAX = 8
+WARNING_SECONDS = 30.0
+"""The pause between two warnings that the store does not answer."""
+STOP_SECONDS = 2.0
+"""How long a close waits for the threads. One that is inside pyarrow when Python exits could crash the process."""
+_METADATA_SECONDS = 10.0
+
+_T = TypeVar("_T")
+_log = logging.getLogger("quorumlog")
+
+
+class ArchiveFetcher(Fetcher):
+    """Also reads the offsets below a log's start, and looks for "earliest" and for times there. Threads do that IO."""
+
+    def __init__(self, cluster: Cluster, core: FetchCore, source: ArchiveSource) -> None:
+        super().__init__(cluster, core)
+        self._source = source
+        self._reads = ArchiveReads(core)
+        self._last_files: dict[Cursor, ArchiveFile] = {}
+        """The file that each partition is in, while it is being read from the archive."""
+        self._thread_places = asyncio.Semaphore(THREADS_MAX)
+        self._threads: set[asyncio.Task[Any]] = set()
+        self._warned_at = -math.inf
+
+    async def stop(self) -> None:
+        await super().stop()
+        self._last_files.clear()
+        if self._threads:
+            _, stuck = await asyncio.wait(self._threads, timeout=STOP_SECONDS)
+            for task in stuck:
+                task.cancel()
+
+    # -- reading
+
+    def _start_requests(self, now: float) -> None:
+        super()._start_requests(now)
+        for cursor in [one for one in self._last_files if not one.active or one.fetch_offset >= one.archived_below]:
+            del self._last_files[cursor]
+        for read in self._reads.due(now):
+            self._spawn(read, self._read(read))
+
+    async def _read(self, read: ArchiveRead) -> None:
+        cursor = read.cursor
+        try:
+            topic = await self._life_of(cursor)
+            offsets = range(read.offset, read.below)
+            last_file = self._last_files.pop(cursor, None)
+            found = await self._in_thread(partial(self._source.read, topic, cursor.tp.partition, offsets, last_file))
+        except Exception as error:  # noqa: BLE001 - nobody awaits this task, so the next read raises it
+            self._reads.failed(read, self._reported(error), monotonic())
+        else:
+            if isinstance(found, Brought):
+                self._last_files[cursor] = found.file
+                self._reads.brought(read, found.batches, found.end)
+            else:
+                self._reads.found_nothing(read, found.end, is_gap=found.is_gap)
+        self.news.set()
+        self.wake()
+
+    # -- looking up
+
+    async def _list_offsets(
+        self, connection: Connection, lookup: Lookup, request: pb.ListOffsetsRequest
+    ) -> pb.ListOffsetsResponse:
+        """Ask the node first and the archive second: what is trimmed in between is in the archive by then."""
+        response = await list_offsets(connection, request)
+        questions = [question for question in request.partitions if not question.latest]
+        log_starts = response
+        if any(not question.earliest for question in questions):
+            earliest = [list_offsets_partition(one.topic_id, one.topic, one.partition, "earliest") for one in questions]
+            log_starts = await list_offsets(connection, pb.ListOffsetsRequest(partitions=earliest))
+        answer_of = {(listed.topic_id, listed.partition): listed for listed in response.offsets}
+        log_start_of = {(listed.topic_id, listed.partition): listed for listed in log_starts.offsets}
+        corrections = []
+        for question in questions:
+            key = (question.topic_id, question.partition)
+            if key in answer_of and key in log_start_of and answer_of[key].error.code == pb.OK:
+                corrections.append(self._correct(lookup, question, answer_of[key], log_start_of[key]))
+        await asyncio.gather(*corrections)
+        return response
+
+    async def _correct(
+        self, lookup: Lookup, question: pb.ListOffsetsPartition, answer: pb.ListedOffset, log_start: pb.ListedOffset
+    ) -> None:
+        """Lower the node's `answer` if the archive has an earlier one. On an error, the partition leaves the lookup."""
+        tp = TopicPartition(question.topic, question.partition)
+        if tp not in lookup.wanted or (log_start.error.code == pb.OK and log_start.offset == 0):
+            return
+        cursor, generation = lookup.wanted[tp]
+        try:
+            if log_start.error.code != pb.OK:
+                raise from_wire(log_start.error)
+            place = (await self._life_of(cursor), tp.partition, log_start.offset)
+            if question.earliest:
+                offset = await self._in_thread(partial(self._source.first_offset, *place))
+            else:
+                search = partial(self._source.offset_at, *place, question.timestamp_ms, answer.offset)
+                offset = await self._in_thread(search)
+        except Exception as error:  # noqa: BLE001 - as above
+            del lookup.wanted[tp]
+            if cursor.generation == generation:
+                cursor.fetching = False
+                self._core.back_off(cursor, self._reported(error), monotonic())
+            return
+        if offset < answer.offset:
+            answer.offset = offset
+            answer.ClearField("leader_epoch")
+            answer.ClearField("visible_end_epoch")
+
+    # -- for both
+
+    async def _life_of(self, cursor: Cursor) -> ChainId:
+        name = cursor.tp.topic
+        topic = self._cluster.cache.topics.get(name)
+        if topic is None or topic.topic_id != cursor.topic_id:
+            topic = await self._cluster.topic(name, _METADATA_SECONDS)
+        if topic.topic_id != cursor.topic_id:
+            raise from_wire(pb.Error(code=pb.UNKNOWN_TOPIC, message=f"topic {name} was deleted, and created again"))
+        return ChainId(name, topic.topic_id, topic.description.created_at_ms)
+
+    async def _in_thread(self, function: Callable[[], _T]) -> _T:
+        async with self._thread_places:
+            thread = asyncio.ensure_future(in_thread(function))
+            self._threads.add(thread)
+            thread.add_done_callback(self._forget_thread)
+            return await asyncio.shield(thread)
+
+    def _forget_thread(self, thread: asyncio.Task[Any]) -> None:
+        self._threads.discard(thread)
+        if not thread.cancelled():
+            thread.exception()  # after a close nobody awaits it, and asyncio would log its error
+
+    def _reported(self, error: Exception) -> QuorumlogError:
+        """Return the error for the cursor. Warn of one that is retried, which the program would never see."""
+        if not isinstance(error, QuorumlogError):
+            return unexpected("reading the archive", error)
+        if error.retriable and monotonic() >= self._warned_at + WARNING_SECONDS:
+            self._warned_at = monotonic()
+            _log.warning("waiting for the archive: %s", error)
+        return error

@@ -1,0 +1,124 @@
+"""Answers a consumer's questions from an archive. Everything here blocks, and runs in threads."""
+
+import logging
+import threading
+from bisect import bisect_right
+from collections.abc import Callable
+from typing import NamedTuple
+
+from quorumlog.archive.history import Absence, History, Stretch
+from quorumlog.archive.lives import Lives, read_lives
+from quorumlog.archive.names import ChainId, list_topics
+from quorumlog.archive.reading import ArchiveFile
+from quorumlog.archive.rows import slice_columns
+from quorumlog.archive.store import Store
+from quorumlog.core.consumer.cursor import LIST_RECORDS
+from quorumlog.core.consumer.decoded_batch import DecodedBatch
+from quorumlog.errors import ArchiveError
+from quorumlog.records import Offset
+from quorumlog.util.clock import monotonic
+
+LIVES_SECONDS = 10.0
+"""How long a topic's links are remembered. An operator may add one at any time."""
+
+_log = logging.getLogger("quorumlog")
+
+
+class Brought(NamedTuple):
+    """The records of a read, the position after it, and the file to give to the next read."""
+
+    batches: list[DecodedBatch]
+    end: Offset
+    file: ArchiveFile
+
+
+class ArchiveSource:
+    """An archive as one consumer sees it. `is_consumed` says whether the consumer reads a topic of some name."""
+
+    def __init__(self, store: Store, is_consumed: Callable[[str], bool]) -> None:
+        self._store = store
+        self._is_consumed = is_consumed
+        self._lock = threading.Lock()
+        self._lives: dict[str, tuple[Lives, float]] = {}
+        """By topic name, each with the monotonic time at which it was read."""
+        self._reported_absent: set[str] = set()
+
+    def first_offset(self, topic: ChainId, partition: int, log_start: int) -> int:
+        """Return where "earliest" is, for a log that starts above 0."""
+        history = self._history(topic, partition)
+        if history is None:
+            return log_start
+        first = history.first_offset()
+        if first is None:
+            raise history.ends_early(log_start)
+        return min(first, log_start)
+
+    def offset_at(self, topic: ChainId, partition: int, log_start: int, timestamp_ms: int, local_offset: int) -> int:
+        """Return the first offset at or after a time. `local_offset` is the answer of the log alone."""
+        history = self._history(topic, partition)
+        if history is None:
+            return local_offset
+        found = history.offset_at(timestamp_ms, log_start)
+        if found is not None:
+            return min(found, local_offset)
+        if local_offset <= log_start and history.end_offset() < log_start:  # the answer may be in between
+            raise history.ends_early(log_start)
+        return local_offset
+
+    def read(self, topic: ChainId, partition: int, offsets: range, last_file: ArchiveFile | None) -> Brought | Absence:
+        """Read the first records of `offsets`, which the log no longer has."""
+        history = self._history(topic, partition)
+        if history is None:
+            return Absence(offsets.stop, is_gap=False)
+        found = history.read(offsets.start, offsets.stop, last_file)
+        if isinstance(found, Absence):
+            return found
+        return Brought(_batches(found), Offset(found.end, found.leader_epoch or None), found.file)
+
+    def _history(self, topic: ChainId, partition: int) -> History | None:
+        """None for a topic that is not archived, if the consumer has others that are."""
+        lives = self._lives_of(topic.topic)
+        if not lives.links:
+            return None
+        life = lives.life_of(topic)
+        if lives.is_undecided(life):
+            raise ArchiveError(
+                f"{self._store.location} has only another topic named {topic.topic}, from before a restore, "
+                "a promotion or a deletion",
+                hint="say how the two relate, with quorumlog archive continue",
+            )
+        return History(self._store, lives.stages(life, partition), partition)
+
+    def _lives_of(self, name: str) -> Lives:
+        with self._lock:
+            if name in self._lives:
+                lives, read_at = self._lives[name]
+                if monotonic() < read_at + LIVES_SECONDS:
+                    return lives
+            lives = read_lives(self._store, name)
+            if not lives.links:
+                self._report_absent(name)
+            self._lives[name] = (lives, monotonic())
+            return lives
+
+    def _report_absent(self, name: str) -> None:
+        message = f"the archive {self._store.location} has no topic {name}"
+        if not any(self._is_consumed(other) for other in list_topics(self._store) if other != name):
+            raise ArchiveError(message, hint="check the location, and that quorumlog archive run has written there")
+        if name not in self._reported_absent:
+            self._reported_absent.add(name)
+            _log.warning("%s, so only what the cluster has of it is read", message)
+
+
+def _batches(stretch: Stretch) -> list[DecodedBatch]:
+    """Cut the rows into batches of one leader epoch each, and of the size of a list."""
+    offsets, epochs, columns = stretch.rows
+    batches = []
+    first = 0
+    while first < len(offsets):
+        end = bisect_right(epochs, epochs[first], first, min(first + LIST_RECORDS, len(offsets)))  # epochs never fall
+        part = slice(first, end)
+        size_bytes = stretch.size_bytes * (end - first) // len(offsets)
+        batches.append(DecodedBatch(slice_columns(columns, part), offsets[part], epochs[first], size_bytes))
+        first = end
+    return batches

@@ -1,0 +1,199 @@
+"""Reads a partition's archived records as one log, across its files and the chains of its topic's earlier lives."""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import cache
+from typing import NamedTuple
+
+from quorumlog.archive.chain import OFFSET_MAX, Chain
+from quorumlog.archive.lives import Stage
+from quorumlog.archive.reading import ArchiveFile
+from quorumlog.archive.rows import Rows
+from quorumlog.archive.store import Store
+from quorumlog.errors import ArchiveDamaged
+
+NO_EPOCH = 0
+"""A leader epoch that nodes compare with nothing. Records of an earlier life get it, as theirs are of another log."""
+ALL_TIMES = range(2**63)
+
+
+class Stretch(NamedTuple):
+    """The result of one read: all wanted records from the offset that was asked for up to `end`. There may be none."""
+
+    rows: Rows
+    end: int
+    leader_epoch: int
+    """Of the offset before `end`, or NO_EPOCH."""
+    size_bytes: int
+    """About how much memory the rows take."""
+    file: ArchiveFile
+    """Give it to the next read, which then needs no listing."""
+
+
+class Absence(NamedTuple):
+    """The archive rightly lacks the offsets from the one that was asked for up to `end`."""
+
+    end: int
+    is_gap: bool
+    """Whether they were lost. Otherwise they have expired, or were gone before archiving began."""
+
+
+class _Span(NamedTuple):
+    """The offsets from `start` up to `end`, which are read from `chain`."""
+
+    chain: Chain
+    start: int
+    end: int
+
+
+class History:
+    """One partition in an archive. `stages` are as `Lives.stages` yields them, newest first.
+
+    Methods block. They raise ArchiveDamaged for a damaged or missing file, and what the store raises.
+    """
+
+    def __init__(self, store: Store, stages: Iterable[Stage], partition: int) -> None:
+        self._store = store
+        self._spans: list[_Span] = []
+        """Oldest first. None is empty, and each ends where the next one starts."""
+        end = OFFSET_MAX
+        for stage in stages:
+            if stage.start < end:
+                self._spans.insert(0, _Span(Chain(store, stage.chain, partition), stage.start, end))
+                end = stage.start
+
+    def first_offset(self) -> int | None:
+        """Return the offset from which on nothing has expired; None if the partition has no file."""
+        first = None
+        for span in reversed(self._spans):
+            oldest = span.chain.oldest()
+            if oldest is not None:
+                first = min(max(oldest.footer.start, span.start), span.end)
+                if oldest.footer.name_offset > 0:
+                    break  # An older chain still has its newest file, but what followed that has expired.
+            elif span.end < OFFSET_MAX:
+                raise self.ends_early(span.end)
+        return first
+
+    def end_offset(self) -> int:
+        """Return the offset after the last one that is archived."""
+        span = self._spans[-1]
+        newest = span.chain.newest()
+        return span.start if newest is None else newest.footer.end
+
+    def offset_at(self, timestamp_ms: int, below: int) -> int | None:
+        """Return the first offset under `below` whose record has this timestamp or a later one; None without any."""
+        # With one chain, its listing leaves the expired files out, and that saves a listing here.
+        first = 0 if len(self._spans) == 1 else self.first_offset() or 0
+        for span in self._spans:
+            offsets = range(max(span.start, first), min(span.end, below))
+            found = _search(span.chain, timestamp_ms, offsets) if offsets else None
+            if found is not None:
+                return found
+        return None
+
+    def read(
+        self, offset: int, below: int, last_file: ArchiveFile | None = None, times_ms: range = ALL_TIMES
+    ) -> Stretch | Absence:
+        """Read one row group from `offset` on, but not beyond `below`. The archive must reach as far as `below`.
+
+        A row group that has no timestamp within `times_ms` is passed over without being downloaded.
+        """
+        span = next(span for span in self._spans if offset < span.end)
+        limit = min(below, span.end)
+        while True:
+            file = _file_at(span.chain, offset, last_file)
+            if file is None:
+                raise self.ends_early(limit)
+            footer = file.footer
+            if footer.start > offset:
+                is_gap = offset in footer.gap or (footer.name_offset == 0 and span.start > 0)
+                return Absence(min(footer.start, limit), is_gap)
+            stretch = _read_stretch(file, offset, limit, times_ms)
+            if stretch is None:  # the file was deleted just now
+                last_file = None
+            elif span is self._spans[-1]:
+                return stretch
+            else:
+                rows = stretch.rows._replace(leader_epochs=[NO_EPOCH] * len(stretch.rows.offsets))
+                return stretch._replace(rows=rows, leader_epoch=NO_EPOCH)
+
+    def ends_early(self, needed_end: int) -> ArchiveDamaged:
+        """Return the error for a chain that should reach up to `needed_end`, and does not."""
+        span = next(span for span in self._spans if needed_end <= span.end)
+        newest = span.chain.newest()
+        end = 0 if newest is None else newest.footer.end
+        return ArchiveDamaged(
+            f"{self._store.location}/{span.chain.path(end)} is missing: offsets {max(end, span.start)} to "
+            f"{needed_end - 1} are neither in the archive nor in the cluster",
+            hint="put the file back from a copy; if it was never written, see quorumlog archive status",
+        )
+
+
+def _file_at(chain: Chain, offset: int, last_file: ArchiveFile | None) -> ArchiveFile | None:
+    """Like `Chain.locate`, but without a listing for a reader that goes straight on."""
+    if last_file is not None and last_file.footer.chain == chain.id.name:
+        if last_file.footer.start <= offset < last_file.footer.end:
+            return last_file
+        if offset == last_file.footer.end:
+            return chain.open(offset) or chain.locate(offset)
+    return chain.locate(offset)
+
+
+def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -> Stretch | None:
+    footer = file.footer
+    groups = footer.row_groups
+    number = bisect_right(groups, offset, key=lambda group: group.end)
+    # Markers and aborted records may follow the file's last record.
+    end = min(limit, groups[number].end if number < len(groups) - 1 else footer.end)
+    end_epoch = (footer.leader_epoch if end == footer.end else None) or NO_EPOCH
+    group = groups[number] if number < len(groups) else None
+    if group is None or group.max_timestamp_ms < times_ms.start or group.min_timestamp_ms >= times_ms.stop:
+        return Stretch(Rows.empty(), end, end_epoch, 0, file)
+    all_rows = file.read_row_group(number)
+    if all_rows is None:
+        return None
+    rows = all_rows.between(offset, end)
+    if rows.offsets and rows.offsets[-1] + 1 == end:
+        end_epoch = rows.leader_epochs[-1]
+    return Stretch(rows, end, end_epoch, group.size_bytes * len(rows.offsets) // len(all_rows.offsets), file)
+
+
+def _search(chain: Chain, timestamp_ms: int, offsets: range) -> int | None:
+    """Return the first of `offsets` whose record is at or after a time. Takes one listing, and bisects the footers."""
+    listing = chain.listing()
+    names = listing.files[: bisect_left(listing.files, offsets.stop)]
+    open_file = cache(chain.open)
+
+    def reaches_time(index: int) -> bool:
+        for name_offset in names[index:]:
+            # The next file stands in for a damaged one. If that may hold the answer, the walk below reports it.
+            with suppress(ArchiveDamaged):
+                file = open_file(name_offset)
+                return file is not None and file.footer.chain_max_timestamp_ms >= timestamp_ms
+        return True
+
+    earlier_count = bisect_left(range(len(names)), True, key=reaches_time)
+    last_earlier = open_file(names[earlier_count - 1]) if earlier_count else None
+    name_offset = listing.first if last_earlier is None else last_earlier.footer.end
+    # Usually the first file has the answer. Not so if the record that had set the chain's maximum has expired.
+    while name_offset < offsets.stop:
+        file = open_file(name_offset) or chain.follow(name_offset)
+        if file is None:
+            return None
+        found = _search_file(file, timestamp_ms, offsets)
+        if found is not None:
+            return found
+        name_offset = file.footer.end
+    return None
+
+
+def _search_file(file: ArchiveFile, timestamp_ms: int, offsets: range) -> int | None:
+    for number, group in enumerate(file.footer.row_groups):
+        if group.max_timestamp_ms >= timestamp_ms and group.end > offsets.start:
+            rows = file.read_row_group(number) or Rows.empty()  # it may have expired just now
+            for offset, record_ms in zip(rows.offsets, rows.columns.timestamps_ms, strict=True):
+                if record_ms >= timestamp_ms and offset in offsets:
+                    return offset
+    return None

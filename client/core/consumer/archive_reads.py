@@ -1,0 +1,119 @@
+"""Decides when a consumer reads its archive, and applies the results. The caller does the IO.
+
+A partition is read from the archive only below its log's start, which a node tells by refusing a fetch. So a consumer
+goes on live as soon as it can, and returns to the files whenever a trim overtakes it.
+"""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from quorumlog.core.consumer.cursor import Cursor
+from quorumlog.core.consumer.decoded_batch import Batch, memory_bytes
+from quorumlog.core.consumer.fetcher import FetchCore
+from quorumlog.errors import OffsetOutOfRange, QuorumlogError
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import CONTROL
+from quorumlog.records import Offset
+
+READS_MAX = 4
+"""How many partitions are read at once."""
+READ_BYTES = 4 << 20
+"""What a read is expected to bring: one row group."""
+
+_log = logging.getLogger("quorumlog")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ArchiveRead:
+    """One read of a partition's files, from `offset` on and not beyond `below`."""
+
+    cursor: Cursor
+    generation: int
+    offset: int
+    below: int
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the cursor has been neither moved nor removed since the read began."""
+        return self.cursor.generation == self.generation
+
+
+class ArchiveReads:
+    """The reads of one consumer. They use up to half of its prefetch budget, so live partitions are not starved."""
+
+    def __init__(self, core: FetchCore) -> None:
+        self._core = core
+        self._in_flight = 0
+
+    def due(self, now: float) -> list[ArchiveRead]:
+        """Return the reads to begin now. End each with `brought`, `found_nothing` or `failed`."""
+        behind = [cursor for cursor in self._core.cursors.values() if cursor.next_offset() < cursor.archived_below]
+        held_bytes = sum([cursor.buffered_bytes for cursor in behind]) + self._in_flight * READ_BYTES
+        waiting = [cursor for cursor in behind if self._core.wants_archive(cursor, now)]
+        reads = []
+        for cursor in sorted(waiting, key=lambda cursor: cursor.asked_at):
+            if self._in_flight >= READS_MAX or 2 * held_bytes >= self._core.settings.prefetch_bytes:
+                break
+            cursor.fetching = True
+            cursor.asked_at = now
+            self._in_flight += 1
+            held_bytes += READ_BYTES
+            reads.append(ArchiveRead(cursor, cursor.generation, cursor.fetch_offset, cursor.archived_below))
+        return reads
+
+    def brought(self, read: ArchiveRead, batches: Sequence[Batch], end: Offset) -> None:
+        """Take the records of a read, which has covered the offsets up to `end`."""
+        if self._finish(read):
+            _advance(read.cursor, batches, end)
+
+    def found_nothing(self, read: ArchiveRead, end: int, *, is_gap: bool) -> None:
+        """The archive lacks the offsets up to `end`, as they have expired or were lost. `reset` says what follows."""
+        if not self._finish(read):
+            return
+        cursor = read.cursor
+        start = cursor.start
+        reset = self._core.settings.reset
+        cause = "were lost before they were archived" if is_gap else "are older than the archive's oldest record"
+        message = f"{cursor.tp}: offsets {read.offset} to {end - 1} {cause}"
+        if not is_gap and start not in (None, "latest") and read.offset == cursor.position:
+            # They have expired since the start was looked up.
+            cursor.move(Offset(-1))
+            cursor.start = start
+        elif reset == "earliest":
+            _log.warning("%s; going on after them", message)
+            _advance(cursor, [], Offset(end))
+        elif reset == "latest":
+            _log.warning("%s; going on at the end of the log", message)
+            _advance(cursor, [], Offset(cursor.high_watermark))
+        else:
+            cursor.error = OffsetOutOfRange(
+                message,
+                hint=f'begin at offset {end}, or pass over them with reset="earliest" or --skip-gaps',
+                log_start_offset=end,
+                log_end_offset=cursor.high_watermark,
+            )
+
+    def failed(self, read: ArchiveRead, error: QuorumlogError, now: float) -> None:
+        """Read again later, or keep the error for the user, who first gets the records before it."""
+        if self._finish(read):
+            self._core.back_off(read.cursor, error, now)
+
+    def _finish(self, read: ArchiveRead) -> bool:
+        """Return whether the read's result still counts."""
+        self._in_flight -= 1
+        if read.is_current:
+            read.cursor.fetching = False
+        return read.is_current
+
+
+def _advance(cursor: Cursor, batches: Sequence[Batch], end: Offset) -> None:
+    if not batches or batches[-1].base_offset + batches[-1].last_offset_delta + 1 < end.offset:
+        # A marker moves the position past offsets without records, so that a stop or a commit reaches `end`.
+        marker = pb.RecordBatch(flags=CONTROL, base_offset=end.offset - 1, leader_epoch=end.leader_epoch or 0)
+        batches = [*batches, marker]
+    cursor.buffered.extend(batches)
+    cursor.buffered_bytes += sum(map(memory_bytes, batches))
+    cursor.fetch_offset = end.offset
+    cursor.fetch_epoch = end.leader_epoch
+    cursor.failures = 0
