@@ -117,15 +117,20 @@ class Reading:
 
 
 class Cursor:
-    """One partition of one consumer.
+    """One partition of one consumer: where to fetch next, what is waiting for delivery, and what is committed.
 
-    `generation` rises when the position moves or the partition is given up, which invalidates earlier fetches and
-    deliveries. Only the event loop changes `generation`. So if the user's thread cannot decode a batch, it sets
-    `unreadable`, and the event loop rewinds before delivering more.
+    The event loop owns it. The user's thread only advances `reading`, and changes `holds`, `is_processing`, `stop` and
+    `unreadable`. Times are monotonic seconds.
 
-    `stop` is the offset at which reading ends (exclusive). A cursor that starts at or past `stop` normally has nothing
-    to read. But if its position is from an earlier leader epoch, a recovery may since have replaced records before
-    `stop`. Only a fetch can tell, so `in_doubt` is set until one succeeds.
+    Invariants:
+
+    - Once it is `resolved`, `position <= next_offset() <= fetch_offset`.
+    - The records from `next_offset()` up to `fetch_offset` are in the chunk that is being delivered or in `parked`,
+      and then in `buffered`. If they are not, `unreadable` is set.
+    - At most one lookup, fetch or read of the archive is in flight for the current `generation`.
+    - A response or a chunk of an earlier `generation` is ignored.
+    - No record at or after `stop` is delivered.
+    - The program gets `error` only after all buffered records.
     """
 
     __slots__ = (
@@ -168,12 +173,83 @@ class Cursor:
     def __init__(self, tp: TopicPartition, topic_id: bytes, position: Offset | None, start: Start) -> None:
         self.tp = tp
         self.topic_id = topic_id
-        self.start: Start | None = start
-        self.stop: int | None = None
-        self.generation = 0
+        """Tells the topic from a later one of the same name."""
         self.active = True
+        """False while the consumer does not have the partition."""
+        self.generation = 0
+        """Rises when the position moves or the partition is given up. Only the event loop changes it."""
+
+        # What to read.
+        self.start: Start | None = start
+        """What the first offset is looked up by; None if an offset was given, and after a seek.
+
+        It is kept after the lookup, to repeat that if retention deletes the offset before the first read.
+        """
+        self.stop: int | None = None
+        """The offset at which reading ends, exclusive; None without a stop, and until it is looked up."""
+        self.in_doubt = False
+        """True from a lookup that finds the position at or past `stop`, but of another leader epoch, until a fetch.
+
+        A recovery may have replaced records before `stop`, and only a fetch can tell.
+        """
+
+        # What the nodes have said of the log.
+        self.high_watermark = -1
+        """The offset after the last committed record, as of the last response; -1 before any."""
+        self.archived_below = 0
+        """Offsets below this one are read from the consumer's archive: the log's start, as a node last told it."""
+        self.compacted_offset = 0
+        """The offset below which compaction may have removed records."""
+        self.tombstones_removed_below: int | None = None
+        """The offset below which compaction may have removed tombstones; None before the first response."""
+        self.missed_tombstones = False
+        """True for good once compaction may have removed tombstones that were not fetched. A table then reloads."""
+
+        # Fetching.
+        self.fetch_offset = -1
+        """The next offset to fetch; -1 until it is looked up."""
+        self.fetch_epoch: int | None = None
+        """The leader epoch of the offset before `fetch_offset`, if known. A node checks it for divergence."""
+        self.fetching = False
+        """Whether a request of this generation is in flight."""
+        self.asked_at = -math.inf
+        """When the latest fetch began. The partition that has waited longest gets prefetch budget first."""
+        self.fetch_bytes = 0
+        """The size that the latest fetch asked for."""
+        self.grows_until = -math.inf
+        """A fetch that begins by this time asks for more, because the program is waiting for the network."""
+        self.failures = 0
+        """How many requests in a row have failed with a retriable error. It sets the backoff."""
+        self.retry_at = 0.0
+        """No request begins before this time."""
+        self.error: QuorumlogError | None = None
+        """A failure that is not retried. Nothing is fetched until a move clears it."""
+
+        # Fetched, and not yet delivered.
+        self.buffered: deque[Batch] = deque()
+        """The batches for the partition's next turn, in order. The last one ends at `fetch_offset`."""
+        self.parked: Chunk | None = None
+        """What was left when its turn ended. These records precede those in `buffered`."""
+        self.parked_bytes = 0
+        """The size of `parked`; meaningless while that is None."""
+        self.buffered_bytes = 0
+        """The size of `buffered` and `parked` together."""
+        self.backlogged = False
+        """Whether it used all the time of its last turn, and had more to read."""
+
+        # Delivery.
+        self.reading = Reading(Offset(-1))
+        """The program's progress since the last seek."""
+        self.is_processing = False
+        """True from a delivery until the program asks for other records. A rebalance waits for that."""
+        self.unreadable = False
+        """Set if fetched records were discarded, as after a failure to decode. The event loop rewinds and clears it."""
+
+        # Commits, in a consumer group.
         self.committed = -1
+        """The group's committed offset, as far as known; -1 if there is none, or while a commit is unconfirmed."""
         self.committed_epoch: int | None = None
+        """The leader epoch that was committed with it."""
         self.own_commits: set[int] = set()
         """The last offset known to be committed, and the offsets of this consumer's unconfirmed commits.
 
@@ -181,36 +257,9 @@ class Cursor:
         """
         self.told: Record | Mark | None = None
         """The last record that an explicit commit covers."""
-        self.high_watermark = -1
-        self.archived_below = 0
-        """Offsets below this one are read from the consumer's archive: the log's start, as a node last told it."""
-        self.compacted_offset = 0
-        self.tombstones_removed_below: int | None = None
-        self.missed_tombstones = False
-        self.error: QuorumlogError | None = None
-        self.failures = 0
-        self.retry_at = 0.0
-        self.fetching = False
-        self.asked_at = -math.inf
-        self.fetch_bytes = 0
-        """The size of its latest fetch. The next is larger if it begins by `grows_until`."""
-        self.grows_until = -math.inf
         self.holds: dict[BatchCompletion, Hold] = {}
         """Maps each produce batch to its `Hold`. Any thread may change the dict, so iterate over a copy."""
-        self.in_doubt = False
-        self.is_processing = False
-        self.unreadable = False
-        self.buffered: deque[Batch] = deque()
-        self.parked: Chunk | None = None
-        """What was left when its turn ended. These records precede those in `buffered`."""
-        self.parked_bytes = 0
-        self.buffered_bytes = 0
-        """The size of `buffered` and `parked` together."""
-        self.backlogged = False
-        """Whether it used all the time of its last turn, and had more to read."""
-        self.reading = Reading(Offset(-1))
-        self.fetch_offset = -1
-        self.fetch_epoch: int | None = None
+
         if position is not None:
             self.start = None
             self.reading = Reading(position)
