@@ -14,7 +14,7 @@ class AmqpClient:
     def __init__(self, world, node, host="127.0.0.1"):
         self.world, self.node, self.broker, self.host, self.account = world, node, node.broker, host, MemoryAccount()
         self.methods, self.deliveries, self.confirmed, self.warnings, self.heartbeats = [], [], set(), [], 0
-        self.connection = node.listeners[self.listener](self)
+        self.connection = node.accept(self.listener, self)
 
     def write(self, data, split=None):
         while data and not self.closed:

@@ -30,7 +30,7 @@ class MqttClient:
         self.world, self.node, self.broker, self.account = node.world, node, node.broker, MemoryAccount()
         self.host, self.principal, self.acks, self.none = host, user, acks, b"" if version == 5 else None
         self.packets, self.messages, self.reason, self.last_id = [], [], None, 0
-        self.connection = node.listeners[self.listener](self)
+        self.connection = node.accept(self.listener, self)
 
     def write(self, data, split=None):
         while data and not self.closed:

@@ -1,5 +1,6 @@
 """A simulated cluster whose MQTT topics exist, unless its first client has yet to come."""
 
+from quorumlog.chaos.sim.checks.serving import ServingRules
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.cluster.node import ADMIN, CALLER
 from quorumlog.node.broker.mqtt import hub
@@ -21,6 +22,7 @@ def permit(fleet, *acls):
 class Fleet:
     def __init__(self, *, first_client=True):
         self.world = founded()
+        ServingRules(self.world)
         self.nodes = list(self.world.nodes.values())
         if first_client:
             self.client(0).connect().disconnect()

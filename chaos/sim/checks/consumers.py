@@ -1,9 +1,10 @@
-"""The invariants that the docstrings of `Subscription` and `Window` state."""
+"""The invariants that the docstrings of `Subscription`, `Window` and `StreamCursor` state."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from quorumlog.node.broker.amqp.streams.cursor import StreamCursor
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.consuming.window import Window
@@ -15,6 +16,8 @@ def broken_invariants(broker: Broker) -> Iterator[str]:
     for reader in subscriptions.readers:
         if isinstance(reader, Subscription) and not reader.ended:
             yield from _of_subscription(reader)
+        elif isinstance(reader, StreamCursor):
+            yield from _of_stream_cursor(reader)
     for window in subscriptions.stream_windows:
         yield from _of_window(window)
 
@@ -51,3 +54,21 @@ def _of_window(one: Window) -> Iterator[str]:
         yield "a window overlooks a partition's messages"
     if (one._gathering is not None) != bool(one._settled):
         yield "a window's settlements and their timer disagree"
+
+
+def _of_stream_cursor(one: StreamCursor) -> Iterator[str]:
+    offsets = [*(delivery.offset for delivery, _ in one.inbox), one._buffer.offset]
+    if offsets != sorted(set(offsets)):
+        yield "a stream cursor's messages are out of order"
+    has_messages = bool(one.inbox or one._buffer)
+    if has_messages and not one._started:
+        yield "a stream cursor has messages before it knows its start"
+    if (one._joined if one._asking else one._offered) is not None:
+        yield "a stream cursor's shared fetch and its own request disagree"
+    fetch = one._offered or one._joined
+    if fetch is not None and (has_messages or one._fetches.get(one._position) is not fetch):
+        yield "a stream cursor has moved away from the fetch that it shares"
+    if one._held_bytes < one._buffer.size_bytes and one._failure is None:
+        yield "a stream cursor holds batches whose memory is not counted"
+    if one.ended and (one._held_bytes or one._link.session is not None):
+        yield "an ended stream cursor keeps its memory or its link"

@@ -26,6 +26,7 @@ repair                  a replica that lost data or was added later starts in RE
                         that was committed when it came back
 power                   a node's identity and repair id survive a power cut
 membership              no member is told that it is not a member, even by a peer that is far behind
+serving                 connections, consumers and MQTT's parts keep the invariants that their docstrings state
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from quorumlog.chaos.sim.checks.consumers import broken_invariants
 from quorumlog.chaos.sim.checks.disk_checks import Folders, check_log, check_match, check_stable
 from quorumlog.chaos.sim.checks.fencing import trespass
 from quorumlog.chaos.sim.checks.leader_rules import LeaderRules, are_majorities
 from quorumlog.chaos.sim.checks.replay import Replay
 from quorumlog.chaos.sim.checks.replica_rules import watch_answers
+from quorumlog.chaos.sim.checks.serving import ServingRules
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.shadow import Did, GroupShadow, Step, kind_of, steps_of
 from quorumlog.chaos.sim.cluster.stage import Stage, WatchedNode
@@ -59,8 +60,6 @@ from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, Ter
 DIGEST_EVERY: Final = 8
 """Replicas' states are compared once per this many entries; in `__cluster`, after every entry."""
 
-CONSUMER_CHECK_INTERVAL: Final = 8
-"""Subscriptions and windows are checked after about one in this many checks of a replica."""
 TIMERS_MAX: Final = 20_000
 WAITING_MAX: Final = 10_000
 """Limits on a node's timers and a replica's waiting proposals, far above any simulated load."""
@@ -97,6 +96,7 @@ class Invariants(Watcher):
         self._mandates = LeaderRules(world, self.upto)
         self._changed: dict[int, set[int]] = defaultdict(set)
         world.watchers.append(self)
+        ServingRules(world)
 
     def _fail(self, group_id: int, what: str) -> None:
         raise Violation(f"seed {self.world.seed}: group {group_id}: {what}", group_id)
@@ -282,10 +282,7 @@ class Invariants(Watcher):
             changed.add(step.group_id)
             if step.what is Did.PUT:
                 term_before = None
-                if previous is not None and (previous.group_id, previous.log_index + 1) == (
-                    step.group_id,
-                    step.log_index,
-                ):
+                if previous and previous.group_id == step.group_id and previous.log_index == step.log_index - 1:
                     term_before = previous.term
                 self._on_put(node, step, term_before)
                 previous = step
@@ -452,9 +449,6 @@ class Invariants(Watcher):
                     self._fail(group_id, f"node {node.node_id} {what}")
             self._look(node, replica)
         changed.clear()
-        if self.checks % CONSUMER_CHECK_INTERVAL == 0:
-            for broken in broken_invariants(broker):
-                self._fail(0, f"node {node.node_id}: {broken}")
         if len(broker.timers) > TIMERS_MAX:
             self._fail(0, f"node {node.node_id} has {len(broker.timers)} timers")
 

@@ -397,11 +397,18 @@ class SimNode(WatchedNode):
         self.world.tell(f"node {self.node_id} stops")
         self._say_gone()
 
+    def accept(self, listener: str, link: Link) -> StreamHandler:
+        """Open a client's connection on one of `listeners`. Its invariants are checked from now on."""
+        connection = self.listeners[listener](link)
+        self.connections.add(connection)
+        return connection
+
     def _leave(self) -> None:
         if self.broker is not None:
             replicas = self.broker.multi.replicas
             self.configurations = {group_id: replica.raft.configuration for group_id, replica in replicas.items()}
         self.broker = None
+        self.connections.clear()
         self.device.heal()
 
     def _say_gone(self) -> None:

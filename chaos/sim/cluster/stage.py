@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, cast
+from weakref import WeakSet
 
 from quorumlog.chaos.sim.cluster.clocks import NodeClock
 from quorumlog.chaos.sim.cluster.device import Device, SimFiles
@@ -11,6 +12,7 @@ from quorumlog.chaos.sim.cluster.shadow import Shadow, Step
 from quorumlog.chaos.sim.cluster.storage import SimStorage
 from quorumlog.chaos.sim.cluster.timeline import Timeline
 from quorumlog.node.broker.broker import Broker
+from quorumlog.node.net.link import StreamHandler
 from quorumlog.node.storage.datadir.database import MemoryDatabase
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.raft import HardState
@@ -45,6 +47,8 @@ class WatchedNode:
         self.clock = NodeClock(world.clock)
         self.incarnation = b""
         self.broker: Broker | None = None
+        self.connections: WeakSet[StreamHandler] = WeakSet()
+        """The present process's client connections. A closed one stays until nothing refers to it."""
         self.opened: Opened | None = None
         self.session_id = 0
         self.robbed = False

@@ -36,7 +36,7 @@ class NodeLink:
         self._send = send
         self._end = end
         self._closed = False
-        self._handler = node.listeners[listener](self)
+        self._handler = node.accept(listener, self)
 
     def on_request(self, data: bytes) -> None:
         if not self._closed:

@@ -37,18 +37,21 @@ from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.relay_pb2 import Request
 
 CLAIMS_MAX: Final = 64
-"""Under way at one time, so that a returning fleet does not delay the messages of connected clients."""
+"""The most claims of sessions at one time, so that a returning fleet does not delay connected clients' messages."""
 FORCE_SECONDS: Final = 1.0
 """How long a claim waits for the previous connection to store its last messages."""
 CLAIM_RETRY_SECONDS: Final = 0.02
 UNMATCHED_MAX: Final = 2048
+"""A resumed session waits for the keeper's matcher if it would otherwise have to scan more records than this."""
 MATCH_WAIT_SECONDS: Final = 0.5
 MATCH_WAITS_MAX: Final = 8
 PROGRESS_SECONDS: Final = 0.25
 HEARTBEAT_SECONDS: Final = 2.0
 STEP_OFFERS: Final = 4096
 STEP_WAKES: Final = 256
-"""A broadcast pauses after so many, so that Raft's heartbeats get through."""
+"""A broadcast pauses after so many offers, and after so many wake-ups, so that Raft's heartbeats get through."""
+RECORD_OFFERS: Final = 8
+"""Looking at one record costs about as much as this many offers."""
 
 
 def _session_ended() -> MqttError:
@@ -56,7 +59,7 @@ def _session_ended() -> MqttError:
 
 
 class Listening(Protocol):
-    """A subscriber."""
+    """What the hub needs of a `Subscriber`."""
 
     wake: Callable[[], None]
 
@@ -67,15 +70,23 @@ class _OffsetWaiter(NamedTuple):
     """A caller of `Hub.reach`."""
 
     offset: int
+    """The value of `Hub.position` that it waits for."""
     number: int
     """Orders those with the same offset."""
     resume: Callable[[None], None]
 
 
 class Hub:
-    """It ends with all its connections when it loses the keeper. The node's next client starts another.
+    """Reads the log of MQTT messages once, and offers each message to the subscribers on this node.
 
-    Invariants: `position` never falls, `retained` has the retained messages as of `position`, and `error` is set once.
+    It ends, and closes all its connections, when it loses the keeper. The node's next client starts another hub.
+
+    Invariants, until it has ended (the simulator checks them):
+
+    - `position` never falls. While it is negative, there are no subscribers.
+    - Every subscriber belongs to one of `connections`.
+    - `filter_memory` counts exactly the filters of the subscribers.
+    - Between two event-loop iterations, `_offers` is below STEP_OFFERS. If it is 0, `_offered` is empty.
     """
 
     def __init__(self, context: BrokerContext, messages: Topic, retained: Topic) -> None:
@@ -86,34 +97,41 @@ class Hub:
         self.retained_topic = retained
         """The topic `mqtt.retained`, as it was when the hub started."""
         self.part = context.supervisor.part("the MQTT hub", drop=self._on_bug)
+        """Owns the hub's deferred work. An unexpected exception there ends the hub."""
         self.hub_id = context.rng.getrandbits(63) + 1
         """Random, and never 0, which stands for the keeper."""
         self.error: MqttError | None = None
-        """Why it has ended."""
+        """Why it has ended; None until then. The first reason stays."""
         self.position = -1
         """Subscribers were offered all messages below this offset. Negative until the retained messages are loaded."""
         self.connections: dict[int, Callable[[MqttError], None]] = {}
-        """How to end each, by its number."""
+        """By connection number: the function that closes it. A connection stays until its session is released."""
         self.numbers = count(1)
         """Gives connections and waiters their numbers."""
         self.index = FilterIndex[Listening, Filter]()
         """The filters of this node's clients, except shared ones."""
         self.filter_memory = FilterMemory(budgets.mqtt_filters_bytes)
-        """What the filters in `index` take."""
+        """Counts and limits the bytes of the filters in `index`."""
         self.progress_callbacks: dict[Callable[[], None], None] = {}
-        """Called once, at the next report of progress."""
+        """Each is called once, within PROGRESS_SECONDS, to send a session's progress to the keeper."""
         self.retained = Retained(budgets.mqtt_retained_bytes)
+        """The retained message of each MQTT topic. It includes the effect of every record below `position`."""
         self.cache = BatchCache(context, messages, budgets.mqtt_cache_bytes)
+        """Recently used batches of the log, for subscribers that are behind."""
         self.payloads = Payloads(context, self.cache, retained)
+        """Reads the payloads that `retained` has no memory for."""
         self.lag = LagWatch()
+        """Lists the subscribers, and measures how far each is behind."""
         self.uplink = Uplink(context, messages, self.hub_id, self.part, self.end)
+        """Sends the clients' messages and session changes to the keeper, one step at a time."""
         self._claims = Turns(CLAIMS_MAX)
+        """Limits how many claims of sessions are under way."""
         self._waiting: list[_OffsetWaiter] = []
-        """A heap. Each waits for an offset above `position`."""
+        """The calls of `reach` that wait, as a heap with the lowest offset first."""
         self._offered: dict[Listening, None] = {}
         """Subscribers that were offered a message, and are not woken yet."""
-        self._work = 0
-        """Offers since subscribers were last woken. A record counts as eight more."""
+        self._offers = 0
+        """Offers since subscribers were last woken, plus RECORD_OFFERS for each record."""
         self._progress_at = 0.0
         """When the next report of progress is due, in seconds of the monotonic clock."""
         self.part.run(context.tasks.spawn, self._run())
@@ -134,14 +152,14 @@ class Hub:
     def tick(self, now: float) -> None:
         if now >= self._progress_at:
             self._progress_at = now + PROGRESS_SECONDS
-            reports, self.progress_callbacks = self.progress_callbacks, {}
-            for report in reports:
-                report()
+            callbacks, self.progress_callbacks = self.progress_callbacks, {}
+            for callback in callbacks:
+                callback()
             self.lag.tick(now, self.position)
             self.retained.remove_expired(self.context.clock.wall_ms())
 
     async def reach(self, offset: int) -> None:
-        """Wait until `position` is there. Raises MqttError."""
+        """Wait until `position` is at least `offset`. Raises MqttError."""
         if self.position < offset and self.error is None:
             number = next(self.numbers)
             await Callback[None](lambda done: heapq.heappush(self._waiting, _OffsetWaiter(offset, number, done)))
@@ -149,6 +167,7 @@ class Hub:
             raise MqttError(self.error.reason, str(self.error))
 
     async def call(self, call: mq.Call) -> Answer:
+        """Send a call with the next step, and wait for the keeper's answer."""
         return await Callback[Answer](partial(self.uplink.call, lambda: call))
 
     async def claim(self, number: int, claim: mq.Claim, is_wanted: Callable[[], bool]) -> Answer:
@@ -171,7 +190,7 @@ class Hub:
             claim.force = busy_seconds >= FORCE_SECONDS
 
     async def _await_matches(self, number: int, answer: Answer) -> Answer:
-        """A new keeper is behind with matching. Each returning device would scan that part of the log by itself."""
+        """Give a new keeper time to match the log, or each returning device would scan the rest of it by itself."""
         end_offset = answer.end_offset
         for _ in range(MATCH_WAITS_MAX):
             if answer.session is None or end_offset - max(answer.matched, answer.session.cursor) <= UNMATCHED_MAX:
@@ -190,7 +209,7 @@ class Hub:
             self.end(MqttError(Reason.SERVER_UNAVAILABLE, explain(refused.error)))
 
     async def _load_retained(self, keep: Callable[[MqttMessage], None]) -> None:
-        """What is newer than the keeper's copy comes from the log afterwards."""
+        """Pass each message of `mqtt.retained` to `keep`. Those that the keeper has not copied yet are in `mqtt`."""
         clock = self.context.clock
         offset = 0
         end = 1
@@ -215,7 +234,7 @@ class Hub:
                 heard_at = clock.now()
 
     async def _load_left_out(self) -> None:
-        """Add the retained messages that it had no memory for, as of `position`. Meanwhile no message is offered."""
+        """Load the retained messages that were left out for lack of memory. Meanwhile no message is offered."""
 
         def keep(message: MqttMessage) -> None:
             if self.retained.has_left_out(message.topic):
@@ -240,6 +259,7 @@ class Hub:
             self.context.drops[Drop.MQTT_NOT_RETAINED] += 1
 
     async def _follow(self) -> None:
+        """Read the log from `position` on, and close the connections that have lost their sessions."""
         topic = self.messages_topic
         evictions = 0
         while self.error is None:
@@ -269,22 +289,23 @@ class Hub:
         for record in records:
             found = self.index.of_filters(record.key)
             if (found or record.headers) and is_topic(record.key):
-                if (message := MqttMessage(record)).retain:
+                message = MqttMessage(record)
+                if message.retain:
                     self._retain(self.retained, message)
                 for subscribers in found:
-                    self._work += len(subscribers)
+                    self._offers += len(subscribers)
                     for subscriber, subscription in subscribers.items():
                         subscriber.offer(message, subscription)
                         self._offered[subscriber] = None
             self.position = record.offset + 1
-            self._work += 8
-            if self._work >= STEP_OFFERS:
+            self._offers += RECORD_OFFERS
+            if self._offers >= STEP_OFFERS:
                 await self._wake_offered()
                 await pause()
 
     async def _wake_offered(self) -> None:
         offered, self._offered = self._offered, {}
-        self._work = 0
+        self._offers = 0
         for number, subscriber in enumerate(offered, 1):
             subscriber.wake()
             if not number % STEP_WAKES:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
@@ -39,14 +39,17 @@ from quorumlog.proto.relay_pb2 import Response
 from quorumlog.raft import EntryKind
 
 NODE_LOST_SECONDS: Final = 3.0
+"""A hub is given up after this much silence, if its node is out of touch or has a newer hub."""
 HUB_SILENT_SECONDS: Final = 10.0
-"""For a hub whose node is in touch. It may have restarted, or only be busy."""
+"""The same for the newest hub of a node that is in touch. The node may have restarted, or only be busy."""
 TICK_SECONDS: Final = 0.25
 STEP_SESSIONS: Final = 256
+"""The most sessions that one of the keeper's own steps ends, or sends the wills of."""
 RETRY_SECONDS: Final = 0.2
 _NO_TIMEOUT_MS: Final = (1 << 32) - 1
 """A step stays open until it is applied or the term ends, so that its repeat is never appended beside it."""
-_PASSING: Final = (pb.NOT_LEADER, pb.NO_LEADER, pb.THROTTLED, pb.SHUTTING_DOWN, pb.NOT_YET_AVAILABLE, pb.TIMED_OUT)
+_TEMPORARY: Final = (pb.NOT_LEADER, pb.NO_LEADER, pb.THROTTLED, pb.SHUTTING_DOWN, pb.NOT_YET_AVAILABLE, pb.TIMED_OUT)
+"""After these errors the hub sends its step again. Any other definite error refuses the step's records."""
 
 Reply = Callable[[Response], None]
 Done = Callable[[pb.Error | None], None]
@@ -56,10 +59,36 @@ def not_the_keeper() -> pb.Error:
     return make_error(pb.NOT_YET_AVAILABLE, "this node does not keep the MQTT sessions")
 
 
-class Keeper:
-    """For one term. All its work runs in `part`. `copy` stores retained messages in their own topic.
+class _WaitingStep(NamedTuple):
+    """A hub's step that has not begun."""
 
-    Invariants: a hub has at most one open step, and no hub's step begins while `_evicting` is above 0.
+    request: mq.StepRequest
+    reply: Reply
+
+
+class _OpenStep(NamedTuple):
+    """A hub's step that is being appended, and is not answered yet."""
+
+    sequence: int
+    """Its number among the steps of its hub."""
+    evicts: bool
+    """Whether it may take a session from another connection."""
+    reply: Reply
+
+
+class Keeper:
+    """Appends all changes of MQTT sessions, during one term in which this node leads the topic `mqtt`.
+
+    Invariants, while it is active (the simulator checks them):
+
+    - A hub's open step is the next one in its sequence, or has just been applied.
+    - `_evicting` counts every open step that evicts. No step begins while it is above 0, so only the newest one in
+      `_open` can evict.
+    - A step is in `_waiting` only while `_evicting` is above 0, or its hub has an open step.
+
+    Args:
+        copy: stores retained messages in the topic `mqtt.retained`.
+        part: owns all its work. An unexpected exception there replaces the keeper.
     """
 
     def __init__(
@@ -79,17 +108,17 @@ class Keeper:
         self._producing = producing
         self._topic = topic
         self._empty = StoredSessions()
-        """Stands for the state until the log has a first step."""
+        """Serves as `state` until the log has its first step."""
         self._size_bytes_max = budgets_of(context.config).mqtt_sessions_bytes
-        """The memory that all sessions may take. Each step carries it, so that all replicas use the same."""
-        self._waiting: list[tuple[mq.StepRequest, Reply]] = []
+        """The bytes that all sessions may take. Each step carries this, so that all replicas use the same limit."""
+        self._waiting: list[_WaitingStep] = []
         """Hubs' steps that have not begun, oldest first."""
-        self._open: dict[int, Reply] = {}
-        """By hub: who waits for the step that is not applied yet."""
+        self._open: dict[int, _OpenStep] = {}
+        """By hub id, oldest first. A hub has at most one."""
         self._evicting = 0
-        """How many open steps may take sessions away."""
+        """How many steps under way may take sessions from their connections. The keeper's own steps count too."""
         self._silent_ticks: dict[int, int] = {}
-        """By hub: the ticks, of TICK_SECONDS each, since its last step or read."""
+        """By hub id: the ticks, of TICK_SECONDS each, since its last step or read."""
         self._tick_at = 0.0
         """When the next tick is due, in seconds of the monotonic clock."""
         self._is_tidying = False
@@ -97,8 +126,11 @@ class Keeper:
         self._is_closed = False
         """True from `close` on. The term may still last, after a bug."""
         self.expiry_limits = ExpiryLimits.of(context.config)
+        """How long sessions may outlast their connections, by this node's settings."""
         self._retained = RetainedWriter(context, partial(copy, leader))
+        """Keeps the topic `mqtt.retained` current."""
         self.matcher = Matcher(context, topic, leader.replica, lambda: self.state, self._commit, self._retained.copy)
+        """Reads the log, and notes which messages each offline session is owed."""
         self.state.forget_deadlines()
 
     @property
@@ -121,7 +153,7 @@ class Keeper:
     def close(self) -> None:
         """Send all hubs to the next keeper."""
         self._is_closed = True
-        replies = [*self._open.values(), *(reply for _, reply in self._waiting)]
+        replies = [step.reply for step in self._open.values()] + [step.reply for step in self._waiting]
         self._open = {}
         self._waiting = []
         for reply in replies:
@@ -130,7 +162,7 @@ class Keeper:
             end()
 
     def news_for(self, read: mq.ReadRequest) -> mq.ReadResponse:
-        """What a hub must learn with the answer to its read. The read shows that it lives."""
+        """Tell a reading hub whether it was given up, and which connections were evicted. It counts as alive."""
         if (hub := self.state.hubs.get(read.hub)) is None or hub.lost:
             return mq.ReadResponse(lost=True)
         self._silent_ticks[hub.hub] = 0
@@ -145,15 +177,18 @@ class Keeper:
     def serve(self, request: mq.StepRequest, reply: Reply) -> None:
         """Append a hub's step, unless that was done before."""
         self._silent_ticks[request.step.hub] = 0
-        self._waiting.append((request, reply))
+        self._waiting.append(_WaitingStep(request, reply))
         self._begin_waiting()
 
     def _begin_waiting(self) -> None:
         while self.is_active and not self._evicting:
-            place = next((at for at, (one, _) in enumerate(self._waiting) if one.step.hub not in self._open), None)
-            if place is None:
+            for position, waiting in enumerate(self._waiting):
+                if waiting.request.step.hub not in self._open:
+                    del self._waiting[position]
+                    self._begin(waiting.request, waiting.reply)
+                    break
+            else:
                 return
-            self._begin(*self._waiting.pop(place))
 
     def _begin(self, request: mq.StepRequest, reply: Reply) -> None:
         sent = request.step
@@ -166,30 +201,33 @@ class Keeper:
         step.CopyFrom(sent)
         checksums = iter(request.checksums)
         for position, record in enumerate(request.records):
-            checksum = next(checksums, 0) if request.packet_ids[position] else 0
-            if (sender := request.senders[position]) not in hub.connections:
+            sender = request.senders[position]
+            packet_id = request.packet_ids[position]
+            checksum = next(checksums, 0) if packet_id else 0
+            if sender not in hub.connections:
                 step.refused.append(position)
                 continue
             records.append(record)
-            if packet_id := request.packet_ids[position]:
+            if packet_id:
                 step.receivers.append(sender)
                 step.received.append(packet_id)
             if checksum:
                 step.checksums.append(checksum)
         evicts = any(call.claim.force for call in step.calls)
-        self._open[hub.hub], self._evicting = reply, self._evicting + evicts
+        self._open[hub.hub] = _OpenStep(step.sequence, evicts, reply)
+        self._evicting += evicts
         self._append(step, records, partial(self._on_step, step, evicts), Exempt.NONE)
 
     def _on_step(self, step: mq.Step, evicts: bool, error: pb.Error | None) -> None:
-        is_refusal = error is not None and error.code not in _PASSING and error.outcome != pb.OUTCOME_UNKNOWN
+        is_refusal = error is not None and error.code not in _TEMPORARY and error.outcome != pb.OUTCOME_UNKNOWN
         if error is not None and is_refusal and not step.HasField("refusal"):  # a full disk must not stop the calls
             step.refusal.CopyFrom(error)
             del step.receivers[:], step.received[:], step.checksums[:]
             self._append(step, [], partial(self._on_step, step, evicts), Exempt.NONE)
             return
         self._evicting -= evicts
-        if (reply := self._open.pop(step.hub, None)) is not None:
-            reply(self._answer(step) if error is None else failure(error))
+        if (answered := self._open.pop(step.hub, None)) is not None:
+            answered.reply(self._answer(step) if error is None else failure(error))
         self._after_step()
 
     def _after_step(self) -> None:
@@ -303,16 +341,21 @@ class Keeper:
         for key in islice(self.state.due_wills, STEP_SESSIONS):
             step.wills_sent.append(key)
             session = self.state.by_key[key]
-            if self._is_permitted(session, will := pb.Record.FromString(session.will)):
+            will = pb.Record.FromString(session.will)
+            if self._is_permitted(session, will):
                 wills.append(will)
-            if (size_bytes := size_bytes + len(session.will)) >= BATCH_BYTES:
+            size_bytes += len(session.will)
+            if size_bytes >= BATCH_BYTES:
                 break
         await self._commit(step, wills)
         if denied := len(step.wills_sent) - len(wills):
             self.context.drops[Drop.MQTT_WILL_DENIED] += denied
 
     def _is_permitted(self, session: StoredSession, will: pb.Record) -> bool:
-        """A deleted user has no will. A hub checks the permission while its client is connected, but not later."""
+        """Whether the session's user still exists, and may publish the will.
+
+        A hub checks the permission while its client is connected, so only a delayed will needs a check here.
+        """
         security = self.context.catalogue.security
         user, _, client_id = session.key.decode().partition("\0")
         if security.deletions_ms.get(user, 0) > session.user_deleted_ms:

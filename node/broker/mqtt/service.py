@@ -176,11 +176,8 @@ class MqttService(Service):
 
     def _start_keeper(self) -> None:
         context = self._context
-        if (
-            self.keeper is not None
-            or (topic := context.catalogue.topics.get(MQTT_MESSAGES)) is None
-            or refuse_use(topic)
-        ):
+        topic = context.catalogue.topics.get(MQTT_MESSAGES)
+        if self.keeper is not None or topic is None or refuse_use(topic):
             return
         if (leader := context.leaders.serving.get(topic.partitions[0].group_id)) is None or leader is self._failed:
             return
@@ -246,7 +243,8 @@ class MqttService(Service):
             keeper.part.run(keeper.serve, request.mqtt_step, reply)
 
     def _serve_read(self, session: RelaySession, request: Request) -> None:
-        read, reply = request.mqtt_read, partial(self._reply, session, request.id)
+        read = request.mqtt_read
+        reply = partial(self._reply, session, request.id)
         keeper = self.keeper if read.hub else None
 
         def answer(fetched: pb.FetchedPartition) -> None:

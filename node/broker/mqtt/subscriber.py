@@ -26,23 +26,33 @@ from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import mqtt_pb2 as mq
 
 OWED_BYTES_MAX: Final = 512 << 10
+"""A subscriber with this many bytes waiting ignores the hub's offers, and later reads the log by itself."""
 STEP_NODES: Final = 512
-"""How much of the retained messages' trie one call walks."""
+"""The most nodes of the retained messages' trie that one call of `peek` visits."""
 
 
 class Subscriber:
-    """`wake` is called when `peek` is worth calling again. It must not call back.
+    """The messages that wait for one connected client: those of the log, and retained ones.
 
-    Invariants:
+    A *walk* goes through the retained messages that match one new subscription.
+
+    Invariants, until it is closed (the simulator checks them):
+
     - The log's messages in `_owed` have ascending offsets, all below `_behind` and the hub's position.
-    - Walks run in the order of their subscriptions: those in `_owed`, and then those in `_later`.
+    - A retained message in `_owed` is the first there, and its walk is the second.
+    - While `_awaits_payload`, the first in `_owed` is a walk.
+    - Walks run in the order of their `since`: those in `_owed`, and then those in `_later`.
     - `_later` is empty while `_behind` is None.
+    - `owed_bytes` is the size of the messages in `_owed`, and `walks` the number of walks in `_owed` and `_later`.
+
+    Args:
+        wake: called when `peek` may have a new result. It must not call back.
     """
 
     def __init__(self, hub: Hub, key: bytes, flights: Flights, wake: Callable[[], None]) -> None:
         self.wake = wake
         self.filters: dict[bytes, Filter] = {}
-        """By name, without shared subscriptions."""
+        """Its subscriptions by topic filter, without the shared ones."""
         self.filters_bytes = 0
         """The memory of `filters`. The hub's `filter_memory` keeps it current."""
         self.owed_bytes = 0
@@ -50,17 +60,18 @@ class Subscriber:
         self.walks = 0
         """How many walks have not ended."""
         self.walk_mark = WalkMark(0, b"")
-        """How far the walks that the session stores have come."""
+        """How far the walks have come. A persistent session stores this, so that its next connection continues."""
         self._error: MqttError | None = None
         """Why a retained message could not be read. It ends the connection."""
         self._hub = hub
         self.key = key
-        """The session's key, which tells the client's own messages."""
+        """The session's key. It identifies the client's own messages, for the option No Local."""
         self._flights = flights
+        """The messages that are sent and not acknowledged, and those that earlier connections have finished."""
         self._owed: deque[MqttDelivery | Walk] = deque()
         """What to send next, in order."""
         self._behind: int | None = None
-        """The next offset that it must read by itself; None while the hub's offers count."""
+        """The next offset that it must read from the log by itself. None while it takes the hub's offers."""
         self._later: deque[Walk] = deque()
         """Walks that wait until it has read up to their `since`, so that no older message follows a retained one."""
         self._backlog: SessionBacklog | None = None
@@ -108,7 +119,7 @@ class Subscriber:
                 self._own_index.delete(name)
 
     def close(self) -> None:
-        """Call `progress` before."""
+        """Leave the hub, and drop what waits. Read `next_offset` first: afterwards it skips those messages."""
         self._hub.lag.readers.pop(self, None)
         self._own_index = None
         for name in list(self.filters):
@@ -128,10 +139,12 @@ class Subscriber:
                 self._behind = message.offset
 
     def _last_of(self, message: MqttMessage) -> MqttDelivery | None:
+        """The delivery that an earlier filter has just made of this message, if any."""
         last = self._owed[-1] if self._owed else None
         return last if isinstance(last, MqttDelivery) and last.offset == message.offset else None
 
     def _owe(self, message: MqttMessage, subscription: Filter) -> None:
+        """Queue a message of the log. One that matches several filters becomes one delivery, at the highest QoS."""
         options = subscription.options
         if message.offset < subscription.since or self._is_own(message, options):
             return
@@ -176,7 +189,8 @@ class Subscriber:
             self._read_on(self._behind)
         if not self._owed or self._awaits_payload:
             return None
-        return self._walk(first) if isinstance(first := self._owed[0], Walk) else first
+        first = self._owed[0]
+        return self._walk(first) if isinstance(first, Walk) else first
 
     def pop(self) -> None:
         """Remove the delivery that `peek` has returned."""
@@ -193,7 +207,7 @@ class Subscriber:
             self.walk_mark = WalkMark(walk.subscription.walk, topic)
 
     def _walk(self, walk: Walk) -> MqttDelivery | None:
-        """Go on to the walk's next message. Without one it returns None, and wakes when it can do more."""
+        """Return the walk's next message. If none is ready, return None, and call `wake` when there is more to do."""
         hub = self._hub
         now_ms = hub.context.clock.wall_ms()
         if walk.messages is None:
@@ -263,8 +277,10 @@ class Subscriber:
         self.wake()
 
     def _read_on(self, offset: int) -> None:
+        """Catch up by one step: begin a walk that is due, take records, or return to the hub's offers."""
         hub = self._hub
-        offset = self._behind = self._next_from(offset)
+        offset = self._next_from(offset)
+        self._behind = offset
         if self._later and (offset >= self._later[0].since or not self.filters):
             self._owed.append(self._later.popleft())
         elif offset >= hub.position or not self.filters:
@@ -291,6 +307,7 @@ class Subscriber:
         return None if self._backlog is None else self._backlog.next_run(offset, self._matched)
 
     async def _load(self, offset: int) -> None:
+        """Read the batch at `offset`. If retention has removed it, skip ahead and count the missed messages."""
         run = self._listed_run(offset)
         alone = run is not None and len(run) <= STEP_RECORDS and self._next_from(run.stop) > run.stop + STEP_RECORDS
         try:
@@ -309,6 +326,7 @@ class Subscriber:
         self.wake()
 
     def _take(self, batch: Batch, offset: int) -> None:
+        """Queue the matching records from `offset` on: at most STEP_RECORDS, and none past the next walk."""
         if self._own_index is None:
             self._own_index = Trie()
             for one in self.filters.values():

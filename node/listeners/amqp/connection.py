@@ -29,17 +29,22 @@ from quorumlog.proto import activity_pb2 as ap
 
 BASE_BYTES: Final = 8 << 10
 PENDING_BYTES_MAX: Final = 8 << 20
+"""No more frames are handled while this many bytes of commands and publishes wait for the node."""
 READ_AHEAD_BYTES: Final = 256 << 10
-"""Read while frames wait, which is how a closed connection is noticed."""
+"""While frames wait, up to this much more is read, so that a closed connection is noticed."""
 LARGE_WRITE_BYTES: Final = 256 << 10
-"""A larger write goes in pieces if a body fills a frame. The share for prefetching bounds batches of small ones."""
+"""More deliveries than this are written in pieces, if one of their bodies fills a frame. Many small messages need
+no pieces, because the memory for prefetching limits them.
+"""
 OVERDRAFT_POOL_SHARE_MAX: Final = 3 / 4
-"""A client can begin a message on every channel, so the size of one message does not bound its overdraft."""
+"""No overdraft is given while the pool is fuller than this. A client can begin a message on every channel, so the
+size of one message is no limit.
+"""
 TICK_SECONDS: Final = 0.5
 IDLE_TICK_SECONDS: Final = 15.0
 """The longest tick of a connection that has had no work. Any work ends it."""
 PROBE_SECONDS: Final = 5.0
-"""While reading pauses, only a write can tell that the client has gone."""
+"""How often a heartbeat is sent while a publish waits. Without reading, only a write notices a closed socket."""
 CLOSE_OK_SECONDS: Final = 3.0
 _CLOSE_OK: Final = codec.method_frame(0, Method.CONNECTION_CLOSE_OK)
 _PUBLISH: Final = Method.BASIC_PUBLISH.prefix
@@ -47,13 +52,19 @@ _ACK: Final = Method.BASIC_ACK.prefix
 
 
 class _State(IntEnum):
+    """The states of a connection. It may skip some, but never goes back."""
+
     NEW = 0
+    """It waits for the protocol header."""
     HANDSHAKE = 1
+    """The client logs in, agrees on limits, and names its virtual host."""
     OPENING = 2
+    """The node opens the session. Further frames wait."""
     OPEN = 3
     CLOSING = 4
     """No more frames are read, and the channels finish their work."""
     CLOSED = 5
+    """All channels have ended. The session and the socket close next."""
 
 
 def amqp_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
@@ -62,7 +73,16 @@ def amqp_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]
 
 
 class AmqpConnection(BaseConnection):
-    """The `StreamHandler` for AMQP clients."""
+    """The `StreamHandler` for AMQP clients.
+
+    Invariants (the simulator checks them):
+
+    - It has no `_session` before OPENING, and has one while OPENING or OPEN.
+    - It has channels only while OPEN or CLOSING.
+    - After `_failed`, it is CLOSING or CLOSED. In those states the client is leaving, and nothing is blocked.
+    - `_position` is within `_buffer`. Until CLOSED, the client's memory holds at least the bytes from there on.
+    - `_unread_bytes` is not negative. Once the client is disconnected it is 0, and nothing is `_unsent`.
+    """
 
     def __init__(self, shared: ListenerContext, link: Link) -> None:
         super().__init__(shared, link)
@@ -85,27 +105,58 @@ class AmqpConnection(BaseConnection):
             api.refusals,
             api.count_bug,
         )
+        """The state that it shares with its channels."""
         self._api = api
         self._context = RequestContext(link.listener, link.principal, memory)
+        """Owns the connection's work. Its principal is that of the certificate, not of the login."""
         self._handshake = AmqpHandshake(api, config, self._client)
         self._session: AmqpSession | None = None
+        """None until the handshake is complete."""
         self._listed: ClientConnection | None = None
+        """Its entry in the node's list of connections, once it is OPEN."""
         self._state = _State.NEW
         self._channels: dict[int, Channel] = {}
-        self._buffer = b""
-        self._position = 0
-        self._blocked = ""
-        self._pending_bytes_max = PENDING_BYTES_MAX
+        """By channel number. A closed channel stays until it has finished its work."""
         self._failed = False
+        """Whether the node has closed the connection with an error. It then sends nothing more."""
+
+        # Input.
+        self._buffer = b""
+        """Received bytes. Those before `_position` are handled."""
+        self._position = 0
+        """Where the next frame begins in `_buffer`."""
         self._paused = False
+        """Whether the socket is not read, because `_buffer` is full or memory is short."""
+        self._pending_bytes_max = PENDING_BYTES_MAX
+        """The limit for the client's `pending_bytes`. It is lower while the user is over quota."""
         self._publish_waits = False
+        """Whether the next frame is a basic.publish that waits for disk space, or for a full transient queue."""
+        self._blocked = ""
+        """Why the client is blocked, as `connection.blocked` tells it. Empty if it is not."""
+
+        # Output.
         self._unread_bytes = 0
+        """The bytes of deliveries that were written since the socket became full."""
         self._unsent: UnsentOutput | None = None
+        """All output from a large delivery on, until the link has taken it."""
         self._close_when_sent = False
-        self._silent_seconds = 0.0
-        self._quiet_seconds = 0.0
+        """Whether to close the socket once `_unsent` is written."""
+
+        # Time. A tick is the timer that checks heartbeats and deadlines.
         self._deadline = clock.now() + config.handshake_timeout_seconds
-        self._ticks = 0
+        """When to stop waiting for the handshake or for close-ok, in seconds of the monotonic clock; else infinite."""
+        self._silent_seconds = 0.0
+        """How long the client has sent nothing, counted in ticks. It stays 0 while the node holds the client back."""
+        self._quiet_seconds = 0.0
+        """How long the node has sent nothing, counted in ticks."""
+        self._tick_number = 0
+        """The number of the latest timer. Earlier ones do nothing when they fire."""
+        self._tick_began = 0.0
+        """When that timer was set, in seconds of the monotonic clock."""
+        self._tick_seconds = 0.0
+        """Its delay: TICK_SECONDS, or longer for an idle connection."""
+        self._worked = False
+        """Whether the connection has had work since that timer was set."""
         self._schedule_tick(TICK_SECONDS)
 
     @property
@@ -116,7 +167,8 @@ class AmqpConnection(BaseConnection):
     def on_data(self, data: bytes) -> None:
         """See StreamHandler."""
         self._on_work()
-        self._client.received_at, self._silent_seconds = self._clock.now(), 0.0
+        self._client.received_at = self._clock.now()
+        self._silent_seconds = 0.0
         if self._state < _State.CLOSING:
             self._client.memory.hold(len(data))
             self._buffer = self._buffer[self._position :] + data
@@ -141,8 +193,9 @@ class AmqpConnection(BaseConnection):
             channel.consuming.delivering.wake()
 
     def on_closed(self) -> None:
-        """Frames that were read in full still count: a publisher may disconnect without connection.close."""
-        self._client.disconnected = self._client.leaving = True
+        """See StreamHandler. Frames that were read in full are still handled: a publisher may leave abruptly."""
+        self._client.disconnected = True
+        self._client.leaving = True
         if self._unsent is not None:
             self._unsent.close()
             self._unsent = None
@@ -233,7 +286,7 @@ class AmqpConnection(BaseConnection):
         try:
             if self._state is _State.NEW:
                 self._read_protocol_header()
-            again = self._state in (_State.HANDSHAKE, _State.OPEN) and self._split(deadline, disk_full)
+            again = self._state in (_State.HANDSHAKE, _State.OPEN) and self._handle_frames(deadline, disk_full)
         finally:
             self._client.memory.release(self._position - began)
         if self._position == len(self._buffer):
@@ -246,7 +299,8 @@ class AmqpConnection(BaseConnection):
     def _read_protocol_header(self) -> None:
         header = self._buffer[: len(PROTOCOL_HEADER)]
         if header == PROTOCOL_HEADER:
-            self._position, self._state = len(header), _State.HANDSHAKE
+            self._position = len(header)
+            self._state = _State.HANDSHAKE
             self._handshake.start()
         elif len(header) == len(PROTOCOL_HEADER):
             self.link.write(PROTOCOL_HEADER)
@@ -257,7 +311,8 @@ class AmqpConnection(BaseConnection):
             self._failed = True
             self._finish()
 
-    def _split(self, deadline: float, disk_full: bool) -> bool:
+    def _handle_frames(self, deadline: float, disk_full: bool) -> bool:
+        """Handle the whole frames in the buffer, until `deadline`. Returns whether to continue soon."""
         client = self._client
         data = self._buffer
         state = self._state
@@ -320,7 +375,8 @@ class AmqpConnection(BaseConnection):
         elif self._state is _State.OPEN:
             raise AmqpError(ReplyCode.CHANNEL_ERROR, f"{method} is not valid on channel 0 of an open connection")
         elif (session := self._handshake.on_method(method, arguments)) is not None:
-            self._client.session = self._session = session
+            self._client.session = session
+            self._session = session
             session.watch_permissions(self._on_permissions_changed)
             self._state = _State.OPENING
             self._deadline = inf
@@ -348,18 +404,22 @@ class AmqpConnection(BaseConnection):
 
     def _register(self) -> None:
         context = replace(self._context, principal=self._client.principal)
-        self._listed = listed = self._api.connections.add("amqp", context, self._clock, self._force_close)
+        listed = self._api.connections.add("amqp", context, self._clock, self._force_close)
         listed.name = self._client.name
-        listed.add_details, listed.consumers = self._add_details, {self._consumers: None}
+        listed.add_details = self._add_details
+        listed.consumers = {self._consumers: None}
+        self._listed = listed
 
     def _force_close(self, reason: str) -> None:
         self._fail(AmqpError(ReplyCode.CONNECTION_FORCED, reason), None)
 
     def _add_details(self, described: ap.Connection) -> None:
         client = self._client
-        described.vhost, described.blocked = client.session.vhost, self._blocked
+        described.vhost = client.session.vhost
+        described.blocked = self._blocked
         described.heartbeat_seconds = client.heartbeat_seconds
-        described.channel_max, described.frame_max = client.channel_max, client.frame_max
+        described.channel_max = client.channel_max
+        described.frame_max = client.frame_max
         described.properties.update(client.properties)
         for number, channel in self._channels.items():
             details = described.channels.add(number=number)
@@ -417,11 +477,11 @@ class AmqpConnection(BaseConnection):
             self._client.session.add_unread(size_bytes)
 
     def _schedule_tick(self, seconds: float) -> None:
-        self._ticks += 1
+        self._tick_number += 1
         self._tick_began = self._clock.now()
         self._tick_seconds = seconds
         self._worked = False
-        self.link.call_later(seconds, partial(self._tick, self._ticks))
+        self.link.call_later(seconds, partial(self._tick, self._tick_number))
 
     def _on_work(self) -> None:
         if self._tick_seconds > TICK_SECONDS:
@@ -436,7 +496,7 @@ class AmqpConnection(BaseConnection):
         self._silent_seconds = 0.0 if excused else self._silent_seconds + seconds
 
     def _idle_seconds(self) -> float:
-        """How long nothing can become due."""
+        """How long the next tick may wait without missing a heartbeat or a deadline."""
         if self._worked or self._state is not _State.OPEN:
             return 0.0
         if any(channel.consuming.has_deadlines for channel in self._channels.values()):
@@ -445,8 +505,11 @@ class AmqpConnection(BaseConnection):
         return min(IDLE_TICK_SECONDS, interval / 2 - self._quiet_seconds, 2 * interval - self._silent_seconds)
 
     def _tick(self, number: int) -> None:
-        """Silence is counted in ticks, so that a pause of this node is not held against its clients."""
-        if self._client.disconnected or number != self._ticks:
+        """Check deadlines, heartbeats and the login.
+
+        Silence is counted in ticks, so that a pause of this node is not held against its clients.
+        """
+        if self._client.disconnected or number != self._tick_number:
             return
         now = self._clock.now()
         interval = self._client.heartbeat_seconds
@@ -468,19 +531,24 @@ class AmqpConnection(BaseConnection):
         self._schedule_tick(max(TICK_SECONDS, self._idle_seconds()))
 
     def _fail(self, error: AmqpError, cause: Method | None) -> None:
+        """Send connection.close with this error, and begin to close. `cause` is the method that has failed."""
         if not self._failed:
             self._client.count_error(cause, error)
             if error.code is not ReplyCode.CONNECTION_FORCED:
                 self.link.warn(f"closing the connection: {error}")
             self._client.output.append(codec.close_frame(0, error, cause))
             self._write()
-            self._failed, self._deadline = True, self._clock.now() + CLOSE_OK_SECONDS
+            self._failed = True
+            self._deadline = self._clock.now() + CLOSE_OK_SECONDS
         self._finish()
 
     def _finish(self) -> None:
+        """Stop reading frames, and let the channels finish their work."""
         self._api.connections.remove(self._listed)
         if self._state < _State.CLOSING:
-            self._state, self._client.leaving, self._blocked = _State.CLOSING, True, ""
+            self._state = _State.CLOSING
+            self._client.leaving = True
+            self._blocked = ""
             self._publish_waits = False
             for channel in list(self._channels.values()):
                 channel.finish()

@@ -28,7 +28,7 @@ CAPABILITIES: Final = (
 
 
 class AmqpHandshake:
-    """Fills in a `AmqpClientState`."""
+    """Fills in an `AmqpClientState`."""
 
     def __init__(self, api: ClientApi, config: NodeConfig, client: AmqpClientState) -> None:
         self._api = api

@@ -31,15 +31,15 @@ log = logging.getLogger(__name__)
 
 BASE_BYTES: Final = 2 << 10
 READ_AHEAD_BYTES: Final = 64 << 10
-"""Read while packets wait, which is how a closed connection is noticed."""
+"""While packets wait, up to this much more is read, so that a closed connection is noticed."""
 UNREAD_BYTES_MAX: Final = 4 << 20
-"""Answers behind a full socket. Reading goes on meanwhile, because a slow subscriber still sends acks and pings."""
+"""The most answers that may wait behind a full socket. Reading goes on, because a slow subscriber still sends acks."""
 CHECK_SECONDS_MAX: Final = 30.0
 """A timer keeps a closed connection in memory, so a long keep-alive is checked in steps."""
 GRACE_SECONDS: Final = 0.25
-"""Before a silent client is closed. After a pause of this node, its packets are read meanwhile."""
+"""The last wait before a silent client is closed. If this node has paused, the client's packets are read meanwhile."""
 CONTESTED_SECONDS: Final = 60
-"""A takeover of a younger connection is reported."""
+"""The takeover of a connection that is younger than this is logged, because two clients may share an id."""
 _PING: Final = bytes((packets.PINGREQ << 4, 0))
 _REQUESTS: Final = (Publish, packets.Subscribe, packets.Unsubscribe)
 
@@ -60,10 +60,14 @@ def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]
 class MqttConnection(BaseConnection):
     """The `StreamHandler` for MQTT clients.
 
-    Invariants:
-    - Packets are handled in order, and none while `_is_waiting` or `_throttled` is set.
-    - `_is_ending`, `_is_releasing` and `_is_released` become true in that order, and stay so.
-    - `_memory` holds the bytes of `_buffer` until the session is released.
+    Packets are handled in order, and none while `_is_waiting` or `_throttled` is set.
+
+    Invariants (the simulator checks them):
+
+    - At most one of `_is_waiting` and `_throttled` is set.
+    - `_encoder`, `_session` and `_is_accepted` are set in that order.
+    - `_is_ending`, `_is_releasing` and `_is_released` become true in that order.
+    - Until `_is_released`, `_memory` holds at least the bytes of `_buffer` and `_throttled`. Afterwards it holds none.
     """
 
     def __init__(self, shared: ListenerContext, link: Link) -> None:
@@ -71,6 +75,7 @@ class MqttConnection(BaseConnection):
         self._shared = shared
         self._api = shared.api
         self._memory = Reservation(shared.api.pool, link.account, BASE_BYTES)
+        """The connection's bytes in the node's memory pool for clients."""
         self._context = RequestContext(link.listener, link.principal, self._memory, link.host)
         """Who the client is: by its certificate at first, and then by its login."""
         self._buffer = bytearray()
@@ -78,24 +83,25 @@ class MqttConnection(BaseConnection):
         self._websocket: WebSocket | None = None
         """Set if the client has begun with an HTTP request."""
         self._encoder: Encoder | None = None
-        """Set by CONNECT."""
+        """Encodes packets for the client's version of MQTT. None before CONNECT."""
         self._session: MqttSession | None = None
-        """Set after the login."""
+        """None until the client has logged in."""
         self._listed: ClientConnection | None = None
         """Its entry in the node's list of connections, once the session is open."""
         self._disconnect: Disconnect | None = None
         """The client's DISCONNECT, which decides about its will."""
         self._throttled: _Throttled | None = None
+        """The next packet, while it waits for the user's quota."""
         self._client_id = b""
-        """For messages. Empty before CONNECT."""
+        """Names the client in errors and logs. Empty before CONNECT."""
         self._keepalive_seconds = 0
-        """As the client has chosen; 0 for no limit on its silence."""
+        """The client's keep-alive. It is closed after 1.5 times as much silence; 0 means never."""
         self._unread_bytes = 0
-        """Written since the socket became full."""
+        """The bytes written since the socket became full."""
         self._heard_at = self._clock.now()
         """When the client's silence began, in seconds of the monotonic clock."""
         self._has_data = False
-        """Whether any bytes have come. The first tell WebSocket from plain MQTT."""
+        """Whether any bytes have come. The first byte decides between WebSocket and plain MQTT."""
         self._is_woken = False
         """Whether `wake` was called during the current `_work`, which must then run again."""
         self._is_accepted = False
@@ -111,7 +117,7 @@ class MqttConnection(BaseConnection):
         self._is_releasing = False
         """Whether the session's release has begun."""
         self._is_released = False
-        """Whether it has ended."""
+        """Whether the session's release has ended, and the memory is freed."""
         link.call_later(shared.config.handshake_timeout_seconds, self._check_handshake)
 
     @property
@@ -140,7 +146,10 @@ class MqttConnection(BaseConnection):
         self._run()
 
     def _answer_ping_early(self) -> None:
-        """After a restore, SUBSCRIBE can wait long for retained messages. Its client must not give up meanwhile."""
+        """Answer the PINGREQ at the end of the buffer, ahead of the packets that wait.
+
+        After a restore, SUBSCRIBE can wait long for retained messages. Its client must not give up meanwhile.
+        """
         ping_start = len(self._buffer) - len(_PING)
         start = 0
         with suppress(MqttError):  # a malformed packet is refused in its turn
@@ -158,7 +167,7 @@ class MqttConnection(BaseConnection):
         self.wake()
 
     def on_closed(self) -> None:
-        """Packets that were read in full still count: a client may publish and close at once."""
+        """See StreamHandler. Packets that were read in full are still handled: a client may publish and then close."""
         self._is_gone = True
         self.wake()
 
@@ -344,7 +353,8 @@ class MqttConnection(BaseConnection):
         await session.open(connect, lambda: not self._is_gone or bool(self._buffer))
         if not self._is_ending:
             close = partial(self._end_soon, Reason.ADMINISTRATIVE_ACTION)
-            self._listed = listed = self._api.connections.add("mqtt", self._context, self._clock, close)
+            listed = self._api.connections.add("mqtt", self._context, self._clock, close)
+            self._listed = listed
             listed.name = shown(self._client_id.decode())
             listed.add_details = self._add_details
             listed.consumers[self._consumers] = None
@@ -354,7 +364,7 @@ class MqttConnection(BaseConnection):
                 self._check_keepalive()
 
     def _send(self) -> bool:
-        """Returns whether deliveries wait for something that must be polled."""
+        """Write answers and deliveries. Returns whether deliveries wait for something that must be polled."""
         if (session := self._session) is None or session.deliverer is None:
             return False
         polls = session.deliverer.send(writable=self.link.writable and not self._is_gone)
@@ -437,7 +447,7 @@ class MqttConnection(BaseConnection):
         return error.reason is Reason.SESSION_TAKEN_OVER and age_ms > 1000 * CONTESTED_SECONDS
 
     def _release_if_ended(self) -> None:
-        """A claim or a subscription that is under way must finish first, so that the release covers it."""
+        """Release a closed connection's session. First let a claim or subscription finish, so that it is covered."""
         if self._is_ending and not self._is_releasing and not (self._is_waiting and self._session is not None):
             self._is_releasing = True
             if self._session is None:

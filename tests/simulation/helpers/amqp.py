@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from quorumlog.chaos.sim.checks.serving import ServingRules
 from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.listeners.amqp.codec import Method
@@ -20,6 +21,7 @@ LARGE = [number.ljust(100_000) for number in NUMBERS]
 def with_queue(seed=1, **options):
     """A cluster with the queue `t`, and a client on each node that does not lead it."""
     world = founded(seed)
+    ServingRules(world)
     assert AmqpClient(world, world.nodes[1]).open().declare(**options).queue == "t"
     return world, *(AmqpClient(world, node).open() for node in others(world, leader(world)))
 

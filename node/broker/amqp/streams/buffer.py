@@ -63,7 +63,12 @@ class ReadBuffer:
             stop = min(len(rows.offsets), start + count - len(records), start + STEP_BYTES // record_bytes + 1)
             records += rows.decode(start, stop)
             size_bytes += (stop - start) * record_bytes
-            self.offset, self._open = (rows.offsets[stop], rows) if stop < len(rows.offsets) else (rows.end, None)
+            if stop < len(rows.offsets):
+                self.offset = rows.offsets[stop]
+                self._open = rows
+            else:
+                self.offset = rows.end
+                self._open = None
         return records, size_bytes
 
     def _open_next(self) -> BatchRows | None:

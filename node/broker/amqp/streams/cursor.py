@@ -32,7 +32,24 @@ from quorumlog.proto.relay_pb2 import ReadStream, Request, Response
 
 
 class StreamCursor:
-    """To a channel it looks like a `Subscription`, whose docstrings apply."""
+    """One consumer of a stream. It offers a channel the same methods as a `Subscription`.
+
+    Fetched batches wait in `_buffer`. As many messages as the client wants are decoded into `inbox`. If another cursor
+    is already fetching from the same position, this one joins that fetch, and its messages go through `send_direct`.
+
+    Invariants (the simulator checks them):
+
+    - The offsets in `inbox` rise, and are below the buffer's next offset.
+    - Until `_started`, the buffer and the inbox are empty.
+    - `_offered` is set only while `_asking`, and `_joined` only while not.
+    - While it offers or has joined a fetch, that is listed in `_fetches` under its own position, and the buffer and
+      the inbox are empty.
+    - `_held_bytes` covers the buffer, unless it has failed. Once it has ended, it holds no memory and has no link.
+
+    Args:
+        fetches: the fetches that this node's cursors may join, by where they read.
+        notify: called when the inbox has grown, or the cursor has failed or ended.
+    """
 
     partition: Final = 0
 
@@ -46,42 +63,73 @@ class StreamCursor:
         notify: Callable[[StreamCursor], None],
     ) -> None:
         self.queue = queue
+        """The stream as it was when the consumer began."""
         self.inbox: deque[tuple[QueueDelivery, pb.Record]] = deque()
+        """Decoded messages that the client has not been given yet, oldest first."""
         self.ended = False
+        """It is cancelled, its failure was raised, or its stream was deleted. This is final."""
         self.crashed = False
+        """The channel sets it as on a `Subscription`. It has no effect, because a stream requeues nothing."""
         self.send_direct: Callable[[SharedMessage, QueueDelivery], bool] | None = None
-        """Delivers a message of a shared fetch at once, or returns False."""
+        """Delivers a message of a shared fetch at once, or returns False. Without it, the cursor joins no fetch."""
+
         self._cluster = cluster
-        self._fetches = fetches
-        self._offered: SharedFetch | None = None
-        self._joined: SharedFetch | None = None
-        self._fetches_alone = False
-        self._owes_report = False
         self._options = options
-        self._memory = memory
+        """Where the consumer starts, and which messages it selects."""
         self._notify = notify
         self._buffer = ReadBuffer()
-        self._link = LeaderLink(cluster, queue, self.partition)
+        """The next offset to decode, and the fetched batches from there on."""
         self._wanted = 0
-        self._held_bytes = 0
-        self._inbox_bytes = 0
-        self._delivered = 0
-        self._filled_at = 0.0
+        """How many messages the client can take now."""
         self._started = False
-        self._asking = False
-        self._owes_receipt = False
-        self._scheduled = False
+        """Whether the leader has turned the consumer's start into an offset."""
         self._failure: AmqpError | None = None
+        """Why the stream cannot be read. `check_available` raises it."""
+        self._scheduled = False
+        """A timer will call `_run`."""
         self._waiters: list[Callable[[None], None]] = []
+        """The calls of `flush` that wait."""
+
+        # Memory.
+        self._memory = memory
+        """The client's reservation, which holds `_held_bytes`."""
+        self._held_bytes = 0
+        """The size of the buffer and the inbox, as it was last counted."""
+        self._inbox_bytes = 0
+        """The size of the inbox when it was last filled. All of it counts until the inbox is empty."""
+        self._filled_at = 0.0
+        """When the buffer last got batches, in seconds of the monotonic clock."""
+
+        # The link to the leader.
+        self._link = LeaderLink(cluster, queue, self.partition)
+        self._asking = False
+        """Whether a request waits for the leader's response."""
+        self._request_due = False
+        """The leader needs a request even without a fetch: to stop counting the last response's memory, or a report."""
+        self._report_due = False
+        """Whether it has followed a shared fetch since its last request, so that the leader lacks its position."""
+        self._delivered = 0
+        """Messages delivered since the last request, for the leader's metrics. Negative after `give_back` has undone
+        some that were already reported.
+        """
+
+        # Shared fetches.
+        self._fetches = fetches
+        self._offered: SharedFetch | None = None
+        """Its own fetch under way, if other cursors may join that."""
+        self._joined: SharedFetch | None = None
+        """Another cursor's fetch that it waits for."""
+        self._fetches_alone = False
+        """Whether its next fetch must be its own, because it could not use all of a shared one."""
         self._run_soon()
 
     @property
     def is_flushed(self) -> bool:
-        """Whether its start is fixed. There is nothing else to wait for."""
+        """Whether `flush` would return at once. A cursor has no settlements, so only its start offset is awaited."""
         return self._started or self.ended
 
     async def flush(self) -> None:
-        """Wait until its start is fixed. Raises AmqpError."""
+        """Wait until the leader has told the offset at which it starts. Raises AmqpError."""
         if not self.is_flushed:
             timer = self._cluster.later(TIMEOUT_SECONDS, self._wake_waiters)
             await Callback[None](self._waiters.append)
@@ -102,12 +150,12 @@ class StreamCursor:
             self._run_soon()
 
     def settle(self, delivery: QueueDelivery, action: Action) -> None:
-        """Nothing is removed or requeued. The channel returns the credit through `want`."""
+        """Do nothing: a stream removes and requeues no message. The channel returns the credit through `want`."""
 
     def give_back(self) -> None:
         """Free the memory of all that is not delivered yet. It will be fetched again."""
         if self.inbox:
-            first = self.inbox[0][0]
+            first, _ = self.inbox[0]
             self._buffer.seek(first.offset, first.leader_epoch)
             self._delivered -= len(self.inbox)
             self.inbox.clear()
@@ -117,8 +165,8 @@ class StreamCursor:
 
     def sweep(self) -> None:
         """Report progress for the leader's metrics. While memory is short, give back batches that are taken slowly."""
-        if self._owes_report:
-            self._owes_receipt = True
+        if self._report_due:
+            self._request_due = True
             self._run_soon()
         slow = self._cluster.clock.now() > self._filled_at + 1 and not (self._wanted and self._buffer.is_open)
         if self._buffer and slow and self._cluster.relay.memory.share > PREFETCH_SHARE:
@@ -142,27 +190,29 @@ class StreamCursor:
         self.check_partitions()
         if self.ended or self._failure:
             return
-        fetch = bool(self._wanted) and not (self.inbox or self._buffer or self._asking or self._joined or self._join())
-        if not self._asking and (fetch or self._owes_receipt or self._link.session is None):
+        needs_batches = bool(self._wanted) and not (self.inbox or self._buffer or self._asking or self._joined)
+        fetch = needs_batches and not self._join()
+        if not self._asking and (fetch or self._request_due or self._link.session is None):
             self._ask(fetch)
         if self._wanted and self._buffer and not self.inbox:
             self._decode()
 
     @property
-    def _place(self) -> ReadPosition:
+    def _position(self) -> ReadPosition:
         return ReadPosition(self.queue.definition.queue_id, self._buffer.offset, self._buffer.epoch)
 
     def _join(self) -> bool:
-        """Wait for another cursor's fetch, if one is under way from the same place."""
+        """Wait for another cursor's fetch, if one is under way from the same position."""
         may_join = self.send_direct is not None and self._link.session is not None and not self._fetches_alone
-        if may_join and (fetch := self._fetches.get(self._place)) is not None:
-            self._joined, fetch.waiting[self] = fetch, self._cluster.timers.containment.bind(self._on_shared)
+        if may_join and (fetch := self._fetches.get(self._position)) is not None:
+            self._joined = fetch
+            fetch.waiting[self] = self._cluster.timers.containment.bind(self._on_shared)
         return self._joined is not None
 
     def _on_shared(self, shared: Shared | None) -> None:
         # After a shared fetch that brought it nothing, it fetches alone. Otherwise all would fetch one after another.
         self._joined = None
-        self._owes_report = True
+        self._report_due = True
         self._fetches_alone = True
         self._run_soon()
         if shared is None or self.send_direct is None:
@@ -179,8 +229,9 @@ class StreamCursor:
         self._fetches_alone = False
 
     def _share(self, fetched: pb.FetchedPartition | None) -> None:
+        """Give the result of its own fetch to the cursors that have joined it."""
         if (fetch := self._offered) is not None:
-            self._fetches.pop(fetch.place, None)
+            self._fetches.pop(fetch.position, None)
             fetch.finish(fetched, self.queue.name)
             self._offered = None  # last, so that `end` releases the others after an exception
 
@@ -201,14 +252,16 @@ class StreamCursor:
             self._notify(self)
 
     def _ask(self, fetch: bool) -> None:
+        """Send the leader a request: for the start offset, for batches if `fetch`, or only to report progress."""
         request = Request()
         read = request.read_stream
         opening = self._link.session is None
         self._asking = fetch or opening
-        self._owes_receipt = False
+        self._request_due = False
         session = self._link.session or self._link.open(request, self._on_response)
         request.id = self._link.request_id
-        read.delivered, self._delivered = max(self._delivered, 0), min(self._delivered, 0)
+        read.delivered = max(self._delivered, 0)
+        self._delivered -= read.delivered
         if not self._started:
             read.start.CopyFrom(self._options.start)
         elif fetch:
@@ -216,26 +269,29 @@ class StreamCursor:
             self._fetches_alone = False
             if (
                 self._cluster.catalogue.feature_level >= FeatureLevel.SHARED_STREAM_READS
-                and self._place not in self._fetches
+                and self._position not in self._fetches
             ):
-                self._offered = self._fetches[self._place] = SharedFetch(self._place)
-        elif self._owes_report and not opening:
+                self._offered = SharedFetch(self._position)
+                self._fetches[self._offered.position] = self._offered
+        elif self._report_due and not opening:
             read.fetched_to = -1 if self._joined else self._buffer.offset
-        self._owes_report = False
+        self._report_due = False
         self._cluster.relay.send(session, request)
 
     def _on_response(self, response: Response) -> None:
         if response.work.HasField("error"):
             self._on_error(response.work.error)
             return
-        self._link.failures, self._asking = 0, False
+        self._link.failures = 0
+        self._asking = False
         if response.HasField("seek"):
             self._buffer.seek(response.seek, None)
             self._started = True
             self._wake_waiters()
         elif response.fetched.batches:
             self._buffer.fill(response.fetched)
-            self._owes_receipt, self._filled_at = True, self._cluster.clock.now()
+            self._request_due = True
+            self._filled_at = self._cluster.clock.now()
             self._count_memory()
         self._run_soon()
         self._share(response.fetched if response.fetched.batches else None)

@@ -1,4 +1,4 @@
-"""Lets a node's cursors at one place in a stream wait for one fetch, whose messages are decoded and framed once."""
+"""Lets a node's cursors at one position in a stream wait for one fetch, whose messages are decoded and framed once."""
 
 from __future__ import annotations
 
@@ -36,18 +36,19 @@ class Shared(NamedTuple):
 class SharedFetch:
     """One cursor's fetch, and the callbacks of the others that wait for it."""
 
-    place: ReadPosition
+    position: ReadPosition
     waiting: dict[object, Callable[[Shared | None], None]] = field(default_factory=dict)
 
     def finish(self, fetched: pb.FetchedPartition | None, queue_name: str) -> None:
         """Call each waiting cursor; with None if the fetch has brought no records, or too many."""
         shared = self._decode(fetched, queue_name) if fetched is not None and self.waiting else None
         while self.waiting:
-            self.waiting.popitem()[1](shared)
+            _, on_shared = self.waiting.popitem()
+            on_shared(shared)
 
     def _decode(self, fetched: pb.FetchedPartition, queue_name: str) -> Shared | None:
         buffer = ReadBuffer()
-        buffer.seek(self.place.offset, self.place.epoch)
+        buffer.seek(self.position.offset, self.position.epoch)
         buffer.fill(fetched)
         try:
             records, _ = buffer.take(max(DELIVERIES_MAX // len(self.waiting), 1))
@@ -58,4 +59,4 @@ class SharedFetch:
         messages = [SharedMessage(record) for record in records]
         for one in messages:
             one.message = stream_message(one.record, queue_name)
-        return Shared(messages, ReadPosition(self.place.queue_id, buffer.offset, buffer.epoch))
+        return Shared(messages, ReadPosition(self.position.queue_id, buffer.offset, buffer.epoch))

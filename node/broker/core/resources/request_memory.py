@@ -92,7 +92,7 @@ class MemoryAccount:
 
 
 class MemoryPool:
-    """The memory shared by the connections of one or more ports, with an `MemoryAccount` per remote address."""
+    """The memory shared by the connections of one or more ports, with a `MemoryAccount` per remote address."""
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max

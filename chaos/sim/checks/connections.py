@@ -1,0 +1,51 @@
+"""The invariants that the docstrings of `AmqpConnection` and `MqttConnection` state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from quorumlog.node.listeners.amqp.connection import AmqpConnection, _State
+from quorumlog.node.listeners.mqtt.connection import MqttConnection
+from quorumlog.node.net.link import StreamHandler
+
+
+def broken_invariants(connections: Iterable[StreamHandler]) -> Iterator[str]:
+    """Describe each invariant that these connections break. Call it between two steps of their node."""
+    for connection in connections:
+        if isinstance(connection, AmqpConnection):
+            yield from _of_amqp(connection)
+        elif isinstance(connection, MqttConnection):
+            yield from _of_mqtt(connection)
+
+
+def _of_amqp(one: AmqpConnection) -> Iterator[str]:
+    client = one._client
+    state = one._state
+    is_closing = state >= _State.CLOSING
+    if not is_closing and (one._session is not None) != (state >= _State.OPENING):
+        yield "an AMQP connection's session and state disagree"
+    if one._channels and state not in (_State.OPEN, _State.CLOSING):
+        yield "an AMQP connection has channels while it is not open"
+    if one._failed and not is_closing:
+        yield "an AMQP connection goes on after it has failed"
+    if is_closing and (not client.leaving or one._blocked or one._publish_waits):
+        yield "a closing AMQP connection still delivers or blocks"
+    unhandled_bytes = len(one._buffer) - one._position
+    if unhandled_bytes < 0 or (state is not _State.CLOSED and client.memory._held_bytes < unhandled_bytes):
+        yield "an AMQP connection has lost count of its input"
+    if one._unread_bytes < 0 or (client.disconnected and (one._unread_bytes or one._unsent is not None)):
+        yield "an AMQP connection has lost count of its output"
+
+
+def _of_mqtt(one: MqttConnection) -> Iterator[str]:
+    if one._is_waiting and one._throttled is not None:
+        yield "an MQTT connection handles two packets at once"
+    if not one._is_accepted <= (one._session is not None) <= (one._encoder is not None):
+        yield "an MQTT connection has skipped a step of opening"
+    if not one._is_released <= one._is_releasing <= one._is_ending:
+        yield "an MQTT connection has skipped a step of closing"
+    input_bytes = len(one._buffer) + (0 if one._throttled is None else one._throttled.size_bytes)
+    if not one._is_released and one._memory._held_bytes < input_bytes:
+        yield "an MQTT connection has lost count of its input"
+    if one._is_released and one._memory._held_bytes:
+        yield "a released MQTT connection holds memory"

@@ -1,0 +1,80 @@
+"""The invariants that the docstrings of MQTT's `Hub`, `Subscriber` and `Keeper` state."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from weakref import WeakKeyDictionary
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.broker.mqtt.hub import STEP_OFFERS, Hub
+from quorumlog.node.broker.mqtt.keeper import Keeper
+from quorumlog.node.broker.mqtt.subscriber import Subscriber
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, MqttDelivery
+from quorumlog.node.mqtt.walks import Walk
+
+
+class MqttRules:
+    """Checks all nodes of one world."""
+
+    def __init__(self) -> None:
+        self._positions: WeakKeyDictionary[Hub, int] = WeakKeyDictionary()
+        """Each hub's position at its last check."""
+
+    def broken_invariants(self, broker: Broker) -> Iterator[str]:
+        """Describe each invariant that a node breaks. Call it between two steps of the node."""
+        hub = broker.parts.mqtt.hub
+        if hub is not None and hub.error is None:
+            yield from self._of_hub(hub)
+        keeper = broker.parts.mqtt.keeper
+        if keeper is not None and keeper.is_active:
+            yield from _of_keeper(keeper)
+
+    def _of_hub(self, hub: Hub) -> Iterator[str]:
+        subscribers = [one for one in hub.lag.readers if isinstance(one, Subscriber)]
+        if hub.position < self._positions.get(hub, hub.position):
+            yield "an MQTT hub's position has fallen"
+        self._positions[hub] = hub.position
+        if hub.position < 0 and subscribers:
+            yield "an MQTT hub has subscribers before it has loaded the retained messages"
+        if len(subscribers) > len(hub.connections):
+            yield "an MQTT hub has a subscriber without a connection"
+        if hub.filter_memory.size_bytes != sum(one.filters_bytes for one in subscribers):
+            yield "an MQTT hub has lost count of its filters"
+        if hub._offers >= STEP_OFFERS or (hub._offered and not hub._offers):
+            yield "an MQTT hub has not woken the subscribers that it offered messages"
+        for subscriber in subscribers:
+            yield from _of_subscriber(subscriber, hub.position)
+
+
+def _of_subscriber(one: Subscriber, hub_position: int) -> Iterator[str]:
+    owed = list(one._owed)
+    deliveries = [item for item in owed if isinstance(item, MqttDelivery)]
+    walks = [item for item in owed if isinstance(item, Walk)] + list(one._later)
+    end = hub_position if one._behind is None else min(one._behind, hub_position)
+    offsets = [*(delivery.offset for delivery in deliveries if delivery.offset != NOT_IN_LOG), end]
+    if offsets != sorted(set(offsets)):
+        yield "an MQTT subscriber's messages are out of order"
+    retained = [delivery for delivery in deliveries if delivery.offset == NOT_IN_LOG]
+    if retained and not (walks and owed[:2] == [*retained, walks[0]]):
+        yield "an MQTT subscriber has a retained message apart from its walk"
+    if one._awaits_payload and not (owed and isinstance(owed[0], Walk)):
+        yield "an MQTT subscriber awaits a payload without a walk"
+    starts = [walk.since for walk in walks]
+    if starts != sorted(starts):
+        yield "an MQTT subscriber's walks are out of order"
+    if one._later and one._behind is None:
+        yield "an MQTT subscriber has caught up, and left a walk behind"
+    if one.owed_bytes != sum(delivery.message.size_bytes for delivery in deliveries) or one.walks != len(walks):
+        yield "an MQTT subscriber has lost count of what it owes"
+
+
+def _of_keeper(one: Keeper) -> Iterator[str]:
+    for hub_id, step in one._open.items():
+        hub = one.state.hubs.get(hub_id)
+        if hub is not None and not hub.lost and step.sequence not in (hub.sequence, hub.sequence + 1):
+            yield "the MQTT keeper appends a step out of its hub's sequence"
+    evicts = [step.evicts for step in one._open.values()]
+    if one._evicting < sum(evicts) or any(evicts[:-1]):
+        yield "the MQTT keeper does not hold steps back during an eviction"
+    if not one._evicting and any(step.request.step.hub not in one._open for step in one._waiting):
+        yield "the MQTT keeper lets a step wait for nothing"

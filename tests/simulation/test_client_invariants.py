@@ -1,0 +1,58 @@
+"""The simulator notices when a class that serves clients breaks the invariants of its docstring."""
+
+import pytest
+
+from quorumlog.chaos.sim.cluster.failures import Violation
+from tests.simulation.helpers.amqp import with_queue
+
+pytestmark = pytest.mark.slow
+
+
+def expect_violation(world, of):
+    with pytest.raises(Violation, match=of):
+        world.run(5)
+
+
+def test_a_hub_that_goes_back_in_the_log_is_caught(fleet):
+    client = fleet.client(0).connect()
+    client.publish("a", b"one")
+    fleet.world.run(5)
+    hub = client.broker.parts.mqtt.hub
+    hub._advance = lambda _: None
+    hub.position -= 1
+    expect_violation(fleet.world, "MQTT hub")
+
+
+def test_a_keeper_that_miscounts_evictions_is_caught(fleet):
+    fleet.keeper.broker.parts.mqtt.keeper._evicting -= 1
+    expect_violation(fleet.world, "MQTT keeper")
+
+
+def test_a_subscriber_that_owes_a_message_twice_is_caught(fleet):
+    reader = fleet.client(0, acks=False).connect(ReceiveMaximum=1).subscribe("a")
+    fleet.client(1).connect().publish("a", b"sent", b"waits")
+    fleet.world.run(1)
+    (subscriber,) = reader.broker.parts.mqtt.hub.lag.readers
+    subscriber._owed.append(subscriber._owed[-1])
+    expect_violation(fleet.world, "MQTT subscriber")
+
+
+def test_an_mqtt_connection_that_releases_its_session_while_open_is_caught(fleet):
+    client = fleet.client(0).connect()
+    client.connection._is_releasing = True
+    expect_violation(fleet.world, "MQTT connection")
+
+
+def test_an_amqp_connection_that_reads_past_its_buffer_is_caught():
+    world, client, _ = with_queue()
+    client.connection._position += 1
+    expect_violation(world, "AMQP connection")
+
+
+def test_a_stream_cursor_that_skips_ahead_of_its_fetch_is_caught():
+    world, client, _ = with_queue(arguments={"x-queue-type": "stream"})
+    client.consume(prefetch=1)
+    world.run(0.5)
+    (cursor,) = client.broker.parts.subscriptions.readers
+    cursor._buffer.offset += 1
+    expect_violation(world, "stream cursor")
