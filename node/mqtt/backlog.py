@@ -1,4 +1,8 @@
-"""Where in the log the messages are that a session, or all sessions with one filter, are owed."""
+"""Backlogs: the offsets in the log `mqtt` of the messages that a session has not received yet.
+
+A session stores no copies of messages. Its backlog lets a returning client read only its own messages, and skip those
+of other devices. See "Backlogs" in docs/design/mqtt.md.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +20,9 @@ OFFSETS_MAX: Final = 1000
 
 
 class OffsetRanges:
-    """A set of offsets. Unlike `RangeSet` it is packed, because a node holds up to a million ranges.
+    """A set of offsets, as sorted ranges. Unlike `RangeSet` it uses arrays, to hold a million ranges in little memory.
 
-    Invariant: `starts[i] < ends[i] <= starts[i + 1]`. A range ends before its `ends[i]`.
+    Range `i` includes `starts[i]` and excludes `ends[i]`. Invariant: `starts[i] < ends[i] <= starts[i + 1]`.
     """
 
     __slots__ = ("ends", "starts")
@@ -48,40 +52,41 @@ class OffsetRanges:
         """Add all of `other`, which may overlap."""
         if not other:
             return
-        place = bisect_right(self.ends, other.starts[0])
-        if place == len(self):
+        index = bisect_right(self.ends, other.starts[0])
+        if index == len(self):
             self.append(other.starts[0], other.ends[0])
             self.starts.extend(other.starts[1:])
             self.ends.extend(other.ends[1:])
             return
-        mixed = sorted(zip(self.starts[place:] + other.starts, self.ends[place:] + other.ends, strict=True))
-        del self.starts[place:], self.ends[place:]
-        for start, end in mixed:
+        merged = sorted(zip(self.starts[index:] + other.starts, self.ends[index:] + other.ends, strict=True))
+        del self.starts[index:], self.ends[index:]
+        for start, end in merged:
             self.append(start, end)
 
     def tail(self, offset: int) -> OffsetRanges:
         """A copy without the offsets below `offset`."""
-        place = bisect_right(self.ends, offset)
-        tail = OffsetRanges(self.starts[place:], self.ends[place:])
+        index = bisect_right(self.ends, offset)
+        tail = OffsetRanges(self.starts[index:], self.ends[index:])
         if tail:
             tail.starts[0] = max(tail.starts[0], offset)
         return tail
 
     def drop_below(self, offset: int) -> None:
-        place = bisect_right(self.ends, offset)
-        del self.starts[:place], self.ends[:place]
+        index = bisect_right(self.ends, offset)
+        del self.starts[:index], self.ends[:index]
         if self.starts:
             self.starts[0] = max(self.starts[0], offset)
 
     def coarsen(self, count_max: int, log_start: int) -> None:
-        """If it has over `count_max` ranges, close gaps until a quarter of that is free. No offset is ever lost.
+        """If there are over `count_max` ranges, join neighbours until three quarters of `count_max` are left.
 
-        The gaps below `log_start` go first, and then the smallest. The newest ranges stay exact, because most
-        devices are away only briefly.
+        The set only gains offsets. The gaps below `log_start`, which retention has deleted, are closed first, and then
+        the smallest. The newest ranges stay exact, because most devices are away only briefly.
         """
         if len(self) <= count_max:
             return
         surplus = len(self) - count_max * 3 // 4
+        # Gap `at` lies between the ranges `at - 1` and `at`.
         older = range(1, len(self) - count_max // 4)
         gaps = [0 if self.starts[at] < log_start else self.starts[at] - self.ends[at - 1] for at in older]
         joined = set(sorted(older, key=lambda at: gaps[at - 1])[:surplus])
@@ -89,12 +94,12 @@ class OffsetRanges:
         self.ends = array("q", [end for at, end in enumerate(self.ends) if at + 1 not in joined])
 
     def range_from(self, offset: int) -> range | None:
-        """What is left, from `offset` on, of the first range that ends after it."""
-        place = bisect_right(self.ends, offset)
-        return range(max(offset, self.starts[place]), self.ends[place]) if place < len(self) else None
+        """The first run of consecutive offsets at or after `offset`; None if there is none."""
+        index = bisect_right(self.ends, offset)
+        return range(max(offset, self.starts[index]), self.ends[index]) if index < len(self) else None
 
     def count(self, start: int, end: int) -> int:
-        """How many of its offsets are from `start` to below `end`."""
+        """How many offsets of the set are at least `start` and below `end`."""
         first = bisect_right(self.ends, start)
         stop = bisect_left(self.starts, end)
         if first >= stop or start >= end:
@@ -103,19 +108,23 @@ class OffsetRanges:
         return sum(self.ends[first:stop]) - sum(self.starts[first:stop]) - outside
 
     def as_offsets(self, key: bytes) -> mq.Matches:
-        """In the form for feature levels below MQTT_FLEETS. It must not be empty."""
+        """Encode a non-empty set for the session `key` as single offsets, for feature levels below MQTT_FLEETS."""
         if self.count(0, self.ends[-1]) > OFFSETS_MAX:
             return mq.Matches(key=key, offsets=(self.starts[0], self.ends[-1] - 1), dense=True)
         ranges = map(range, self.starts, self.ends)
         return mq.Matches(key=key, offsets=[offset for one in ranges for offset in one])
 
     def as_ranges(self, key: bytes) -> mq.Matches:
+        """Encode the set for the session `key` as ranges, which needs the feature level MQTT_FLEETS."""
         return mq.Matches(key=key, offsets=self.starts, ends=self.ends)
 
 
 class SessionBacklog:
-    """Where a session's messages are, in the part of the log that the keeper has matched: anywhere from `cursor` to
-    `scan_end`, and after that only in `ranges`.
+    """Where in the log one session's undelivered messages are.
+
+    From `cursor` to `scan_end` any record may be one, so a reader must scan. After that, they are only in `ranges`. The
+    methods take `matched`: the offset up to which the keeper has compared the log with the session's filters. Beyond
+    it, a reader must scan again.
 
     Invariant: `ranges` has no offset below `cursor` or `scan_end`.
     """
@@ -124,12 +133,14 @@ class SessionBacklog:
 
     def __init__(self, cursor: int, scan_end: int = 0, ranges: OffsetRanges | None = None) -> None:
         self.cursor = cursor
-        """Nothing is owed below this offset."""
+        """The session needs no message below this offset."""
         self.scan_end = scan_end
-        """Only `add_offsets` raises this offset."""
+        """The end of the part that must be scanned. `add_offsets` raises it when offsets are too many to list."""
         self.ranges = ranges or OffsetRanges()
         self.has_ends = False
-        """Whether `add_ranges` has added any. Until then each range is one offset, as nodes of 0.6 expect."""
+        """Whether `ranges` is stored with its ends. Until `add_ranges` sets this, each range is a single offset, as
+        nodes of release 0.6 expect.
+        """
 
     @classmethod
     def of(cls, stored: mq.Session) -> SessionBacklog:
@@ -145,19 +156,23 @@ class SessionBacklog:
         return backlog
 
     def add_offsets(self, offsets: Sequence[int], *, dense: bool) -> None:
-        """Note ascending offsets, of which some may be known. If `dense`, any between them may be owed too.
+        """Add ascending offsets, some of which may be known already. If `dense`, any offset between them may match too.
 
-        This is for feature levels below MQTT_FLEETS. It may raise the cursor, so nothing else may be owed before them.
+        This is for feature levels below MQTT_FLEETS. It may move the cursor up to the first offset, so the caller must
+        have added all earlier matches.
         """
         known = self.ranges
         start = max(self.cursor, self.scan_end, known.ends[-1] if known else 0)
         new = offsets[bisect_left(offsets, start) :]
         if not new:
             return
-        if self.scan_end <= self.cursor and known:
-            self.cursor = known.starts[0]
-        elif self.scan_end <= self.cursor:
-            self.cursor = max(start, offsets[0]) if dense else new[0]
+        if self.scan_end <= self.cursor:  # nothing is left to scan, so the cursor can skip to the first match
+            if known:
+                self.cursor = known.starts[0]
+            elif dense:
+                self.cursor = max(start, offsets[0])
+            else:
+                self.cursor = new[0]
         if dense or len(known) + len(new) > OFFSETS_MAX:
             self.scan_end = new[-1] + 1
             self.ranges = OffsetRanges()
@@ -166,20 +181,21 @@ class SessionBacklog:
             known.ends.extend([one + 1 for one in new])
 
     def add_ranges(self, ranges: OffsetRanges, count_max: int, log_start: int) -> None:
-        """Note more ranges, in any order of calls. See `OffsetRanges.coarsen`."""
+        """Add ranges, which may overlap or precede the known ones. The limits are those of `OffsetRanges.coarsen`."""
         self.ranges.update(ranges.tail(max(self.cursor, self.scan_end)))
         self.ranges.coarsen(count_max, log_start)
         self.has_ends = bool(self.ranges)
 
     def advance(self, cursor: int) -> None:
-        """Nothing below `cursor` is owed any more."""
+        """Forget the offsets below `cursor`: the client has finished with them."""
         self.cursor = max(self.cursor, cursor)
         self.ranges.drop_below(cursor)
 
     def next_run(self, offset: int, matched: int) -> range | None:
-        """The next offsets from `offset` on that may hold messages. The backlog is complete below `matched`.
+        """The next run of consecutive offsets, at or after `offset`, that may hold the session's messages.
 
-        It is empty, and starts at `matched`, if there are none. None means that any record from `offset` on may match.
+        If there is none below `matched`, the result is an empty range at `matched`. None means that the backlog cannot
+        tell, so the reader must scan from `offset`.
         """
         if not self.scan_end <= offset < matched:
             return None
@@ -188,12 +204,12 @@ class SessionBacklog:
         return run if run is not None and run.start < matched else range(matched, matched)
 
     def next_from(self, offset: int, matched: int) -> int:
-        """The first place at or after `offset` that may hold a message."""
+        """The first offset at or after `offset` that may hold one of the session's messages."""
         run = self.next_run(offset, matched)
         return offset if run is None else run.start
 
     def count(self, start: int, end: int, matched: int) -> int:
-        """The most messages that it may have from `start` to below `end`."""
+        """An upper bound for the number of the session's messages from `start` to below `end`."""
         scanned = min(end, self.scan_end) - start
         unmatched = end - max(start, matched, self.scan_end)
         return max(0, scanned) + self.ranges.count(start, min(end, matched)) + max(0, unmatched)

@@ -1,4 +1,4 @@
-"""How long the node's settings let a session stay offline."""
+"""Applies the node's expiry settings to stored sessions, so that lowering a setting also ends existing sessions."""
 
 from __future__ import annotations
 
@@ -10,20 +10,23 @@ from quorumlog.node.mqtt.session import NEVER, StoredSession
 from quorumlog.node.mqtt.wire import V5
 
 PROTOCOL_UNKNOWN: Final = 0
-"""Of a session that was last claimed below the feature level MQTT_FLEETS."""
+"""`StoredSession.protocol` of a session whose client last connected below the feature level MQTT_FLEETS."""
 
 
 class ExpiryLimits(NamedTuple):
-    """In seconds, or NEVER. They also apply to stored sessions, which may have been given more."""
+    """The longest time that a session may stay offline, in seconds or NEVER."""
 
     before_v5: int
+    """For clients of MQTT 3.1 and 3.1.1, which cannot ask for a time."""
     v5: int
+    """For clients of MQTT 5."""
 
     @classmethod
     def of(cls, config: NodeConfig) -> ExpiryLimits:
         before_v5 = config.mqtt_session_expiry_seconds
         if not config.mqtt_address and before_v5 == MQTT_SESSION_EXPIRY_SECONDS:
-            before_v5 = NEVER  # only the nodes that serve MQTT may have been given a longer time
+            # The operator may have raised the setting only on the nodes that serve MQTT. Do not impose the default.
+            before_v5 = NEVER
         return cls(before_v5, config.mqtt_session_expiry_seconds_max or NEVER)
 
     def seconds_for(self, session: StoredSession) -> int:
@@ -33,5 +36,6 @@ class ExpiryLimits(NamedTuple):
         return min(session.expiry_seconds, self.v5 if session.protocol == V5 else self.before_v5)
 
     def has_expired(self, session: StoredSession, now_ms: int) -> bool:
+        """Whether the session is offline, and has been for longer than it is kept."""
         seconds = self.seconds_for(session)
         return not session.hub and seconds != NEVER and session.left_ms + 1000 * seconds <= now_ms

@@ -1,4 +1,4 @@
-"""The memory that the filters of a node's connected clients take, and who may have more."""
+"""Counts the memory of the topic filters of a node's connected MQTT clients, and refuses filters beyond its limits."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from quorumlog.node.mqtt.usage import user_of
 from quorumlog.node.mqtt.wire import MqttError, Reason
 
 FREE_FILTERS: Final = 100
-"""A client gets so many filters even when others have taken the node's memory for filters."""
+"""A client may always have this many filters, even when others have used up the node's memory for filters."""
 CLIENT_SHARE: Final = 3 / 4
-"""The part of that memory which one client may take."""
+"""The fraction of the node's memory for filters that one client may take."""
 CLIENT_BYTES_MAX: Final = 32 << 20
 """The most for one client, however large the node is, because a resumed session is read in one go."""
 
@@ -27,11 +27,14 @@ class FilterHolder(Protocol):
     filters: dict[bytes, Filter]
     """By name, without shared subscriptions."""
     filters_bytes: int
-    """Their memory."""
+    """The estimated memory of `filters`. Only `FilterMemory.add` changes it."""
 
 
 class FilterMemory:
-    """Invariant: `size_bytes` is the sum of the holders' `filters_bytes`."""
+    """The memory of all filters on one node.
+
+    Invariant: `size_bytes` is the sum of the holders' `filters_bytes`.
+    """
 
     def __init__(self, size_bytes_max: int) -> None:
         self.size_bytes_max = size_bytes_max
@@ -42,7 +45,7 @@ class FilterMemory:
         """The clients that have a filter."""
 
     def add(self, holder: FilterHolder, size_bytes: int) -> None:
-        """Count a new filter of a client, or with a negative size one that is gone."""
+        """Count a client's new filter. A negative size counts a removed one."""
         self.size_bytes += size_bytes
         holder.filters_bytes += size_bytes
         if holder.filters_bytes:
@@ -52,7 +55,7 @@ class FilterMemory:
 
     @property
     def client_bytes_max(self) -> float:
-        """The most for one client while the others leave enough."""
+        """The limit for one client's filters. The node's limit may stop a client earlier."""
         return min(CLIENT_SHARE * self.size_bytes_max, CLIENT_BYTES_MAX)
 
     @property
@@ -62,12 +65,12 @@ class FilterMemory:
 
     @property
     def fullness(self) -> float:
-        """1 if the node, or its largest client, is at the limit."""
+        """The used fraction of the node's limit, or of the largest client's limit if that is higher."""
         largest_bytes = max((one.filters_bytes for one in self._holders), default=0)
         return self._share_of(self.size_bytes, largest_bytes)
 
     def largest_users(self, count: int) -> list[UserShare]:
-        """Those who take most of either limit, the largest first."""
+        """The `count` users who are nearest to the node's limit or to a client's limit, the nearest first."""
         counts = Counter[bytes]()
         sizes = Counter[bytes]()
         largest = Counter[bytes]()
@@ -84,19 +87,19 @@ class FilterMemory:
 
 
 class FilterRoom:
-    """The room for the new filters of one SUBSCRIBE."""
+    """Checks the new filters of one SUBSCRIBE against the limits, one by one, before any of them is added."""
 
     def __init__(self, memory: FilterMemory, holder: FilterHolder) -> None:
         self._count = len(holder.filters)
-        """The client's filters, with those taken here."""
+        """How many filters the client has, including those that `take` has accepted."""
         self._own_bytes = holder.filters_bytes
-        """Their memory."""
+        """The memory of those filters."""
         others_bytes = memory.size_bytes - holder.filters_bytes
         self._own_bytes_max = min(memory.client_bytes_max, memory.size_bytes_max - others_bytes)
-        """What the node's memory leaves for them."""
+        """The limit for `_own_bytes`, given what other clients use."""
 
     def take(self, name: bytes) -> MqttError | None:
-        """Count one more filter, or return why there is no room for it."""
+        """Accept one more filter and return None, or return the error that refuses it."""
         own_bytes = self._own_bytes + filter_bytes(name)
         if self._count >= FREE_FILTERS and own_bytes > CLIENT_BYTES_MAX:
             text = f"one client's filters may take {CLIENT_BYTES_MAX >> 20} MiB: use wildcards, or several clients"

@@ -21,13 +21,15 @@ RETAIN_HEADER: Final = "ql-mqtt-retain"
 OWNER_HEADER: Final = "ql-mqtt-owner"
 """The user whose share of the memory a retained message takes."""
 SENDER_HEADER: Final = "ql-mqtt-sender"
+"""Holds a `sender_tag`."""
 UTF8_HEADER: Final = "ql-mqtt-utf8"
 ESCAPE: Final = "ql-mqtt-user-"
 """Precedes the name of a user property that is empty, or would be taken for one of the cluster's own headers."""
 MESSAGE_BYTES: Final = 400
 """About the memory that a message takes besides its topic, payload and properties."""
 
-_OWN: Final = ("ql-", "ql.")
+_RESERVED_PREFIXES: Final = ("ql-", "ql.")
+"""Header names that begin so belong to the cluster."""
 _HEADERS: Final = {
     Property.CONTENT_TYPE: "ql-mqtt-content-type",
     Property.RESPONSE_TOPIC: "ql-mqtt-response-topic",
@@ -35,12 +37,16 @@ _HEADERS: Final = {
 }
 _PROPERTIES: Final = {header: name for name, header in _HEADERS.items()}
 _QOS: Final = {b"0": 0, b"2": 2}
+"""The QoS by the value of QOS_HEADER. Any other value means 1."""
 _OWNER_BYTES_MAX: Final = 1024
 _EXPIRY_SECONDS_MAX: Final = 0xFFFF_FFFF
 
 
 def sender_tag(session_key: bytes, topic: bytes) -> bytes:
-    """Marks a session's own messages, for No Local. It no longer fits once a worker forwards it to another topic."""
+    """A hash that marks a message as sent by a session, so that No Local can keep it from that session.
+
+    It includes the topic, so a copy that a worker forwards to another topic does not count as the session's own.
+    """
     return blake2b(sized(topic) + session_key, digest_size=8).hexdigest().encode()
 
 
@@ -50,6 +56,7 @@ def checksum_of(publish: Publish) -> int:
 
 
 def to_record(publish: Publish, sender: bytes = b"", *, owner: bytes = b"") -> pb.Record:
+    """The record for a message. `sender` is a `sender_tag`, and `owner` the value for OWNER_HEADER."""
     record = pb.Record(key=publish.topic, value=publish.payload)
     if publish.qos != 1:
         record.headers.add(name=QOS_HEADER, value=b"%d" % publish.qos)
@@ -61,8 +68,11 @@ def to_record(publish: Publish, sender: bytes = b"", *, owner: bytes = b"") -> p
         record.headers.add(name=SENDER_HEADER, value=sender)
     for name, value in publish.properties.items():
         if name == Property.USER:
-            for text, its_value in ((key.decode(), its_value) for key, its_value in value):
-                record.headers.add(name=text if text and not text.startswith(_OWN) else ESCAPE + text, value=its_value)
+            for user_key, user_value in value:
+                header_name = user_key.decode()
+                if not header_name or header_name.startswith(_RESERVED_PREFIXES):
+                    header_name = ESCAPE + header_name
+                record.headers.add(name=header_name, value=user_value)
         elif name == Property.MESSAGE_EXPIRY:
             record.headers.add(name=TTL, value=b"%d" % (1000 * value))
         elif name == Property.PAYLOAD_FORMAT:
@@ -73,7 +83,7 @@ def to_record(publish: Publish, sender: bytes = b"", *, owner: bytes = b"") -> p
 
 
 def qos_and_retain(record: pb.Record) -> tuple[int, bool]:
-    """As in `MqttMessage`, which takes longer to make."""
+    """A record's QoS and retain flag, without the cost of making an `MqttMessage`."""
     if not record.headers:
         return 1, False
     values = {header.name: header.value for header in record.headers[:]}
@@ -90,11 +100,14 @@ def expiry_of(record: pb.Record) -> int | None:
 
 
 def _is_duration(text: bytes) -> bool:
-    return text.isdigit() and len(text) < 19
+    return text.isdigit() and len(text) < 19  # fits in 63 bits
 
 
 class MqttMessage:
-    """A record whose key `is_topic`. Headers that MQTT cannot carry, such as binary ones, are left out."""
+    """A record of the log, read as an MQTT message. Its key must be a valid MQTT topic.
+
+    Headers that MQTT cannot carry, such as binary ones, are left out.
+    """
 
     __slots__ = ("_properties", "expires_ms", "offset", "owner", "payload", "qos", "retain", "sender", "topic")
 
@@ -105,15 +118,19 @@ class MqttMessage:
         self.qos = 1
         self.retain = False
         self.sender = b""
+        """The value of SENDER_HEADER, or empty."""
         self.owner = b""
+        """The value of OWNER_HEADER, or empty."""
         self._properties = b""
+        """The encoded MQTT 5 properties that are the same for every delivery."""
         self.expires_ms: int | None = None
+        """When it expires, in milliseconds since the epoch; None for never."""
         if record.headers:
             self._read_headers(record)
 
     def _read_headers(self, record: pb.Record) -> None:
-        once: dict[Property, int | bytes] = {}
-        pairs = []
+        single_properties: dict[Property, int | bytes] = {}
+        user_properties = []
         for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
             name = header.name
             value = header.value
@@ -128,18 +145,18 @@ class MqttMessage:
             elif name == TTL and _is_duration(value):
                 self.expires_ms = record.timestamp_ms + int(value)
             elif name == UTF8_HEADER:
-                once[Property.PAYLOAD_FORMAT] = int(value == b"1")
+                single_properties[Property.PAYLOAD_FORMAT] = int(value == b"1")
             elif name in _PROPERTIES and _can_carry(_PROPERTIES[name], value):
-                once[_PROPERTIES[name]] = value
-            elif name.startswith(ESCAPE) or not name.startswith(_OWN):
+                single_properties[_PROPERTIES[name]] = value
+            elif name.startswith(ESCAPE) or not name.startswith(_RESERVED_PREFIXES):
                 key = name.removeprefix(ESCAPE).encode()
                 if is_text(key) and is_text(value):
-                    pairs.append(bytes((Property.USER,)) + sized(key) + sized(value))
-        self._properties = b"".join([encode_property(*one) for one in once.items()] + pairs)
+                    user_properties.append(bytes((Property.USER,)) + sized(key) + sized(value))
+        self._properties = b"".join([encode_property(*one) for one in single_properties.items()] + user_properties)
 
     @property
     def size_bytes(self) -> int:
-        """Its memory."""
+        """The estimated memory of the message."""
         headers_bytes = len(self._properties) + len(self.sender) + len(self.owner)
         return MESSAGE_BYTES + len(self.topic) + len(self.payload) + headers_bytes
 
@@ -147,7 +164,7 @@ class MqttMessage:
         return self.expires_ms is not None and now_ms >= self.expires_ms
 
     def properties(self, now_ms: int, subscription_ids: tuple[int, ...]) -> bytes:
-        """The encoded properties of a delivery, with the time that is left."""
+        """The encoded properties for one delivery, with the seconds that are left until the message expires."""
         encoded = self._properties
         for one in subscription_ids:
             encoded += encode_property(Property.SUBSCRIPTION_ID, one)
@@ -158,6 +175,7 @@ class MqttMessage:
 
 
 def _can_carry(name: Property, value: bytes) -> bool:
+    """Whether a header's value is valid for this MQTT property."""
     if name is Property.CORRELATION_DATA:
         return len(value) <= TEXT_BYTES_MAX
     return is_topic(value) if name is Property.RESPONSE_TOPIC else is_text(value)

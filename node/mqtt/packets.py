@@ -1,4 +1,4 @@
-"""Decodes the packets that clients send, and encodes those that a node sends."""
+"""Decodes the MQTT packets that clients send, and encodes those that a node sends, for MQTT 3.1, 3.1.1 and 5."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ from quorumlog.node.mqtt.wire import (
 )
 from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_text, is_topic
 
+# The packet types. A packet's first byte has the type in its upper four bits, and flags in the lower four.
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
 UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT = range(10, 15)
 PACKET_BYTES_MIN: Final = 1 << 20
@@ -32,12 +33,21 @@ PACKET_FILTERS_MAX: Final = 20_000
 REASON_CHARACTERS_MAX: Final = 500
 PONG: Final = bytes((PINGRESP << 4, 0))
 
+# The bit masks of a subscription's options.
 QOS: Final = 3
 NO_LOCAL: Final = 4
 RETAIN_AS_PUBLISHED: Final = 8
 RETAINED_IF_NEW: Final = 16
 NO_RETAINED: Final = 32
-"""The bits of a subscription's options."""
+
+# The bit masks of CONNECT's flags.
+_RESERVED_FLAG: Final = 0x01
+_CLEAN_START: Final = 0x02
+_HAS_WILL: Final = 0x04
+_WILL_QOS: Final = 0x18
+_WILL_RETAIN: Final = 0x20
+_HAS_PASSWORD: Final = 0x40
+_HAS_USER: Final = 0x80
 
 _BRIDGE: Final = 0x80
 """mosquitto adds this to the protocol level, to say that it is a broker."""
@@ -49,25 +59,34 @@ _PROTOCOLS: Final = {
     (b"MQTT", V5),
 }
 _DUP: Final = 8
-_OF_PUBACK: Final = (0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99)
-_OF_PUBREL: Final = (0, 0x92)
+"""The flag of a PUBLISH that may be a repeat."""
+_FAILURE: Final = 0x80
+"""Reason codes from this one on are failures. It is also the only failure code in a SUBACK of MQTT 3."""
+_PUBACK_CODES: Final = (0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99)
+_PUBREL_CODES: Final = (0, 0x92)
 _REASON_CODES: Final = {
-    PUBACK: _OF_PUBACK,
-    PUBREC: _OF_PUBACK,
-    PUBREL: _OF_PUBREL,
-    PUBCOMP: _OF_PUBREL,
+    PUBACK: _PUBACK_CODES,
+    PUBREC: _PUBACK_CODES,
+    PUBREL: _PUBREL_CODES,
+    PUBCOMP: _PUBREL_CODES,
     DISCONNECT: (0, 4, *range(0x80, 0x84), 0x87, 0x89, *range(0x8B, 0x91), *range(0x93, 0xA3)),
 }
-"""Those that the specification lists for each kind of packet."""
+"""By packet type: the reason codes that the MQTT 5 specification allows."""
 _P: Final = Property
-_OF_MESSAGE: Final = (_P.PAYLOAD_FORMAT, _P.MESSAGE_EXPIRY, _P.CONTENT_TYPE, _P.RESPONSE_TOPIC, _P.CORRELATION_DATA)
-_OF_PUBLISH: Final = (*_OF_MESSAGE, _P.TOPIC_ALIAS)
-_OF_CONNECT: Final = (
+_MESSAGE_PROPERTIES: Final = (
+    _P.PAYLOAD_FORMAT,
+    _P.MESSAGE_EXPIRY,
+    _P.CONTENT_TYPE,
+    _P.RESPONSE_TOPIC,
+    _P.CORRELATION_DATA,
+)
+_PUBLISH_PROPERTIES: Final = (*_MESSAGE_PROPERTIES, _P.TOPIC_ALIAS)
+_CONNECT_PROPERTIES: Final = (
     *(_P.SESSION_EXPIRY, _P.RECEIVE_MAXIMUM, _P.MAXIMUM_PACKET_SIZE, _P.TOPIC_ALIAS_MAXIMUM),
     *(_P.REQUEST_RESPONSE_INFORMATION, _P.REQUEST_PROBLEM_INFORMATION),
     *(_P.AUTHENTICATION_METHOD, _P.AUTHENTICATION_DATA),
 )
-_V3_CONNACK: Final = {
+_V3_CONNACK_CODES: Final = {
     Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,
     Reason.CLIENT_IDENTIFIER_NOT_VALID: 2,
     **dict.fromkeys((Reason.SERVER_UNAVAILABLE, Reason.SERVER_BUSY, Reason.SERVER_SHUTTING_DOWN), 3),
@@ -75,7 +94,9 @@ _V3_CONNACK: Final = {
     Reason.BAD_USER_NAME_OR_PASSWORD: 4,
     Reason.NOT_AUTHORIZED: 5,
 }
+"""The return code of MQTT 3 for each reason that it can express."""
 _ONLY_IN_CONNACK: Final = (Reason.SERVER_UNAVAILABLE, Reason.BAD_USER_NAME_OR_PASSWORD)
+"""Reasons that a DISCONNECT must not carry."""
 _NOT_IN_CONNACK: Final = (
     *(Reason.SERVER_SHUTTING_DOWN, Reason.SESSION_TAKEN_OVER),
     *(Reason.KEEP_ALIVE_TIMEOUT, Reason.ADMINISTRATIVE_ACTION),
@@ -123,7 +144,7 @@ class Subscribe(NamedTuple):
 
     packet_id: int
     filters: list[tuple[bytes, int]]
-    """With the options of each. They may be invalid, which fails only them."""
+    """Each filter with its options byte. The filters are not validated here: a bad one fails alone, in SUBACK."""
     subscription_id: int
 
 
@@ -164,22 +185,26 @@ def decode_connect(body: bytes) -> Connect:
     version = level & ~_BRIDGE
     flags = reader.number(1)
     keepalive_seconds = reader.number(2)
-    has_will = flags & 4
-    will_qos = flags >> 3 & 3
-    has_user = flags & 128
-    has_password = flags & 64
+    has_will = flags & _HAS_WILL
+    will_qos = (flags & _WILL_QOS) >> 3
+    has_user = flags & _HAS_USER
+    has_password = flags & _HAS_PASSWORD
     has_stray_flags = (
-        flags & 1 or (flags & 0x38 and not has_will) or (version == V311 and has_password and not has_user)
+        flags & _RESERVED_FLAG
+        or (flags & (_WILL_QOS | _WILL_RETAIN) and not has_will)
+        or (version == V311 and has_password and not has_user)
     )
     if will_qos == 3 or (has_stray_flags and version != V31):  # MQTT 3.1 ignores them
         raise malformed(f"CONNECT cannot have the flags {flags:#04x}")
-    properties = reader.properties(_OF_CONNECT) if version == V5 else {}
-    connect = Connect(
-        version, bool(flags & 2), keepalive_seconds, properties, reader.text(), is_bridge=level != version
-    )
+    properties = reader.properties(_CONNECT_PROPERTIES) if version == V5 else {}
+    client_id = reader.text()
+    clean = bool(flags & _CLEAN_START)
+    connect = Connect(version, clean, keepalive_seconds, properties, client_id, is_bridge=level != version)
     if has_will:
-        about = reader.properties((*_OF_MESSAGE, _P.WILL_DELAY)) if version == V5 else {}
-        connect.will = Publish(reader.binary(), reader.binary(), will_qos, bool(flags & 32), about)
+        will_properties = reader.properties((*_MESSAGE_PROPERTIES, _P.WILL_DELAY)) if version == V5 else {}
+        will_topic = reader.binary()
+        will_payload = reader.binary()
+        connect.will = Publish(will_topic, will_payload, will_qos, bool(flags & _WILL_RETAIN), will_properties)
         _check_message(connect.will)
     # In MQTT 3.1, the packet may end although its flags announce these.
     if has_user and (reader.left_bytes or version != V31):
@@ -193,24 +218,32 @@ def decode_connect(body: bytes) -> Connect:
     return connect
 
 
-def decode(first: int, body: bytes, version: int) -> Packet:
+def decode(first_byte: int, body: bytes, version: int) -> Packet:
     """Decode a packet that follows CONNECT, from its first byte and its body. Raises MqttError."""
-    if first == PUBACK << 4 and len(body) == 2 and (packet_id := int.from_bytes(body)):  # the most frequent one
-        return Ack(PUBACK, packet_id, False)
-    kind = first >> 4
+    if first_byte == PUBACK << 4 and len(body) == 2:  # a fast path for the most frequent packet
+        packet_id = int.from_bytes(body)
+        if packet_id:
+            return Ack(PUBACK, packet_id, False)
+    kind = first_byte >> 4
     reader = PacketReader(body)
     if kind == PUBLISH:
-        return _publish(first, reader, version)
-    if version != V31 and first & 15 != (2 if kind in (PUBREL, SUBSCRIBE, UNSUBSCRIBE) else 0):
-        raise malformed(f"a packet of type {kind} cannot have the flags {first & 15}")
+        return _decode_publish(first_byte, reader, version)
+    flags = first_byte & 0x0F
+    required_flags = 2 if kind in (PUBREL, SUBSCRIBE, UNSUBSCRIBE) else 0
+    if version != V31 and flags != required_flags:
+        raise malformed(f"a packet of type {kind} cannot have the flags {flags}")
     packet: Packet
     if PUBACK <= kind <= PUBCOMP:
-        packet = Ack(kind, reader.packet_id(), _outcome(kind, reader, version, (_P.REASON_STRING,))[0] >= 0x80)
+        packet_id = reader.packet_id()
+        code, _ = _read_reason(kind, reader, version, (_P.REASON_STRING,))
+        packet = Ack(kind, packet_id, failed=code >= _FAILURE)
     elif kind in (SUBSCRIBE, UNSUBSCRIBE):
-        packet = _subscribe(reader, version, adds=kind == SUBSCRIBE)
+        packet = _decode_filters(reader, version, adds=kind == SUBSCRIBE)
     elif kind == DISCONNECT:
-        code, properties = _outcome(kind, reader, version, (_P.REASON_STRING, _P.SESSION_EXPIRY, _P.SERVER_REFERENCE))
-        packet = Disconnect(code != 0, properties.get(_P.SESSION_EXPIRY))
+        code, properties = _read_reason(
+            kind, reader, version, (_P.REASON_STRING, _P.SESSION_EXPIRY, _P.SERVER_REFERENCE)
+        )
+        packet = Disconnect(keeps_will=code != 0, expiry_seconds=properties.get(_P.SESSION_EXPIRY))
     elif kind == PINGREQ:
         packet = Ping()
     else:
@@ -219,30 +252,35 @@ def decode(first: int, body: bytes, version: int) -> Packet:
     return packet
 
 
-def _publish(first: int, reader: PacketReader, version: int) -> Publish:
-    if (qos := first >> 1 & 3) == 3 or (first & _DUP and not qos and version != V31):
-        raise malformed(f"PUBLISH cannot have the flags {first & 15}")
+def _decode_publish(first_byte: int, reader: PacketReader, version: int) -> Publish:
+    qos = (first_byte >> 1) & 3
+    retain = bool(first_byte & 1)
+    if qos == 3 or (first_byte & _DUP and not qos and version != V31):
+        raise malformed(f"PUBLISH cannot have the flags {first_byte & 15}")
     topic = reader.binary()
     packet_id = reader.packet_id() if qos else 0
-    properties = reader.properties(_OF_PUBLISH) if version == V5 else {}
-    publish = Publish(topic, reader.take(reader.left_bytes), qos, bool(first & 1), properties, packet_id)
+    properties = reader.properties(_PUBLISH_PROPERTIES) if version == V5 else {}
+    publish = Publish(topic, reader.take(reader.left_bytes), qos, retain, properties, packet_id)
     _check_message(publish)
     return publish
 
 
 def _check_message(publish: Publish) -> None:
-    """As mosquitto does, take an expiry of 0 and an empty response topic as unset. Some clients send them so."""
-    for name in (_P.MESSAGE_EXPIRY, _P.RESPONSE_TOPIC) if publish.properties else ():
-        if not publish.properties.get(name):
-            publish.properties.pop(name, None)
+    """Validate a message's topic and response topic. Raises MqttError."""
+    if publish.properties:
+        # Some clients send an expiry of 0 or an empty response topic to mean "unset". mosquitto accepts that too.
+        for name in (_P.MESSAGE_EXPIRY, _P.RESPONSE_TOPIC):
+            if not publish.properties.get(name):
+                publish.properties.pop(name, None)
     if not is_topic(publish.topic) and (publish.topic or _P.TOPIC_ALIAS not in publish.properties):
         rule = f"use 1 to {LEVELS_MAX} levels of UTF-8, without +, # or control characters"
         raise MqttError(Reason.TOPIC_NAME_INVALID, f"{publish.topic[:60]!r} is not a valid topic: {rule}")
-    if publish.properties and not is_topic(response_topic := publish.properties.get(_P.RESPONSE_TOPIC, b"-")):
+    response_topic = publish.properties.get(_P.RESPONSE_TOPIC) if publish.properties else None
+    if response_topic is not None and not is_topic(response_topic):
         raise protocol_error(f"{response_topic[:60]!r} is not a valid response topic")
 
 
-def _outcome(kind: int, reader: PacketReader, version: int, allowed: Sequence[int]) -> tuple[int, Properties]:
+def _read_reason(kind: int, reader: PacketReader, version: int, allowed: Sequence[int]) -> tuple[int, Properties]:
     """The reason code and the properties, which a packet may leave out."""
     if version != V5 or not reader.left_bytes:
         return 0, {}
@@ -252,16 +290,19 @@ def _outcome(kind: int, reader: PacketReader, version: int, allowed: Sequence[in
     return code, reader.properties(allowed) if reader.left_bytes else {}
 
 
-def _subscribe(reader: PacketReader, version: int, *, adds: bool) -> Subscribe | Unsubscribe:
+def _decode_filters(reader: PacketReader, version: int, *, adds: bool) -> Subscribe | Unsubscribe:
+    """Decode SUBSCRIBE if `adds`, and otherwise UNSUBSCRIBE."""
     packet_id = reader.packet_id()
-    properties = reader.properties((_P.SUBSCRIPTION_ID,) if adds else ()) if version == V5 else {}
+    allowed = (_P.SUBSCRIPTION_ID,) if adds else ()
+    properties = reader.properties(allowed) if version == V5 else {}
+    lowest_invalid_options = (RETAINED_IF_NEW | NO_RETAINED) if version == V5 else 3
     filters: list[tuple[bytes, int]] = []
     while reader.left_bytes:
         name = reader.text()
         if not name:
             raise protocol_error("a filter is empty")
         options = reader.number(1) if adds else 0
-        if options & QOS == 3 or options >= (RETAINED_IF_NEW | NO_RETAINED if version == V5 else 3):
+        if options & QOS == 3 or options >= lowest_invalid_options:
             raise malformed(f"a subscription cannot have the options {options:#04x}")
         if len(filters) == PACKET_FILTERS_MAX:
             raise MqttError(Reason.QUOTA_EXCEEDED, f"a packet has over {PACKET_FILTERS_MAX} filters: send several")
@@ -274,20 +315,24 @@ def _subscribe(reader: PacketReader, version: int, *, adds: bool) -> Subscribe |
 
 
 class Encoder:
-    """Encodes for one client: in its version, and with reason strings only where it takes them."""
+    """Encodes packets for one client, by the protocol version and the properties of its CONNECT."""
 
-    __slots__ = ("_tells_problems", "packet_bytes_max", "version")
+    __slots__ = ("_wants_reason_strings", "packet_bytes_max", "version")
 
     def __init__(self, version: int, properties: Properties) -> None:
         self.version = version
         self.packet_bytes_max: int = properties.get(_P.MAXIMUM_PACKET_SIZE, 1 << 28)
-        self._tells_problems = bool(properties.get(_P.REQUEST_PROBLEM_INFORMATION, 1))
+        self._wants_reason_strings = bool(properties.get(_P.REQUEST_PROBLEM_INFORMATION, 1))
 
     def connack(self, present: bool, limits: dict[Property, int], assigned_id: bytes) -> bytes:
-        """The `limits` are left out if the client takes no packet that large. Raises MqttError."""
+        """Accept a client. `present` is Session Present, and `assigned_id` a client id that the node chose, if any.
+
+        The `limits` are left out if they would exceed the client's Maximum Packet Size. Raises MqttError.
+        """
         head = bytes((present and self.version != V31, 0))  # MQTT 3.1 has no such flag
         needed = encode_property(_P.ASSIGNED_CLIENT_ID, assigned_id) if assigned_id else b""
-        for properties in b"".join([encode_property(*one) for one in limits.items()]) + needed, needed:
+        optional = b"".join([encode_property(*one) for one in limits.items()])
+        for properties in (optional + needed, needed):
             packet = self._packet(CONNACK << 4, head, properties)
             if len(packet) <= self.packet_bytes_max:
                 return packet
@@ -298,27 +343,33 @@ class Encoder:
         """The CONNACK of a refused client. MQTT 3.1.1 has none for a malformed packet."""
         if self.version == V5:
             reason = Reason.SERVER_UNAVAILABLE if error.reason in _NOT_IN_CONNACK else error.reason
-            return self._explained(CONNACK << 4, bytes((0, reason)), error)
-        return bytes((CONNACK << 4, 2, 0, _V3_CONNACK[error.reason])) if error.reason in _V3_CONNACK else b""
+            return self._packet_with_reason(CONNACK << 4, bytes((0, reason)), error)
+        return (
+            bytes((CONNACK << 4, 2, 0, _V3_CONNACK_CODES[error.reason])) if error.reason in _V3_CONNACK_CODES else b""
+        )
 
     def disconnect(self, error: MqttError) -> bytes:
-        """MQTT 3.1.1 only closes the connection."""
+        """The DISCONNECT that tells why the node closes the connection. Empty before MQTT 5, which has none."""
         reason = Reason.SERVER_BUSY if error.reason in _ONLY_IN_CONNACK else error.reason
-        return self._explained(DISCONNECT << 4, bytes((reason,)), error) if self.version == V5 else b""
+        return self._packet_with_reason(DISCONNECT << 4, bytes((reason,)), error) if self.version == V5 else b""
 
     def ack(self, kind: int, packet_id: int, error: MqttError | None = None) -> bytes:
         """PUBACK, PUBREC, PUBREL or PUBCOMP. MQTT 3.1.1 cannot carry the error."""
-        first = kind << 4 | 2 * (kind == PUBREL)
+        flags = 2 if kind == PUBREL else 0
+        first_byte = kind << 4 | flags
         if error is None or self.version != V5:
-            return bytes((first, 2, packet_id >> 8, packet_id & 255))
+            return bytes((first_byte, 2, packet_id >> 8, packet_id & 255))
         head = packet_id.to_bytes(2) + bytes((error.reason,))
-        return self._explained(first, head, error if self._tells_problems else None)
+        return self._packet_with_reason(first_byte, head, error if self._wants_reason_strings else None)
 
     def suback(self, packet_id: int, results: Sequence[int | MqttError]) -> bytes:
         """`results` has the granted QoS of each filter, or why it was refused."""
-        errors = [one for one in results if isinstance(one, MqttError) and self._tells_problems]
-        codes = [one if isinstance(one, int) else one.reason if self.version == V5 else 0x80 for one in results]
-        return self._explained(SUBACK << 4, packet_id.to_bytes(2), errors[0] if errors else None, bytes(codes))
+        errors = [one for one in results if isinstance(one, MqttError) and self._wants_reason_strings]
+        if self.version == V5:
+            codes = [one if isinstance(one, int) else one.reason for one in results]
+        else:
+            codes = [one if isinstance(one, int) else _FAILURE for one in results]
+        return self._packet_with_reason(SUBACK << 4, packet_id.to_bytes(2), errors[0] if errors else None, bytes(codes))
 
     def unsuback(self, packet_id: int, existed: Sequence[bool]) -> bytes:
         codes = bytes(0 if one else Reason.NO_SUBSCRIPTION_EXISTED for one in existed)
@@ -329,14 +380,17 @@ class Encoder:
         head = sized(topic) + packet_id.to_bytes(2) if packet_id else sized(topic)
         return self._packet(PUBLISH << 4 | flags, head, properties, payload)
 
-    def _explained(self, first: int, head: bytes, error: MqttError | None, tail: bytes = b"") -> bytes:
-        if error is not None and is_text(text := str(error)[:REASON_CHARACTERS_MAX].encode(errors="replace")):
-            packet = self._packet(first, head, encode_property(_P.REASON_STRING, text), tail)
+    def _packet_with_reason(self, first_byte: int, head: bytes, error: MqttError | None, tail: bytes = b"") -> bytes:
+        """Like `_packet`, with the error's text as the Reason String if that is valid and fits."""
+        text = None if error is None else str(error)[:REASON_CHARACTERS_MAX].encode(errors="replace")
+        if text is not None and is_text(text):
+            packet = self._packet(first_byte, head, encode_property(_P.REASON_STRING, text), tail)
             if len(packet) <= self.packet_bytes_max:
                 return packet
-        return self._packet(first, head, b"", tail)
+        return self._packet(first_byte, head, b"", tail)
 
-    def _packet(self, first: int, head: bytes, properties: bytes, tail: bytes = b"") -> bytes:
+    def _packet(self, first_byte: int, head: bytes, properties: bytes, tail: bytes = b"") -> bytes:
+        """Frame a packet. `head` is what precedes the properties, which only MQTT 5 has, and `tail` is the payload."""
         if self.version == V5:
             head += varint(len(properties)) + properties
-        return b"".join((bytes((first,)), varint(len(head) + len(tail)), head, tail))
+        return b"".join((bytes((first_byte,)), varint(len(head) + len(tail)), head, tail))

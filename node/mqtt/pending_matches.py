@@ -1,4 +1,8 @@
-"""The matches that the keeper has found since its last checkpoint. They are noted once for each distinct filter."""
+"""Collects which records match the filters of stored sessions, until a checkpoint writes that to the replicated state.
+
+The leader of the topic `mqtt` does the matching (broker/mqtt/matcher.py). Matches are kept once for each distinct
+filter, however many sessions have it. See "Backlogs" in docs/design/mqtt.md.
+"""
 
 from __future__ import annotations
 
@@ -12,25 +16,30 @@ from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.proto import mqtt_pb2 as mq
 
 FILTER_BACKLOGS_MAX: Final = 2048
+"""Up to this many filters that several sessions have get a stored backlog of their own."""
 MANY_SESSIONS: Final = 32
-"""A filter of several sessions gets a backlog of its own. With so many, it does even beyond FILTER_BACKLOGS_MAX."""
+"""A filter with this many sessions gets its own backlog even beyond FILTER_BACKLOGS_MAX."""
 FILTER_BYTES: Final = 300
+"""The estimated memory of a filter that has matches."""
 RANGE_BYTES: Final = 16
-"""The memory for a filter that has matches, and for each of its ranges."""
+"""The estimated memory of one range of offsets."""
 
 
 class PendingMatches:
-    """Invariant: what a session is owed below the matcher's position is in its own backlog, in the backlog of one of
-    its filters, or here.
+    """The matches since the last checkpoint.
+
+    Invariant: each undelivered message of a session, below the matcher's position, is in the session's backlog, in the
+    backlog of one of its filters, or here.
     """
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        """About the memory that it takes."""
+        """The estimated memory of all matches."""
         self._by_filter: dict[bytes, OffsetRanges] = {}
+        """By filter name: the offsets of the records that it has matched."""
 
     def add(self, name: bytes, offset: int) -> None:
-        """Note a record that a filter matches. Offsets must ascend."""
+        """Note that the filter `name` matches the record at `offset`. Offsets must ascend."""
         ranges = self._by_filter.get(name)
         if ranges is None:
             ranges = self._by_filter[name] = OffsetRanges()
@@ -38,10 +47,13 @@ class PendingMatches:
         ranges.append(offset, offset + 1)
         self.size_bytes += RANGE_BYTES
         if len(ranges.starts) > RANGES_MAX:
-            ranges.coarsen(RANGES_MAX, 0)
+            ranges.coarsen(RANGES_MAX, log_start=0)
 
     def backlog_of(self, state: StoredSessions, session: StoredSession, *, as_ranges: bool) -> SessionBacklog:
-        """All that a session is owed. Without `as_ranges` it has the form for feature levels below MQTT_FLEETS."""
+        """A session's whole backlog: its own, those of its filters, and the pending matches.
+
+        Without `as_ranges`, the result has the form for feature levels below MQTT_FLEETS.
+        """
         backlog = session.backlog.copy()
         owed = OffsetRanges()
         for name, subscription in session.filters.items():
@@ -49,24 +61,27 @@ class PendingMatches:
                 if ranges is not None and subscription.options & QOS:
                     owed.update(ranges.tail(max(backlog.cursor, subscription.since)))
         if as_ranges:
-            backlog.add_ranges(owed, 2 * RANGES_MAX, 0)
+            backlog.add_ranges(owed, 2 * RANGES_MAX, log_start=0)
         elif owed:
             matches = owed.as_offsets(session.key)
             backlog.add_offsets(matches.offsets[:], dense=matches.dense)
         return backlog
 
     def changes(self, state: StoredSessions, *, as_ranges: bool) -> Iterator[mq.Matches | None]:
-        """What a checkpoint must store, with a None for each other piece of work, so that the caller can pause.
+        """Yield the matches that a checkpoint must store, each for a filter or for a session.
 
-        The state may change between items.
+        It also yields None after each session that it has looked at, so that the caller can let the event loop run. The
+        state may change between items.
         """
         by_session: dict[StoredSession, OffsetRanges] = {}
         free_backlogs = FILTER_BACKLOGS_MAX - len(state.filter_backlogs)
         for name, ranges in self._by_filter.items():
             owners: dict[StoredSession, int] = state.index.get(name) or {}
             is_stored = name in state.filter_backlogs
-            if as_ranges and (is_stored or len(owners) >= (2 if free_backlogs > 0 else MANY_SESSIONS)):
-                free_backlogs -= not is_stored
+            sessions_min = 2 if free_backlogs > 0 else MANY_SESSIONS
+            if as_ranges and (is_stored or len(owners) >= sessions_min):
+                if not is_stored:
+                    free_backlogs -= 1
                 yield mq.Matches(filter=name, offsets=ranges.starts, ends=ranges.ends)
                 continue
             for session, since in list(owners.items()):
@@ -78,15 +93,15 @@ class PendingMatches:
                 yield None
         for session, owed in by_session.items():
             if state.by_key.get(session.key) is session:
-                owed.coarsen(RANGES_MAX, 0)
+                owed.coarsen(RANGES_MAX, log_start=0)
                 yield owed.as_ranges(session.key) if as_ranges else owed.as_offsets(session.key)
 
 
 def finished_matches(state: StoredSessions, matched: int) -> Iterator[mq.Matches | None]:
-    """For each filter's backlog that begins with offsets which no session needs, a change that drops those.
+    """Yield changes that trim each filter's backlog to the offsets which one of its sessions still needs.
 
-    A session that subscribes later is owed nothing below the offset `matched`.
-    See `PendingMatches.changes` for the Nones.
+    Nothing from `matched` on is trimmed: a session that subscribes later may need it. Like `PendingMatches.changes`, it
+    yields None where the caller may pause.
     """
     for name, ranges in list(state.filter_backlogs.items()):
         cursor = matched

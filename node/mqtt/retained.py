@@ -1,4 +1,7 @@
-"""A node's copy of the retained messages."""
+"""A node's in-memory copy of MQTT's retained messages: the latest one of each topic, within a memory budget.
+
+The durable copy is the compacted topic `mqtt.retained`. See "Retained messages" in docs/design/mqtt.md.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +22,21 @@ LEVEL_BYTES: Final = 260
 SMALL_BYTES: Final = 512
 """A payload up to this size always stays in memory."""
 PAYLOADS_PER_MEMORY: Final = 8
-"""All payloads may take so many times the memory. There is a limit because a starting hub reads them all."""
+"""All payloads, also those on disk, may take this multiple of the budget. A starting hub has to read them all."""
 WILLS_PER_MEMORY: Final = 1.5
+"""Retained wills are accepted up to this multiple of the budget."""
 KEPT_PER_MEMORY: Final = 2
-"""Wills and the records of other producers are never refused, so they are kept up to so many times the memory."""
+"""Records of other protocols, and wills that were accepted earlier, cannot be refused. Beyond this multiple of the
+budget, new topics are left out of memory.
+"""
 RELOAD_FULLNESS: Final = 0.8
+"""Below this `fullness`, the topics that were left out are loaded again."""
 LEFT_OUT_BYTES: Final = 256
+"""One left-out topic is remembered for each this many bytes of the budget."""
 LEFT_OUT_MIN: Final = 1024
-"""It notes one topic that it has left out for each so many bytes of its memory, but at least so many topics."""
+"""At least this many left-out topics are remembered, however small the budget is."""
 SWEEP_NODES: Final = 1024
+"""How many nodes of the trie one call of `remove_expired` looks at."""
 
 
 class Stub(NamedTuple):
@@ -36,18 +45,20 @@ class Stub(NamedTuple):
     message: MqttMessage
     payload_bytes: int
     crc: int
+    """The CRC-32 of the payload."""
 
     @classmethod
     def of(cls, message: MqttMessage) -> Stub:
         return cls(_with_payload(message, b""), len(message.payload), crc32(message.payload))
 
     def filled(self, payload: bytes) -> MqttMessage | None:
-        """None if the payload is another message's."""
+        """The whole message, given a payload read from disk. None if that payload belongs to another message."""
         is_own = len(payload) == self.payload_bytes and crc32(payload) == self.crc
         return _with_payload(self.message, payload) if is_own else None
 
 
 Kept = MqttMessage | Stub
+"""A retained message as it is held in memory: whole, or without its payload."""
 
 
 def message_of(kept: Kept) -> MqttMessage:
@@ -74,7 +85,7 @@ def _size_of(message: MqttMessage) -> int:
 
 @dataclass(slots=True)
 class RetainedUsage:
-    """What some retained messages take."""
+    """The number and size of retained messages, of one owner or of all."""
 
     count: int = 0
     size_bytes: int = 0
@@ -84,8 +95,12 @@ class RetainedUsage:
 
 
 class Retained:
-    """Once half of `size_bytes_max` is taken, larger payloads stay on disk. Near all of it, MQTT clients are refused
-    by the rule of `leaves_reserve`.
+    """The retained messages by topic, and how much of the budget `size_bytes_max` each owner (a user) takes.
+
+    As memory fills up:
+    - from half of the budget, large payloads stay on disk, and only a `Stub` is kept;
+    - near the budget, `has_room` refuses MQTT clients, by the rule of `leaves_reserve`;
+    - from twice the budget, `apply` leaves out new topics, unless their owner is within its share.
 
     Invariant: `total` is the sum of `_by_owner`, whose entries each have at least one message.
     """
@@ -94,14 +109,16 @@ class Retained:
         self.size_bytes_max = size_bytes_max
         self.total = RetainedUsage()
         self._left_out: set[int] = set()
-        """The hashes of the topics whose message it had no memory for. Those are in `mqtt.retained` all the same."""
+        """The hashes of the topics that were left out for lack of memory. `mqtt.retained` still has their messages."""
         self._forgotten = 0
-        """How many more it has left out, without the memory to note even that. Only a new hub loads those."""
+        """How many more were left out while `_left_out` was full. Only a new hub loads those."""
         self._payload_bytes_max = PAYLOADS_PER_MEMORY * size_bytes_max
         self._by_owner: dict[bytes, RetainedUsage] = {}
-        """The empty name has the messages of 0.6, of clients without a login, and of other protocols."""
+        """By user. The empty name has the messages of release 0.6, of clients without a login, and of other
+        protocols.
+        """
         self._oversized: dict[bytes, RetainedUsage] = {}
-        """The owners that have more than one user's share, through messages that cannot be refused."""
+        """The entries of `_by_owner` that exceed USER_SHARE_MAX, through messages that cannot be refused."""
         self._messages = Trie[Kept]()
         self._expiring = 0
         """How many of the messages have an expiry."""
@@ -110,36 +127,36 @@ class Retained:
 
     @property
     def fullness(self) -> float:
-        """1 at the limit."""
+        """The used fraction of the limit on memory, or of the limit on payloads if that is higher."""
         return self._share_of(self.total)
 
     @property
     def left_out(self) -> int:
-        """How many messages it lacks."""
+        """How many messages were left out for lack of memory."""
         return len(self._left_out) + self._forgotten
 
     @property
     def can_load_more(self) -> bool:
-        """Whether it has memory again for messages that it has left out."""
+        """Whether there is memory again for messages that were left out."""
         return bool(self._left_out) and self.fullness < RELOAD_FULLNESS
 
     def has_left_out(self, topic: bytes) -> bool:
         return hash(topic) in self._left_out
 
     def take_over(self, loaded: Retained) -> None:
-        """Add the messages that it had left out. `loaded` was given the whole history of their topics."""
+        """Add the left-out messages, which the caller has read again into `loaded`. They must be up to date."""
         self._left_out = loaded._left_out
         self._forgotten += loaded._forgotten
         for kept in loaded._messages.of_all_topics():
             if kept is not None:
                 self._messages.put(message_of(kept).topic, kept)
-                self._count(kept, 1)
+                self._account(kept, 1)
 
     def _share_of(self, usage: RetainedUsage) -> float:
         return max(usage.size_bytes / self.size_bytes_max, usage.payload_bytes / self._payload_bytes_max)
 
     def largest_owners(self, count: int) -> list[UserShare]:
-        """Those who take most, the largest first."""
+        """The `count` users who take most, the largest first."""
         largest = nlargest(count, self._by_owner.items(), key=lambda item: self._share_of(item[1]))
         return [UserShare(owner, usage.count, self._share_of(usage)) for owner, usage in largest]
 
@@ -159,7 +176,7 @@ class Retained:
         fits = len(message.payload) <= SMALL_BYTES or size_bytes + len(message.payload) <= self.size_bytes_max // 2
         kept = message if fits else Stub.of(message)
         self._messages.put(message.topic, kept)
-        self._count(kept, 1)
+        self._account(kept, 1)
         return True
 
     def remove(self, topic: bytes) -> bool:
@@ -167,10 +184,11 @@ class Retained:
         self._left_out.discard(hash(topic))
         if (old := self._messages.get(topic)) is not None:
             self._messages.delete(topic)
-            self._count(old, -1)
+            self._account(old, -1)
         return old is not None
 
-    def _count(self, kept: Kept, sign: int) -> None:
+    def _account(self, kept: Kept, sign: int) -> None:
+        """Add a message to the usage figures (`sign` is 1), or subtract it (`sign` is -1)."""
         message = message_of(kept)
         size_bytes = _size_of(message)
         own = self._by_owner.get(message.owner) or RetainedUsage()
@@ -178,7 +196,8 @@ class Retained:
             usage.count += sign
             usage.size_bytes += sign * size_bytes
             usage.payload_bytes += sign * payload_bytes_of(kept)
-        self._expiring += sign * (message.expires_ms is not None)
+        if message.expires_ms is not None:
+            self._expiring += sign
         if own.count:
             self._by_owner[message.owner] = own
         else:
@@ -189,14 +208,15 @@ class Retained:
             self._oversized.pop(message.owner, None)
 
     def _may_grow(self, owner: bytes, payload_bytes: int) -> bool:
-        """Whether an owner may add a message. What another has beyond one user's share is not held against it."""
+        """Whether `owner` may add a message. What other users hold beyond USER_SHARE_MAX does not count against it."""
         total_bytes: float = self.total.size_bytes + MESSAGE_BYTES
         total_payload_bytes: float = self.total.payload_bytes + payload_bytes
         for other, usage in self._oversized.items():
             if other != owner:
                 total_bytes -= max(0, usage.size_bytes - USER_SHARE_MAX * self.size_bytes_max)
                 total_payload_bytes -= max(0, usage.payload_bytes - USER_SHARE_MAX * self._payload_bytes_max)
-        own = self._by_owner.get(owner) if owner else None  # nothing tells the ownerless apart, so they have no share
+        # Messages without an owner may come from many clients, so only the total limits them.
+        own = self._by_owner.get(owner) if owner else None
         own = own or RetainedUsage()
         has_memory = leaves_reserve(total=total_bytes, own=own.size_bytes, limit=self.size_bytes_max)
         return has_memory and leaves_reserve(
@@ -204,36 +224,43 @@ class Retained:
         )
 
     def has_room(self, owner: bytes, topic: bytes, payload_bytes: int, properties_bytes: int) -> bool:
-        """Even a full store takes a small replacement, or one whose payload is no larger than the one before."""
+        """Whether a client may publish this retained message.
+
+        Even a full store accepts a removal, and a replacement whose payload is small or no larger than the old one.
+        """
         if not payload_bytes or self._may_grow(owner, payload_bytes):
             return True
-        if properties_bytes > SMALL_BYTES and not self._may_grow(owner, 0):  # they always stay in memory
+        if properties_bytes > SMALL_BYTES and not self._may_grow(owner, 0):  # properties always stay in memory
             return False
         old = self._messages.get(topic)
         return old is not None and payload_bytes <= max(SMALL_BYTES, payload_bytes_of(old))
 
     def has_room_for_will(self, owner: bytes, topic: bytes, payload_bytes: int) -> bool:
-        """A will may exceed the limit, because its client must connect, and must not stay "online" when it is gone."""
+        """Whether a will may be retained. Wills may exceed the budget, or a lost device's status would stay
+        "online".
+        """
         return self.fullness < WILLS_PER_MEMORY or self.has_room(owner, topic, payload_bytes, 0)
 
     def remove_expired(self, now_ms: int) -> None:
-        """Look at the next few messages."""
-        if self._expiring:
-            if not (some := list(islice(self._sweep, SWEEP_NODES))):
-                self._sweep = self._messages.of_all_topics()
-            for message in (message_of(one) for one in some if one is not None):
-                if message.has_expired(now_ms):
-                    self.remove(message.topic)
+        """Check the next few messages, and remove the expired ones. Repeated calls go round all messages."""
+        if not self._expiring:
+            return
+        visited = list(islice(self._sweep, SWEEP_NODES))
+        if not visited:
+            self._sweep = self._messages.of_all_topics()
+        for message in (message_of(kept) for kept in visited if kept is not None):
+            if message.has_expired(now_ms):
+                self.remove(message.topic)
 
     def get(self, topic: bytes) -> Kept | None:
         return self._messages.get(topic)
 
     def matching_in_order(self, pattern: bytes, after: bytes) -> Iterator[Kept | None]:
-        """See `Trie.of_topics_in_order`."""
+        """Like `matching`, but sorted by topic levels, and only the topics that follow `after`."""
         return self._messages.of_topics_in_order(pattern, after)
 
     def matching(self, pattern: bytes) -> Iterator[Kept | None]:
-        """See `Trie.of_topics`."""
+        """The messages whose topics match a filter. A None between them lets the caller pause."""
         return self._messages.of_topics(pattern)
 
     def all_in_order(self, after: bytes) -> Iterator[Kept | None]:

@@ -1,4 +1,7 @@
-"""What the cluster keeps of one client. A session holds no messages, only their places in the log."""
+"""One MQTT session as the cluster stores it: its filters, will and delivery progress.
+
+It holds no messages, only their offsets in the log. The stored form is `Session` in mqtt.proto.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,13 @@ from quorumlog.node.mqtt.backlog import SessionBacklog
 from quorumlog.proto import mqtt_pb2 as mq
 
 NEVER: Final = 0xFFFF_FFFF
-"""As a session's expiry."""
+"""The expiry, in seconds, that MQTT uses for a session that never expires."""
+
+# Estimates of memory. They decide which sessions and filters are refused, so all replicas must use the same.
 SESSION_BYTES: Final = 1000
 FILTER_BYTES: Final = 300
 LEVEL_BYTES: Final = 100
 PACKET_ID_BYTES: Final = 64
-"""Estimates of memory. They decide which steps are refused, so all replicas must use the same."""
 
 
 class Filter(NamedTuple):
@@ -25,10 +29,15 @@ class Filter(NamedTuple):
 
     name: bytes
     options: int
+    """The options byte of SUBSCRIBE; packets.py has its masks."""
     subscription_id: int
+    """MQTT 5's Subscription Identifier; 0 if none."""
     since: int
+    """The first offset of the log that the subscription applies to."""
     walk: int = 0
+    """The number of the walk that sends its retained messages (see walks.py); 0 if none is stored."""
     walk_since: int = 0
+    """Where the log ended when that walk was requested."""
 
     @classmethod
     def of(cls, stored: mq.Filter) -> Filter:
@@ -39,29 +48,39 @@ class Filter(NamedTuple):
 
 
 def filter_bytes(name: bytes) -> int:
+    """The estimated memory of a filter."""
     return FILTER_BYTES + 3 * len(name) + LEVEL_BYTES * name.count(b"/")
 
 
 def received_in(stored: mq.Session) -> dict[int, int]:
-    """The value of `StoredSession.received`."""
+    """The checksums of a stored session's unreleased messages with QoS 2, by packet id; see
+    `StoredSession.received`.
+    """
     return dict(zip_longest(stored.received, stored.checksums, fillvalue=0))
 
 
 @dataclass(slots=True, eq=False)
 class StoredSession:
-    """See `Session` in mqtt.proto."""
+    """A decoded session."""
 
     key: bytes
+    """The user, a NUL byte, and the client id."""
     backlog: SessionBacklog
     hub: int = 0
+    """The id of the hub (a node's side of MQTT) that has its connection; 0 while it is offline."""
     connection: int = 0
+    """That hub's number for the connection; 0 while it is offline."""
     expiry_seconds: int = 0
+    """How long it is kept while offline, or NEVER."""
     left_ms: int = 0
+    """When it went offline, in milliseconds since the epoch; 0 while it is online."""
     will: bytes = b""
-    """An encoded record."""
+    """The will as an encoded record; empty if there is none."""
     will_delay_seconds: int = 0
     will_groups: tuple[str, ...] = ()
+    """The groups of the client's token, for checking the ACLs when a delayed will is sent."""
     will_is_due: bool = False
+    """True from the decision to send the will until the will is in the log."""
     filters: dict[bytes, Filter] = field(default_factory=dict)
     """By name. Only `put_filter` and `remove_filter` change them."""
     progress: bytes = b""
@@ -71,7 +90,7 @@ class StoredSession:
     protocol: int = 0
     """5 if its last connection spoke MQTT 5, 4 for an earlier version, and 0 if that was not recorded."""
     user_deleted_ms: int = 0
-    """When a user of its name was last deleted before it began; 0 if never. A later deletion ends it."""
+    """The last deletion of a user with this name before the session began; 0 if none. A later one ends the session."""
     _filters_bytes: int = field(init=False)
     """The sum of `filter_bytes` over `filters`."""
     _encoded_filters: bytearray | None = field(init=False, default=None)
@@ -119,10 +138,10 @@ class StoredSession:
         return True
 
     def encode(self, backlog: SessionBacklog | None = None) -> bytes:
-        """An encoded `StoredSession`. Filters that have not changed are not converted again."""
+        """Serialize as an `mq.Session`, with `backlog` in place of its own if given."""
         if self._encoded_filters is None:
             self._encoded_filters = bytearray(_encode_filters(self.filters.values()))
-        # Protobuf reads two messages in a row as one.
+        # Protobuf merges two concatenated messages, so the cached filters can simply be appended.
         return self._without_filters(backlog or self.backlog).SerializeToString() + self._encoded_filters
 
     def stored(self, backlog: SessionBacklog | None = None) -> mq.Session:
@@ -130,15 +149,16 @@ class StoredSession:
 
     def _without_filters(self, backlog: SessionBacklog) -> mq.Session:
         packet_ids = sorted(self.received)
+        will = None
+        if self.will:
+            will = mq.Will(record=self.will, delay_seconds=self.will_delay_seconds, groups=self.will_groups)
         return mq.Session(
             key=self.key,
             hub=self.hub,
             connection=self.connection,
             expiry_seconds=self.expiry_seconds,
             left_ms=self.left_ms,
-            will=mq.Will(record=self.will, delay_seconds=self.will_delay_seconds, groups=self.will_groups)
-            if self.will
-            else None,
+            will=will,
             will_is_due=self.will_is_due,
             cursor=backlog.cursor,
             scan_end=backlog.scan_end,
@@ -160,17 +180,19 @@ class StoredSession:
     @property
     def ends_ms(self) -> float:
         """When it expires, if it is offline."""
-        return inf if self.expiry_seconds == NEVER else self._after(self.expiry_seconds)
+        return inf if self.expiry_seconds == NEVER else self._ms_after_leaving(self.expiry_seconds)
 
     @property
     def deadline_ms(self) -> float:
         """When it expires or its will becomes due, whichever is first."""
         if self.hub or self.will_is_due:
             return inf
-        return min(self.ends_ms, self._after(self.will_delay_seconds) if self.will else inf)
+        return min(self.ends_ms, self._ms_after_leaving(self.will_delay_seconds) if self.will else inf)
 
-    def _after(self, seconds: int) -> float:
-        return self.left_ms + 1000 * seconds if seconds else -inf  # at once, even if the next leader's clock is behind
+    def _ms_after_leaving(self, seconds: int) -> float:
+        if not seconds:
+            return -inf  # due at once, even if the next leader's clock is behind
+        return self.left_ms + 1000 * seconds
 
 
 def _encode_filters(filters: Iterable[Filter]) -> bytes:

@@ -1,8 +1,11 @@
-"""The replicated state of all sessions. It is part of the partition of the topic `mqtt`, and changes by `Step`s.
+"""The replicated state machine of all MQTT sessions. It is part of the partition of the topic `mqtt`.
 
-A *hub* is one node's side of MQTT, from its first client until it loses contact. Its steps are numbered, so each takes
-effect once, however often it is sent. A connection owns its session until it releases it, another claims it by force,
-or its hub is lost.
+Terms (see docs/design/mqtt.md, and mqtt.proto for the messages):
+- A *hub* is one node's side of MQTT, from its first client until it loses contact with the leader.
+- A *step* is a log entry that changes this state. A hub numbers its steps, so a repeated one takes effect once.
+- A *call* is a connection's request within a step: claim a session, change filters, report progress or release.
+
+A connection owns its session until it releases it, another claims it by force, or its hub is lost.
 """
 
 from __future__ import annotations
@@ -27,22 +30,27 @@ from quorumlog.proto import mqtt_pb2 as mq
 ALL_OFFSETS_MAX: Final = 2_000_000
 """Below the feature level MQTT_FLEETS: with more offsets in all backlogs, one that grows becomes a single range."""
 ALL_RANGES_MAX: Final = 1_000_000
+"""With more ranges than this in all backlogs together, a backlog that grows is cut to FEW_RANGES."""
 FEW_RANGES: Final = 16
-"""With more than ALL_RANGES_MAX ranges in all backlogs, one that grows keeps only so many."""
 RELEASES_MAX: Final = 256
 """How many sessions of a lost hub one step releases."""
 PREPARED_MAX: Final = 512
+"""How many sessions one call of `prepare_some` decodes."""
 
 
 @dataclass(slots=True, eq=False)
 class HubState:
-    """See `Hub` in mqtt.proto."""
+    """What the cluster knows of one hub."""
 
     hub: int
+    """The hub's random id."""
     node_id: int
     sequence: int = 0
+    """The number of its last applied step."""
     result: mq.StepResult = field(default_factory=mq.StepResult)
+    """The result of that step, which a repeat of it gets again."""
     lost: bool = False
+    """True once the leader has given the hub up. It is removed when all its sessions are released."""
     evicted: set[int] = field(default_factory=set)
     """The connections that the hub must close, until it has released them."""
     ended: set[int] = field(default_factory=set)
@@ -50,11 +58,12 @@ class HubState:
     evictions: int = 0
     """How many were ever added to `evicted`. It tells the hub that there is news."""
     connections: dict[int, bytes] = field(default_factory=dict)
-    """The key of each connection's session."""
+    """By connection number: the key of the session that the connection owns."""
 
     @classmethod
     def of(cls, stored: mq.Hub) -> HubState:
-        result = mq.StepResult.FromString(stored.result.SerializeToString())  # a part would keep the whole snapshot
+        # Copy the result. A reference to it would keep the whole snapshot in memory.
+        result = mq.StepResult.FromString(stored.result.SerializeToString())
         hub = cls(stored.hub, stored.node_id, stored.sequence, result, stored.lost, set(stored.evicted))
         hub.ended = set(stored.ended)
         hub.evictions = stored.evictions
@@ -73,18 +82,21 @@ class HubState:
 
 @dataclass(slots=True)
 class Share:
-    """A shared subscription, from the offset at which its first session came."""
+    """A shared subscription (`$share/GROUP/FILTER`)."""
 
     since: int
+    """The offset at which its first session subscribed."""
     user: bytes
+    """That session's user, whose limit it counts against."""
     sessions: int = 0
+    """How many sessions have it."""
 
 
 class StoredSessions:
-    """Only `apply` changes what is replicated.
+    """All sessions, hubs and shared subscriptions. Only `apply` changes what is replicated.
 
     Invariants:
-    - Below `matched`, all that a session is owed is in its own backlog, or in `filter_backlogs` under its filters.
+    - Below `matched`, a session's undelivered messages are in its backlog, or in `filter_backlogs` under its filters.
     - `filter_backlogs` has no empty entry, and none at all until `serves_fleets`.
     - A session is online exactly if one hub's `connections` names it.
     """
@@ -100,25 +112,27 @@ class StoredSessions:
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
         self.by_key = SessionTable(stored, self._index_all)
         self.index = FilterIndex[StoredSession, int]()
-        """The filters whose messages wait for an offline session, each with its first offset. It is complete once
-        `by_key.is_decoded`.
+        """The sessions by filter, each with the filter's first offset. It has only the filters whose messages are kept
+        for an offline session: QoS above 0, and not shared. It is complete once `by_key.is_decoded`.
         """
         self.shares = {one.name: Share(one.since, one.user, one.sessions) for one in stored.shares}
         """The shared subscriptions, by their whole name."""
         self.due_wills = dict.fromkeys(stored.due_wills[:])
         """The keys of the sessions whose will must be appended next, oldest first."""
         self.usage = Usage(stored.usage)
-        self._ranges = stored.offsets
+        self._range_count = stored.offsets
         """How many ranges all backlogs have, with those of filters."""
         self._deadlines: list[tuple[float, bytes]] | None = None
-        """A heap that only the leader builds. An entry may be outdated."""
+        """A heap of offline sessions' `deadline_ms` and keys, some outdated. None until the leader builds it."""
         self._unprepared: list[bytes] = []
         """The keys that `prepare_some` has yet to look at."""
 
     def stored(self) -> mq.SessionsSnapshot:
         """The state for a snapshot."""
         hubs = [one.stored() for one in self.hubs.values()]
-        snapshot = mq.SessionsSnapshot(hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self._ranges)
+        snapshot = mq.SessionsSnapshot(
+            hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self._range_count
+        )
         snapshot.fleets = self.serves_fleets
         for name, ranges in self.filter_backlogs.items():
             snapshot.filter_backlogs.add(filter=name, offsets=ranges.starts, ends=ranges.ends)
@@ -140,7 +154,8 @@ class StoredSessions:
     def prepare_some(self) -> bool:
         """For the leader: decode a few sessions, and note their deadlines. Returns whether all are done."""
         if self._deadlines is None:
-            self._deadlines, self._unprepared = [], list(self.by_key)
+            self._deadlines = []
+            self._unprepared = list(self.by_key)
         for _ in range(min(PREPARED_MAX, len(self._unprepared))):
             session = self.by_key.get(self._unprepared.pop())
             if session is not None and (due_ms := session.deadline_ms) < inf:
@@ -148,7 +163,10 @@ class StoredSessions:
         return not self._unprepared
 
     def take_due(self, now_ms: int, count: int) -> list[bytes]:
-        """For the leader: prepared keys for `Step.due`. Each is returned once, until `forget_deadlines`."""
+        """For the leader: the keys of up to `count` sessions whose will or expiry is due.
+
+        Only sessions that `prepare_some` has seen are found. Each is returned once, until `forget_deadlines`.
+        """
         keys: list[bytes] = []
         while self._deadlines and self._deadlines[0][0] <= now_ms and len(keys) < count:
             due_ms, key = heapq.heappop(self._deadlines)
@@ -157,17 +175,18 @@ class StoredSessions:
         return keys
 
     def forget_deadlines(self) -> None:
+        """Drop the heap of deadlines. `prepare_some` builds it again."""
         self._deadlines = None
         self._unprepared = []
 
     def apply(self, step: mq.Step, end_offset: int) -> None:
-        """`end_offset` is where the log ends after the step's own records."""
+        """Apply a committed step. `end_offset` is where the log ends after the step's own records."""
         self.usage.size_bytes_max = step.size_bytes_max
         self.serves_fleets |= step.fleets
         if step.hub:
             self._apply_calls(step, end_offset)
         for hub_id in step.lost_hubs:
-            self._lose(hub_id, step.now_ms)
+            self._release_lost_hub(hub_id, step.now_ms)
         for ending in step.endings:
             self._end(ending, step.now_ms)
         for key in step.wills_sent:
@@ -176,7 +195,7 @@ class StoredSessions:
                 self._set_will(self.by_key[key], mq.Will())
         for key in (*step.wills_sent, *step.due):
             if (session := self.by_key.get(key)) is not None and not session.hub:
-                self._settle(session, step.now_ms)
+                self._apply_deadline(session, step.now_ms)
         for matches in step.matches:
             if matches.filter:
                 self._add_to_filter(matches, step.log_start)
@@ -188,29 +207,30 @@ class StoredSessions:
     @property
     def _ranges_max(self) -> int:
         """How many ranges a growing backlog may have now."""
-        return RANGES_MAX if self._ranges <= ALL_RANGES_MAX else FEW_RANGES
+        return RANGES_MAX if self._range_count <= ALL_RANGES_MAX else FEW_RANGES
 
     def _add_to_session(self, session: StoredSession, matches: mq.Matches, log_start: int) -> None:
         backlog = session.backlog
         self.by_key.mark_changed(session)
-        self._ranges -= len(backlog.ranges)
+        self._range_count -= len(backlog.ranges)
         if matches.ends:
             backlog.add_ranges(OffsetRanges(matches.offsets[:], matches.ends[:]), self._ranges_max, log_start)
         else:
-            backlog.add_offsets(matches.offsets[:], dense=matches.dense or self._ranges > ALL_OFFSETS_MAX)
-        self._ranges += len(backlog.ranges)
+            backlog.add_offsets(matches.offsets[:], dense=matches.dense or self._range_count > ALL_OFFSETS_MAX)
+        self._range_count += len(backlog.ranges)
 
     def _add_to_filter(self, matches: mq.Matches, log_start: int) -> None:
         ranges = self.filter_backlogs.setdefault(matches.filter, OffsetRanges())
-        self._ranges -= len(ranges)
+        self._range_count -= len(ranges)
         ranges.drop_below(matches.cursor)
         ranges.update(OffsetRanges(matches.offsets[:], matches.ends[:]))
         ranges.coarsen(self._ranges_max, log_start)
-        self._ranges += len(ranges)
+        self._range_count += len(ranges)
         if not ranges:
             del self.filter_backlogs[matches.filter]
 
     def _apply_calls(self, step: mq.Step, end_offset: int) -> None:
+        """Apply a hub's part of a step, unless the step is a repeat or the hub is lost."""
         if step.sequence == 1 and step.hub not in self.hubs:
             self.hubs[step.hub] = HubState(step.hub, step.node_id)
         hub = self.hubs.get(step.hub)
@@ -218,16 +238,16 @@ class StoredSessions:
             return
         for connection, packet_id, checksum in zip_longest(step.receivers, step.received, step.checksums, fillvalue=0):
             if (session := self.session_of(hub, connection)) is not None:
-                self._receive(session, packet_id, checksum)
+                self._note_received(session, packet_id, checksum)
         hub.sequence = step.sequence
         hub.result = mq.StepResult(
-            outcomes=[self._call(hub, call, step.now_ms, end_offset) for call in step.calls],
+            outcomes=[self._apply_call(hub, call, step.now_ms, end_offset) for call in step.calls],
             refused=step.refused,
             refusal=step.refusal if step.HasField("refusal") else None,
             end_offset=end_offset,
         )
 
-    def _call(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
+    def _apply_call(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
         kind = call.WhichOneof("kind")
         session = self.session_of(hub, call.connection)
         if kind == "claim":
@@ -237,16 +257,17 @@ class StoredSessions:
             hub.ended.discard(call.connection)
         if session is None:
             return mq.NOT_OWNER
-        if kind is None:
+        if kind is None:  # the call only asks for the session
             return mq.RESUMED
         self.by_key.mark_changed(session)
         if kind == "change_filters":
             return self._change_filters(session, call.change_filters, end_offset)
         if kind == "progress":
-            self._progress(session, call.progress)
+            self._store_progress(session, call.progress)
             return mq.DONE
+        # What is left is a release.
         if call.release.HasField("progress"):
-            self._progress(session, call.release.progress)
+            self._store_progress(session, call.release.progress)
         if call.release.HasField("expiry_seconds"):
             session.expiry_seconds = call.release.expiry_seconds
         if call.release.drop_will:
@@ -255,16 +276,19 @@ class StoredSessions:
         return mq.DONE
 
     def _claim(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
+        """Make a connection the owner of its client's session, which is created if necessary."""
         claim = call.claim
-        if not self._vacate(claim, now_ms):
+        if not self._free_session(claim, now_ms):
             return mq.BUSY
         session = old = self.by_key.get(claim.key)
+        # Sizes count twice here and below, because a session is also kept encoded.
         added_bytes = 2 * len(claim.will.record) + (0 if old else SESSION_BYTES + 2 * len(claim.key))
         # A session that exists may return to a full cluster, unless it brings a large will.
         if added_bytes >= SESSION_BYTES and not self._has_room(claim.key, added_bytes, count=int(old is None)):
             return mq.FULL
         if session is None:
-            self.by_key.add(session := StoredSession(claim.key, SessionBacklog(end_offset)))
+            session = StoredSession(claim.key, SessionBacklog(end_offset))
+            self.by_key.add(session)
             self.usage.add(claim.key, session.size_bytes, count=1)
         self._set_will(session, claim.will)
         session.hub = hub.hub
@@ -276,17 +300,24 @@ class StoredSessions:
         hub.connections[call.connection] = claim.key
         return mq.DONE if old is None else mq.RESUMED
 
-    def _vacate(self, claim: mq.Claim, now_ms: int) -> bool:
-        """Whether the previous connection is gone and its will is in the log, so that no "offline" follows "online"."""
-        if (session := self.by_key.get(claim.key)) is not None and session.hub:
+    def _free_session(self, claim: mq.Claim, now_ms: int) -> bool:
+        """Evict the session's previous connection, and end the session if the claim must not resume it.
+
+        Returns whether the claim can go ahead: that connection is gone, and no will of it waits to be appended.
+        Otherwise an old "offline" could follow the new connection's "online".
+        """
+        session = self.by_key.get(claim.key)
+        if session is not None and session.hub:
             self._evict(session)
             if not (claim.force or self.hubs[session.hub].lost):
                 return False
             self._release(session, now_ms)
-        if (session := self.by_key.get(claim.key)) is not None:
-            if claim.clean or claim.user_deleted_ms > session.user_deleted_ms:  # that session is a deleted user's
+        session = self.by_key.get(claim.key)  # the release may have removed it
+        if session is not None:
+            is_of_deleted_user = claim.user_deleted_ms > session.user_deleted_ms
+            if claim.clean or is_of_deleted_user:
                 session.expiry_seconds = 0
-            self._settle(session, now_ms)
+            self._apply_deadline(session, now_ms)
         return claim.key not in self.due_wills
 
     def _evict(self, session: StoredSession) -> None:
@@ -297,7 +328,7 @@ class StoredSessions:
             owner.evictions += 1
 
     def _end(self, ending: mq.Ending, now_ms: int) -> None:
-        """The session goes at once, or as soon as its will is in the log."""
+        """End a session if the ending's conditions still hold. One with a will stays until that is in the log."""
         session = self.by_key.get(ending.key)
         if session is None:
             return
@@ -311,7 +342,7 @@ class StoredSessions:
             self.hubs[session.hub].ended.add(session.connection)
             self._release(session, now_ms)
         else:
-            self._settle(session, now_ms)
+            self._apply_deadline(session, now_ms)
 
     def _has_room(self, key: bytes, size_bytes: int, *, count: int) -> bool:
         rule = self.usage.has_room if self.serves_fleets else self.usage.had_room
@@ -338,11 +369,13 @@ class StoredSessions:
         for name in change.removed:
             self._remove_filter(session, name)
         for one in change.added:
-            since = old.since if (old := session.filters.get(one.name)) else end_offset
+            old = session.filters.get(one.name)
+            since = end_offset if old is None else old.since
             if one.name.startswith(SHARE_PREFIX):
                 share = self.shares.setdefault(one.name, Share(since, user))
                 since = share.since
-                share.sessions = share.sessions + (old is None)
+                if old is None:
+                    share.sessions += 1
             added = Filter(one.name, one.options, one.subscription_id, since)
             if one.walk:
                 added = added._replace(walk=one.walk, walk_since=end_offset)
@@ -351,6 +384,7 @@ class StoredSessions:
             session.put_filter(added)
             self._index(session, added)
         self.usage.add(session.key, session.size_bytes - before_bytes)
+        # RESUMED sends the session back, from which the hub learns each shared subscription's `since`.
         return mq.RESUMED if any(one.name in self.shares for one in change.added) else mq.DONE
 
     def _index_all(self, session: StoredSession) -> None:
@@ -370,10 +404,10 @@ class StoredSessions:
                 del self.shares[name]
         self.index.discard(name, session)
 
-    def _progress(self, session: StoredSession, progress: mq.Progress) -> None:
-        self._ranges -= len(session.backlog.ranges)
+    def _store_progress(self, session: StoredSession, progress: mq.Progress) -> None:
+        self._range_count -= len(session.backlog.ranges)
         session.backlog.advance(progress.cursor)
-        self._ranges += len(session.backlog.ranges)
+        self._range_count += len(session.backlog.ranges)
         for packet_id in progress.released:
             if session.received.pop(packet_id, None) is not None:
                 self.usage.add(session.key, -PACKET_ID_BYTES)
@@ -385,7 +419,7 @@ class StoredSessions:
         self.usage.add(session.key, 2 * (len(encoded) - len(session.progress)))
         session.progress = encoded
 
-    def _receive(self, session: StoredSession, packet_id: int, checksum: int) -> None:
+    def _note_received(self, session: StoredSession, packet_id: int, checksum: int) -> None:
         """Note a stored message with QoS 2. It replaces one whose packet id a rebooted client has used again."""
         self.by_key.mark_changed(session)
         if packet_id not in session.received:
@@ -395,10 +429,13 @@ class StoredSessions:
     def _set_will(self, session: StoredSession, will: mq.Will) -> None:
         self.by_key.mark_changed(session)
         self.usage.add(session.key, 2 * (len(will.record) - len(session.will)))
-        session.will, session.will_delay_seconds, session.will_is_due = will.record, will.delay_seconds, False
+        session.will = will.record
+        session.will_delay_seconds = will.delay_seconds
+        session.will_is_due = False
         session.will_groups = tuple(will.groups[:])
 
-    def _lose(self, hub_id: int, now_ms: int) -> None:
+    def _release_lost_hub(self, hub_id: int, now_ms: int) -> None:
+        """Mark a hub as lost, and release some of its sessions. Later steps release the rest."""
         if (hub := self.hubs.get(hub_id)) is not None:
             hub.lost = True
             for connection in heapq.nsmallest(RELEASES_MAX, hub.connections):
@@ -407,13 +444,14 @@ class StoredSessions:
                 del self.hubs[hub_id]
 
     def _release(self, session: StoredSession, now_ms: int) -> None:
+        """Take a session offline."""
         del self.hubs[session.hub].connections[session.connection]
         session.hub = 0
         session.connection = 0
         session.left_ms = now_ms
-        self._settle(session, now_ms)
+        self._apply_deadline(session, now_ms)
 
-    def _settle(self, session: StoredSession, now_ms: int) -> None:
+    def _apply_deadline(self, session: StoredSession, now_ms: int) -> None:
         """Make an offline session's will due, end the session, or note when to look again."""
         self.by_key.mark_changed(session)
         if session.deadline_ms <= now_ms and session.will:
@@ -422,13 +460,13 @@ class StoredSessions:
         elif session.deadline_ms <= now_ms:
             self._remove(session)
         elif self._deadlines is not None and len(self._deadlines) > 2 * len(self.by_key) + 64:
-            self.forget_deadlines()
+            self.forget_deadlines()  # most entries are outdated, so rebuild the heap
         elif self._deadlines is not None and session.deadline_ms < inf:
             heapq.heappush(self._deadlines, (session.deadline_ms, session.key))
 
     def _remove(self, session: StoredSession) -> None:
         self.usage.add(session.key, -session.size_bytes, count=-1)
-        self._ranges -= len(session.backlog.ranges)
+        self._range_count -= len(session.backlog.ranges)
         for name in list(session.filters):
             self._remove_filter(session, name)
         self.by_key.remove(session.key)

@@ -1,4 +1,8 @@
-"""All sessions, kept so that neither a snapshot nor a restore has to convert many of them at once."""
+"""The table of all MQTT sessions, which keeps each one encoded as well.
+
+Converting 100,000 sessions at once would block the event loop for seconds. So a snapshot encodes only the sessions that
+changed last, and a restored session is decoded only when it is first used.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,17 @@ CHANGED_MAX: Final = 2048
 
 
 class SessionTable(Mapping[bytes, StoredSession]):
-    """A restored session is decoded at its first use, and then passed to `on_decoded`."""
+    """Sessions by key. Whoever changes a session must call `mark_changed`."""
 
     def __init__(self, stored: mq.SessionsSnapshot, on_decoded: Callable[[StoredSession], None]) -> None:
         self._encoded: dict[bytes, bytes] = dict(zip(stored.keys[:], stored.sessions[:], strict=True))
-        """Outdated for those in `_changed`."""
+        """Every session. The value is outdated, or empty, while the session is in `_changed`."""
         self._decoded: dict[bytes, StoredSession] = {}
+        """The sessions that were used or added since the snapshot was loaded."""
         self._changed = OrderedDict[bytes, StoredSession]()
+        """The sessions that must be encoded again, in the order of their first change."""
         self._on_decoded = on_decoded
+        """Called once for each session of the snapshot, when it is decoded."""
 
     def __len__(self) -> int:
         return len(self._encoded)
@@ -51,12 +58,13 @@ class SessionTable(Mapping[bytes, StoredSession]):
         self._changed[session.key] = session
 
     def encode_changes(self, left: int = CHANGED_MAX) -> None:
-        """Encode changed sessions until only so many are left. Call it between steps."""
+        """Encode changed sessions until at most `left` remain. Call it only while no session is half changed."""
         while len(self._changed) > left:
             key, session = self._changed.popitem(last=False)  # a recent one is likely to change again
             self._encoded[key] = session.encode()
 
     def store(self, snapshot: mq.SessionsSnapshot) -> None:
+        """Write all sessions into `snapshot`."""
         self.encode_changes(left=0)
         snapshot.keys.extend(list(self._encoded))
         snapshot.sessions.extend(list(self._encoded.values()))

@@ -1,4 +1,4 @@
-"""How much of the capacity for sessions each user takes, so that no single one can lock out the others."""
+"""Counts each user's MQTT sessions and their memory, and limits them so that no user can lock out the others."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from quorumlog.node.mqtt.reserve import USER_SHARE_MAX, UserShare, leaves_reserv
 from quorumlog.proto import mqtt_pb2 as mq
 
 SESSIONS_MAX: Final = 100_000
+
+# The older rules, which apply below the feature level MQTT_FLEETS.
 OPEN_PERCENT: Final = 90
+"""Any user may fill a limit up to here."""
 SMALL_PERCENT: Final = 1
-"""Below the feature level MQTT_FLEETS: what lies beyond OPEN_PERCENT of a limit is only for users who take at most
-this much of it.
-"""
+"""A user who holds at most this much of a limit may also use the rest."""
 USER_SHARES_MAX: Final = 48
-"""Below that level: the shared subscriptions that one user can begin, of the topic's 64."""
+"""How many shared subscriptions one user can begin, of the topic's 64."""
 
 
 def user_of(key: bytes) -> bytes:
@@ -42,18 +43,18 @@ class Usage:
         self.count = sum(self._counts.values())
         self.size_bytes = sum(self._sizes.values())
         self.size_bytes_max = 0
-        """The limit for `size_bytes`, as the latest step has set it."""
+        """The limit for `size_bytes`. The leader sets it in each log entry, so that all replicas use the same."""
 
     @property
     def fullness(self) -> float:
-        """1 at the limit."""
+        """The used fraction of the limit on sessions, or of the limit on their memory if that is higher."""
         return self._share_of(self.count, self.size_bytes)
 
     def _share_of(self, count: int, size_bytes: int) -> float:
         return max(count / SESSIONS_MAX, size_bytes / self.size_bytes_max if self.size_bytes_max else 0)
 
     def largest_users(self, count: int) -> list[UserShare]:
-        """Those who take most of either limit, the largest first."""
+        """The `count` users who take most of either limit, the largest first."""
         counts = self._counts
         sizes = self._sizes
         users = nlargest(count, counts, key=counts.__getitem__) + nlargest(count, sizes, key=sizes.__getitem__)
@@ -61,7 +62,7 @@ class Usage:
         return nlargest(count, shares, key=lambda one: one.share)
 
     def add(self, key: bytes, size_bytes: int, count: int = 0) -> None:
-        """Both may be negative."""
+        """Add memory and `count` sessions to the user of the session `key`. Negative amounts subtract."""
         user = user_of(key)
         self.count += count
         self.size_bytes += size_bytes
@@ -71,18 +72,24 @@ class Usage:
             del self._counts[user], self._sizes[user]
 
     def has_own_limit(self, user: bytes) -> bool:
-        """The clients without a login count as one user, but may take everything while nobody else has a session."""
-        return bool(user) or len(self._counts) > (user in self._counts)
+        """Whether the user must leave a reserve for others.
+
+        The clients without a login count as one user, but may take everything while nobody else has a session.
+        """
+        if user:
+            return True
+        other_users = len(self._counts) - (1 if user in self._counts else 0)
+        return other_users > 0
 
     def has_room(self, key: bytes, size_bytes: int, count: int) -> bool:
-        """Whether a session's user may add so much."""
+        """Whether the user of the session `key` may add `size_bytes` of memory and `count` sessions."""
         user = user_of(key)
         is_limited = self.has_own_limit(user)
         own_count = self._counts.get(user, 0) + count if is_limited else 0
         own_bytes = self._sizes.get(user, 0) + size_bytes if is_limited else 0
         total_bytes = self.size_bytes + size_bytes
         if total_bytes > self.size_bytes_max and self._sizes:
-            # Packet ids and progress are never refused. What one user has gained that way is not held against others.
+            # Packet ids and progress are never refused, so a user can outgrow its share. Others must not pay for that.
             largest_bytes = max(self._sizes.values())
             if largest_bytes != self._sizes.get(user):
                 total_bytes -= max(0, largest_bytes - int(USER_SHARE_MAX * self.size_bytes_max))
@@ -106,4 +113,6 @@ class Usage:
 
 
 def _fits(total: int, own: int, limit: int) -> bool:
-    return 100 * total <= limit * (100 if 100 * own <= SMALL_PERCENT * limit else OPEN_PERCENT)
+    is_small_user = 100 * own <= SMALL_PERCENT * limit
+    usable_percent = 100 if is_small_user else OPEN_PERCENT
+    return 100 * total <= limit * usable_percent

@@ -1,7 +1,8 @@
-"""A *walk* sends the retained messages of a new subscription. A persistent session stores how far its walks have come.
+"""Lets a client that reconnects go on receiving the retained messages of its new subscriptions.
 
-Walks are numbered and run one after another, each in the order of its topics' levels. So one number and one topic say
-what is left of all of them, on any node.
+Sending the retained messages that match one subscription is a *walk*. A session's walks are numbered and run one after
+another, each in the order of its topics. So a persistent session stores only one number and one topic, and any node can
+tell from them what is left.
 """
 
 from __future__ import annotations
@@ -19,36 +20,37 @@ WALK_BYTES: Final = 100
 
 
 class WalkMark(NamedTuple):
-    """How far a session's walks have come. Those with a lower number have ended."""
+    """How far a session's walks have come."""
 
     number: int
+    """The last walk that has begun. All walks with a lower number have ended."""
     topic: bytes
-    """The last one that this walk has sent; empty if it has ended too."""
+    """The last topic that this walk has sent; empty if the walk has ended."""
 
 
 @dataclass(slots=True, eq=False)
 class Walk:
-    """The retained messages for a filter, or a single one that an earlier connection has left unacknowledged."""
+    """A pending job: send the retained messages of a filter, or resend one that was left unacknowledged."""
 
     subscription: Filter
     """Its `walk` is this walk's number, or 0 if the session does not store the walk."""
     since: int
-    """The walk's place among the messages of the log. Retained ones from this offset on come from the log instead."""
+    """The log offset at which the walk takes its turn. It skips newer messages, which the client gets from the log."""
     after: bytes = b""
     """The last topic that an earlier connection has sent, if any."""
     is_resumed: bool = False
     """Whether an earlier connection has subscribed."""
     resend: mq.SentRetained | None = None
-    """The single message."""
+    """Set if the job is only to resend this message."""
     messages: Iterator[Kept | None] | None = None
-    """What is left; None until the walk begins."""
+    """The messages still to look at; None until the walk begins."""
 
 
 def unfinished_walks(session: mq.Session, stored: mq.Progress) -> list[Walk]:
-    """What a resumed session still has to send, in order. `since` never falls from one to the next."""
+    """The walks that a resumed session still has to do, in order. Their `since` never decreases."""
     resends = sorted(stored.retained, key=lambda one: one.since)
-    walks = [Walk(Filter(one.topic, one.qos, one.subscription_id, 0), one.since, resend=one) for one in resends]
-    # The log will not bring what is below this offset, so the walks must.
+    walks = [Walk(Filter(one.topic, one.qos, one.subscription_id, since=0), one.since, resend=one) for one in resends]
+    # The client is past this offset in the log, so retained messages below it can only come from a walk.
     passed = max([session.cursor, *stored.done_bounds[-1:], *(one.since for one in resends)])
     for one in sorted(session.filters, key=lambda one: one.walk):
         is_begun = one.walk == stored.walk and bool(stored.walk_topic)

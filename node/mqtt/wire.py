@@ -91,7 +91,7 @@ class Property(IntEnum):
 
 
 Properties = dict[int, Any]
-"""Numbers and bytes by id. USER has a list of pairs."""
+"""A packet's properties by id: numbers or bytes. The value of USER is a list of (name, value) pairs."""
 
 _P: Final = Property
 _FLAGS: Final = (_P.PAYLOAD_FORMAT, _P.REQUEST_PROBLEM_INFORMATION, _P.REQUEST_RESPONSE_INFORMATION)
@@ -100,29 +100,31 @@ _SIZES: Final[dict[int, int]] = {
     **dict.fromkeys((_P.RECEIVE_MAXIMUM, _P.TOPIC_ALIAS_MAXIMUM, _P.TOPIC_ALIAS), 2),
     **dict.fromkeys((_P.MESSAGE_EXPIRY, _P.SESSION_EXPIRY, _P.WILL_DELAY, _P.MAXIMUM_PACKET_SIZE), 4),
 }
+"""The length in bytes of each property that is an integer of fixed size."""
 _NEVER_ZERO: Final = (_P.SUBSCRIPTION_ID, _P.RECEIVE_MAXIMUM, _P.MAXIMUM_PACKET_SIZE)
 
 
 def varint(number: int) -> bytes:
+    """Encode MQTT's Variable Byte Integer: seven bits to a byte, with the top bit set if more bytes follow."""
     if number < 128:
         return bytes((number,))
     return bytes((number & 127 | 128,)) + varint(number >> 7)
 
 
 def sized(data: bytes) -> bytes:
-    """A string or binary data, after its length."""
+    """Encode a string or binary data: two bytes of length, and then the data."""
     return len(data).to_bytes(2) + data
 
 
 def encode_property(name: Property, value: int | bytes) -> bytes:
-    """Any but USER."""
+    """Encode any property except USER."""
     if isinstance(value, bytes):
         return bytes((name,)) + sized(value)
     return bytes((name,)) + (value.to_bytes(_SIZES[name]) if name in _SIZES else varint(value))
 
 
 def read_varint(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
-    """The number and the position after it; None if the data ends first. Raises MqttError."""
+    """Decode a `varint` at `start`. Returns it and the position after it; None if it is cut off. Raises MqttError."""
     if start < len(data) and data[start] < 128:
         return data[start], start + 1
     number = 0
@@ -138,56 +140,63 @@ def read_varint(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
 class PacketReader:
     """Reads the body of one packet. Each method raises MqttError."""
 
-    __slots__ = ("_at", "_data")
+    __slots__ = ("_data", "_position")
 
     def __init__(self, data: bytes) -> None:
         self._data = data
-        self._at = 0
+        self._position = 0
 
     @property
     def left_bytes(self) -> int:
-        return len(self._data) - self._at
+        return len(self._data) - self._position
 
     def take(self, size_bytes: int) -> bytes:
-        start, self._at = self._at, self._at + size_bytes
-        if self._at > len(self._data):
+        start = self._position
+        self._position += size_bytes
+        if self._position > len(self._data):
             raise malformed("the packet ends in the middle of a field")
-        return self._data[start : self._at]
+        return self._data[start : self._position]
 
     def number(self, size_bytes: int) -> int:
         return int.from_bytes(self.take(size_bytes))
 
     def packet_id(self) -> int:
-        if not (packet_id := self.number(2)):
+        packet_id = self.number(2)
+        if not packet_id:
             raise protocol_error("a packet id is 0")
         return packet_id
 
     def varint(self) -> int:
-        if (found := read_varint(self._data, self._at)) is None:
+        found = read_varint(self._data, self._position)
+        if found is None:
             raise malformed("the packet ends in the middle of a length")
-        number, self._at = found
+        number, self._position = found
         return number
 
     def binary(self) -> bytes:
         return self.take(self.number(2))
 
     def text(self) -> bytes:
-        if not is_text(data := self.binary()):
+        data = self.binary()
+        if not is_text(data):
             raise malformed(f"the string {data[:40]!r} is not UTF-8, or has a control character")
         return data
 
     def end(self) -> None:
+        """Check that the whole body was read."""
         if self.left_bytes:
             raise malformed(f"the packet has {self.left_bytes} bytes after its last field")
 
     def properties(self, allowed: Container[int]) -> Properties:
-        """USER is always allowed."""
+        """Read a block of properties, and refuse those that are not `allowed`. USER is always allowed."""
         found: Properties = {}
-        if not (size_bytes := self.varint()):
+        size_bytes = self.varint()
+        if not size_bytes:
             return found
         inner = PacketReader(self.take(size_bytes))
         while inner.left_bytes:
-            if (name := inner.number(1)) == _P.USER:
+            name = inner.number(1)
+            if name == _P.USER:
                 found.setdefault(name, []).append((inner.text(), inner.text()))
                 if len(found[name]) > USER_PROPERTIES_MAX:
                     raise MqttError(Reason.QUOTA_EXCEEDED, f"a packet has over {USER_PROPERTIES_MAX} user properties")

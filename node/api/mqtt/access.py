@@ -1,4 +1,4 @@
-"""Checks an MQTT client's login and its topics, by the ACLs as they are now."""
+"""Decides which MQTT topics a client may publish and subscribe to, by the current ACLs, and reports refusals."""
 
 from __future__ import annotations
 
@@ -27,15 +27,19 @@ _REASONS: Final = {
     pb.LIMIT_EXCEEDED: Reason.QUOTA_EXCEEDED,
     pb.THROTTLED: Reason.SERVER_BUSY,
 }
+"""The MQTT reason code for each of the cluster's error codes."""
 _RESERVED: Final = (b"$SYS/", SHARE_PREFIX)
 _EMQX_HINTS: Final = {
     b"$queue": "it is an ordinary topic here; for a shared subscription, use $share/GROUP/FILTER",
     b"$delayed": "it is an ordinary topic here, whose messages are delivered at once",
 }
+"""Prefixes that are special in the broker EMQX, but not here. A client that uses one gets a hint in the log."""
 _ROUTINE: Final = (Reason.SERVER_SHUTTING_DOWN, Reason.KEEP_ALIVE_TIMEOUT, Reason.ADMINISTRATIVE_ACTION)
+"""Reasons for closing a connection that are not counted as refusals."""
 
 
 def from_error(error: pb.Error) -> MqttError:
+    """Translate an error of the cluster for an MQTT client."""
     return MqttError(_REASONS.get(error.code, Reason.SERVER_UNAVAILABLE), explain(error))
 
 
@@ -53,31 +57,33 @@ def _log_emqx_prefix(name: bytes) -> None:
 
 
 class TopicAccess:
-    """`refresh` must be called at first, and after each change of users or ACLs."""
+    """One client's permissions. Call `refresh` before their first use, and after each change of users or ACLs."""
 
     __slots__ = ("_api", "_client_id", "_context", "read", "write")
 
     def __init__(self, api: ClientApi, context: RequestContext, client_id: str) -> None:
-        self.read = self.write = NONE
+        self.read = NONE
+        """The topics that the client may receive."""
+        self.write = NONE
+        """The topics that it may publish to."""
         self._client_id = client_id
         self._api = api
         self._context = context
 
     def refresh(self) -> None:
-        """Raises RequestRejected if the login has ended."""
+        """Compute the permissions again. Raises RequestRejected if the login has ended."""
         access = self._api.access
         context = self._context
         access.check(context, OPERATION)
         if not access.enabled or context.login == RECOVERY_LOGIN:
             self.read = self.write = ALL
         else:
-            self.read = rights_of(access.state.policy, context.principal or "", "read", MQTT_MESSAGES, self._client_id)
-            self.write = rights_of(
-                access.state.policy, context.principal or "", "write", MQTT_MESSAGES, self._client_id
-            )
+            principal = context.principal or ""
+            self.read = rights_of(access.state.policy, principal, "read", MQTT_MESSAGES, self._client_id)
+            self.write = rights_of(access.state.policy, principal, "write", MQTT_MESSAGES, self._client_id)
 
     def groups(self) -> list[str]:
-        """Those of the client's token that have ACLs."""
+        """The groups in the client's token that some ACL names. Empty for other kinds of login."""
         principal = self._context.principal
         policy = self._api.access.state.policy
         if not isinstance(principal, TokenPrincipal):
@@ -85,10 +91,15 @@ class TopicAccess:
         return sorted(one for one in principal.groups if policy.mentions(group_principal(principal, one)))
 
     def drops(self, topic: bytes) -> bool:
-        """Whether a message is acknowledged but not stored: a bridge's state, from a user who may not write it."""
+        """Whether to acknowledge a message without storing it.
+
+        That is done for a mosquitto bridge's state message that its user may not write: a refusal would stop the
+        bridge.
+        """
         return is_bridge_state(topic) and not self.write.allow(topic)
 
     def refuse_publish(self, topic: bytes) -> MqttError | None:
+        """The error if the client may not publish to this topic; otherwise None."""
         if topic.startswith(b"$"):
             if topic.startswith(_RESERVED) and not is_bridge_state(topic):
                 return MqttError(Reason.NOT_AUTHORIZED, "topics under $SYS/ and $share/ are reserved: choose another")
@@ -96,13 +107,18 @@ class TopicAccess:
         return None if self.write.allow(topic) else self._denial("mqtt_publish", "write", topic)
 
     def refuse_subscribe(self, name: bytes) -> MqttError | None:
-        """A member of a shared subscription must be allowed all of it, or it would take messages that it cannot get."""
+        """The error if the client may not subscribe to this filter; otherwise None.
+
+        For a shared subscription it must be allowed every matching topic, or it would take messages from the other
+        members that it may not receive.
+        """
         _log_emqx_prefix(name)
         shared = shared_filter(name)
         allowed = self.read.allow(name) if shared is None else self.read.allow_whole(shared)
         return None if allowed else self._denial("mqtt_subscribe", "read", shared or name)
 
     def _denial(self, operation: str, needs: str, name: bytes) -> MqttError:
+        """Audit a denial, and make an error that says which ACL to add or remove. `needs` is "read" or "write"."""
         access = self._api.access
         principal = self._context.principal or ""
         policy = access.state.policy
@@ -112,8 +128,8 @@ class TopicAccess:
         )
         denies = policy.denies(principal, needs, "topic", MQTT_MESSAGES) + [
             acl
-            for acl, its in mqtt_acls(policy, principal, needs, self._client_id)
-            if acl.deny and (acl.name == WILDCARD or overlap(its, name))
+            for acl, acl_filter in mqtt_acls(policy, principal, needs, self._client_id)
+            if acl.deny and (acl.name == WILDCARD or overlap(acl_filter, name))
         ]
         denial = pb.Denial(
             principal=principal, operation=needs, resource=shown, remove=map(acl_to_wire, sorted(denies))

@@ -1,4 +1,7 @@
-"""The calls of proto/mqtt_admin.proto. They follow the rules of `ClientApi`, and work on any node."""
+"""The API behind `quorumlog mqtt`: lists and ends sessions, and lists and clears retained messages.
+
+The calls are defined in proto/mqtt_admin.proto. They work on any node, and are admitted like those of `ClientApi`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,9 @@ from quorumlog.proto.relay_pb2 import Request
 
 
 class MqttAdminApi:
-    """Sessions are with the keeper. Retained messages come from this node's hub, which is started if necessary."""
+    """Passes calls on sessions to the leader of `mqtt`. Retained messages come from this node's own copy of them, which
+    is loaded if necessary.
+    """
 
     def __init__(self, api: ClientApi) -> None:
         self._api = api
@@ -101,7 +106,7 @@ class MqttAdminApi:
 
 
 async def _topic_with_sessions(broker: Broker) -> Topic | None:
-    """None if the cluster has no sessions: before its first client, and as a mirror. Raises Refused."""
+    """The topic `mqtt`; None if it holds no sessions, as before the first client or in a mirror. Raises Refused."""
     await broker.context.metadata.current()
     check(broker.catalogue.require(FeatureLevel.MQTT_FLEETS, "listing or ending MQTT sessions"))
     topic = broker.catalogue.topics.get(MQTT_MESSAGES)
@@ -114,7 +119,8 @@ async def _has_retained(broker: Broker) -> bool:
     topic = broker.catalogue.topics.get(MQTT_MESSAGES)
     if topic is None or not is_marked(topic):
         return False
-    if (refusal := refuse_use(topic)) is not None:  # that lasts too long to retry
+    refusal = refuse_use(topic)
+    if refusal is not None:  # a restore or a mirror lasts long, so use an error code that clients do not retry
         raise Refused(make_error(pb.INVALID_REQUEST, refusal.message, hint=refusal.hint or None))
     return True
 

@@ -1,4 +1,4 @@
-"""What the parts of one MQTT connection share."""
+"""The state of one MQTT connection that its `MqttSession`, `MqttPublisher` and `Deliverer` all use."""
 
 from __future__ import annotations
 
@@ -17,24 +17,29 @@ from quorumlog.node.mqtt.wire import MqttError
 
 @dataclass(slots=True, eq=False)
 class MqttClientState:
-    """`wake` asks the listener for a turn. It must not call back."""
+    """One client that has logged in."""
 
     api: ClientApi
     context: RequestContext
     hub: Hub
+    """This node's side of MQTT, which all its clients share."""
     number: int
+    """Identifies the connection within its hub."""
     client_id: bytes
     key: bytes
-    """The session's. It includes the user, so that nobody can take another user's session."""
+    """The session's key: user and client id. With the user in it, nobody can take another user's session."""
     is_persistent: bool
+    """Whether the session outlasts the connection."""
     encoder: Encoder
     access: TopicAccess
     wake: Callable[[], None]
+    """Asks the listener to serve this connection soon. It only schedules that, and runs nothing at once."""
     output: list[bytes] = field(default_factory=list)
+    """Encoded packets that the listener has yet to write."""
     resumes_exactly: bool = False
     """Whether its session is persistent, and may store what needs the feature level MQTT_EXACT_RESUME."""
     error: MqttError | None = None
-    """Why the connection must end."""
+    """Why the connection must end; None while it may go on."""
 
     @property
     def serves_fleets(self) -> bool:
@@ -43,10 +48,11 @@ class MqttClientState:
 
     @property
     def owner(self) -> bytes:
-        """Whose share its retained messages take. Empty without a login, or if that cannot be stored yet."""
+        """The user whose limit its retained messages count against. Empty without a login, or below MQTT_FLEETS."""
         return user_of(self.key) if self.serves_fleets else b""
 
     def end(self, error: MqttError) -> None:
+        """Have the listener close the connection. Only the first error is kept."""
         self.error = self.error or error
         self.wake()
 

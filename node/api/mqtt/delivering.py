@@ -1,4 +1,7 @@
-"""Sends a client what it is owed, within its window, its quota and the node's memory, and stores its progress."""
+"""Sends messages to one MQTT client, handles its acknowledgements, and saves its progress in its session.
+
+Sending is limited by the client's window, its user's quota and the node's memory.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +22,25 @@ from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.quotas import FETCH_BYTES
 
+# The most that one call of `send` delivers, so that other connections get their turn.
 TURN_BYTES: Final = 64 << 10
 TURN_MESSAGES: Final = 256
 HELD_BYTES_MAX: Final = 256 << 10
-"""Packets that wait until their ids are stored."""
+"""Sending pauses while this much output waits for the session to store packet ids."""
 OWED_POOL_SHARE: Final = 1 / 4
-"""With more of the client pool in undelivered messages, a client that cannot take its own now reads them later,
-and no client's window grows beyond NARROW_WINDOW.
+"""The node is short of memory if undelivered messages take more than this fraction of its pool for clients. Slow
+clients then drop their queued messages, to read them from the log later, and windows shrink to NARROW_WINDOW.
 """
 _DUP: Final = 8
+"""The flag of a PUBLISH that may be a repeat."""
 
 
 class Deliverer:
-    """For QoS 2, a persistent session stores each step before the client learns of it."""
+    """The outgoing half of a connection.
+
+    With QoS 2 and a persistent session, each PUBLISH and PUBREL is held back until the session has stored its packet
+    id. So the client's next connection, on any node, can continue the exchange.
+    """
 
     def __init__(self, client: MqttClientState, window: int, progress: mq.Progress) -> None:
         is_level_12 = client.is_persistent and not client.resumes_exactly
@@ -42,24 +51,27 @@ class Deliverer:
         self._client = client
         self._replies = OrderedReplies(client.output)
         self._unsaved: list[PendingReply] | None = None
-        """What waits for the next report of progress; None while none is queued."""
+        """The packets that wait for the next report of progress to be stored; None while no report is queued."""
         self._released: list[int] = []
         """Packet ids of the client's own messages, which the next report tells the session to forget."""
         self._last_progress: mq.Progress | None = None
         """Set by `close`, for a report that is still queued."""
         self._counted_bytes = 0
-        """What the connection's reservation holds for deliveries."""
+        """How much memory the connection's reservation holds for deliveries."""
         for packet_id in self.flights.releasing:
             self._replies.send(client.encoder.ack(PUBREL, packet_id))
 
     def send(self, *, writable: bool) -> bool:
-        """Add to the client's output. Returns whether it waits for memory or its quota, which must be polled."""
+        """Add deliveries to the client's output, if its socket is `writable`.
+
+        Returns whether it waits for memory or quota. Nothing wakes the connection for those, so the caller must poll.
+        """
         client = self._client
         flights = self.flights
         limiter = limiter_of(client.api, client.context.principal)
         over_quota = limiter is not None and limiter.debt_seconds(FETCH_BYTES) > 0
-        polls = over_quota or not client.context.reservation.has_room
-        if writable and not polls:
+        must_poll = over_quota or not client.context.reservation.has_room
+        if writable and not must_poll:
             walk_mark = self.subscriber.walk_mark
             flights.is_narrowed = self._is_short_of_memory()
             sent_bytes = self._send_some()
@@ -67,13 +79,15 @@ class Deliverer:
                 self._note_progress()
             if limiter is not None:
                 limiter.charge(FETCH_BYTES, sent_bytes)
-        for packet_id in flights.give_up_below(self.subscriber.next_offset) if flights.inherited else ():
-            self._send_after_save(client.encoder.ack(PUBREL, packet_id))
+        if flights.inherited:
+            for packet_id in flights.give_up_below(self.subscriber.next_offset):
+                self._send_after_save(client.encoder.ack(PUBREL, packet_id))
         self._replies.flush()
         self._count_memory()
-        return polls
+        return must_poll
 
     def _send_some(self) -> int:
+        """Deliver for one turn: the client's own messages first, then shared ones. Returns the bytes sent."""
         subscriber = self.subscriber
         flights = self.flights
         sent_bytes = 0
@@ -82,7 +96,8 @@ class Deliverer:
             if self._replies.size_bytes >= HELD_BYTES_MAX or not (flights.room or subscriber.owed_bytes):
                 return sent_bytes
             if (delivery := subscriber.peek()) is not None:
-                delivery.qos = 2 if flights.was_begun(delivery.offset) else delivery.qos
+                if flights.was_begun(delivery.offset):
+                    delivery.qos = 2
                 packet_id = flights.free_id(delivery) if delivery.qos else 0
                 if delivery.qos and not packet_id:
                     return sent_bytes
@@ -91,20 +106,23 @@ class Deliverer:
                 packet_id = flights.free_id(delivery) if delivery.qos else 0
             else:
                 return sent_bytes
-            if (sent_bytes := sent_bytes + self._deliver(delivery, packet_id, now_ms)) >= TURN_BYTES:
+            sent_bytes += self._deliver(delivery, packet_id, now_ms)
+            if sent_bytes >= TURN_BYTES:
                 break
-        self._client.wake()
+        self._client.wake()  # the turn is used up, and there may be more
         return sent_bytes
 
     def _next_shared(self) -> MqttDelivery | None:
-        for name, member in self.members.items() if self.flights.room else ():
+        if not self.flights.room:
+            return None
+        for name, member in self.members.items():
             if (delivery := member.take()) is not None:
                 self.members[name] = self.members.pop(name)  # the others come first next time
                 return delivery
         return None
 
     def _deliver(self, delivery: MqttDelivery, packet_id: int, now_ms: int) -> int:
-        """Returns the bytes that it has sent."""
+        """Send one message, or skip it if it is expired, forbidden or too large. Returns the bytes sent."""
         client = self._client
         message = delivery.message
         packet = b""
@@ -112,7 +130,9 @@ class Deliverer:
             client.hub.context.drops[Drop.EXPIRED] += 1
         elif client.access.read.allow(message.topic):
             encoder = client.encoder
-            flags = _DUP * (delivery.may_repeat and delivery.qos > 0) | delivery.qos << 1 | delivery.retain
+            flags = delivery.qos << 1 | delivery.retain
+            if delivery.may_repeat and delivery.qos:
+                flags |= _DUP
             properties = message.properties(now_ms, delivery.subscription_ids) if encoder.version == V5 else b""
             packet = encoder.publish(flags, message.topic, packet_id, properties, message.payload)
             if len(packet) > encoder.packet_bytes_max:
@@ -125,8 +145,12 @@ class Deliverer:
         else:
             self._note_progress()
         if packet:
-            client.hub.context.delivered[MQTT_MESSAGES] += delivery.on_done is None  # a queue counts its own
-            (self._send_after_save if delivery.qos == 2 else self._replies.send)(packet)
+            is_shared = delivery.on_done is not None  # then its queue has counted it
+            client.hub.context.delivered[MQTT_MESSAGES] += 0 if is_shared else 1
+            if delivery.qos == 2:
+                self._send_after_save(packet)
+            else:
+                self._replies.send(packet)
         return len(packet)
 
     def _is_short_of_memory(self) -> bool:
@@ -134,12 +158,14 @@ class Deliverer:
         return pool.undelivered_bytes > OWED_POOL_SHARE * pool.size_bytes_max
 
     def _count_memory(self) -> None:
+        """Bring the connection's reservation up to date with what its deliveries take."""
         subscriber = self.subscriber
         memory = self._client.context.reservation
         if subscriber.owed_bytes and self._is_short_of_memory():
             subscriber.shed()
         waiting_bytes = subscriber.owed_bytes + WALK_BYTES * subscriber.walks + self._replies.size_bytes
-        if added_bytes := waiting_bytes + self.flights.size_bytes - self._counted_bytes:
+        added_bytes = waiting_bytes + self.flights.size_bytes - self._counted_bytes
+        if added_bytes:
             self._counted_bytes += added_bytes
             memory.hold(added_bytes)
             memory.mark_undelivered(added_bytes)
@@ -165,6 +191,7 @@ class Deliverer:
         self._note_progress()
 
     def _note_progress(self) -> None:
+        """Have the progress saved at the hub's next periodic report."""
         if self._client.is_persistent:
             self._client.hub.progress_callbacks[self._save] = None
 
@@ -175,12 +202,12 @@ class Deliverer:
             self._replies.send(packet)
 
     def save_release(self, reply: PendingReply, packet_id: int) -> None:
-        """See `MqttPublisher`."""
+        """Make the session forget the id of one of the client's own messages with QoS 2, and then send `reply`."""
         self._released.append(packet_id)
         self._save(reply)
 
     def _save(self, reply: PendingReply | None = None) -> None:
-        """One report covers all that happens until it is sent."""
+        """Queue a report of progress, unless one is queued already. `reply` is sent once the report is stored."""
         client = self._client
 
         def make() -> mq.Call:

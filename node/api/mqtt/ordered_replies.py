@@ -20,8 +20,10 @@ class OrderedReplies:
 
     def __init__(self, output: list[bytes]) -> None:
         self.size_bytes = 0
+        """The size of the packets that wait."""
         self._output = output
         self._pending: list[tuple[PendingReply, int]] = []
+        """The packets that wait, each with the size that was counted for it. The packet itself may be replaced."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -34,6 +36,7 @@ class OrderedReplies:
             self._output.append(packet)
 
     def hold(self, packet: bytes) -> PendingReply:
+        """Queue a packet that must wait. Set the result's `is_ready`, and then call `flush`, to send it."""
         reply = PendingReply(packet)
         self._pending.append((reply, len(packet)))
         self.size_bytes += len(packet)

@@ -14,14 +14,16 @@ from quorumlog.node.mqtt.wire import V5, MqttError, Property, Reason, protocol_e
 from quorumlog.node.util.drops import Drop
 
 RECEIVE_MAX: Final = 256
-"""Unanswered messages of one client. At this many, or at PENDING_BYTES_MAX, the node stops reading."""
+"""The Receive Maximum that clients are told. With more unanswered messages, the node stops reading from one."""
 PENDING_BYTES_MAX: Final = 2 << 20
+"""It also stops reading once a client's messages that are not stored yet take this much."""
 UNRELEASED_MAX: Final = 8192
-"""Messages with QoS 2 that await PUBREL. It is generous, because MQTT 3.1.1 cannot be told a limit."""
+"""The most messages with QoS 2 that may await PUBREL. It is generous, because MQTT 3.1.1 cannot be told a limit."""
 ALIASES_MAX: Final = 16
 WRITE_BYTES: Final = 1 << 10
 """The memory of a waiting message, besides two copies of its record."""
 _IN_PUBACK: Final = (Reason.NOT_AUTHORIZED, Reason.QUOTA_EXCEEDED, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
+"""The reasons that a PUBACK or PUBREC of MQTT 5 can carry. Any other error closes the connection."""
 
 
 class _Unanswered(NamedTuple):
@@ -34,7 +36,10 @@ class _Unanswered(NamedTuple):
 
 
 class MqttPublisher:
-    """`save(reply, packet_id)` makes a packet ready once the session has forgotten that id."""
+    """The incoming half of a connection.
+
+    `save(reply, packet_id)` must make the stored session forget that packet id, and then mark `reply` as ready.
+    """
 
     def __init__(
         self, client: MqttClientState, received: dict[int, int], save: Callable[[PendingReply, int], None]
@@ -59,7 +64,7 @@ class MqttPublisher:
         return max(len(self._writes), len(self.replies)) > RECEIVE_MAX or self._pending_bytes >= PENDING_BYTES_MAX
 
     def publish(self, publish: Publish) -> None:
-        """Raises MqttError."""
+        """Handle PUBLISH. Raises MqttError."""
         client = self._client
         qos = publish.qos
         packet_id = publish.packet_id
@@ -76,7 +81,8 @@ class MqttPublisher:
         record = to_record(publish, sender, owner=client.owner if publish.retain else b"")
         stored_id = packet_id if qos == 2 and client.is_persistent else 0
         write = HubWrite(client.number, record, record.ByteSize(), stored_id, checksum, self._on_done)
-        pending = [self.replies.hold(client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id))] if qos else []
+        ack_kind = PUBACK if qos == 1 else PUBREC
+        pending = [self.replies.hold(client.encoder.ack(ack_kind, packet_id))] if qos else []
         self._writes[write] = _Unanswered(qos, packet_id, pending)
         self._add_pending(write, 1)
         if qos == 2:
@@ -90,7 +96,7 @@ class MqttPublisher:
             self._on_done(write, refusal)
 
     def _answer_repeat(self, packet_id: int) -> None:
-        """A repeat of a message that is not stored yet shares its outcome."""
+        """Answer a repeated message with QoS 2. If the original is not stored yet, the answer waits for its outcome."""
         packet = self._client.encoder.ack(PUBREC, packet_id)
         for unanswered in reversed(self._writes.values()):
             if unanswered.qos == 2 and unanswered.packet_id == packet_id:
@@ -99,12 +105,14 @@ class MqttPublisher:
         self.replies.send(packet)
 
     def _resolve_alias(self, publish: Publish) -> None:
-        if not 0 < (alias := publish.properties[Property.TOPIC_ALIAS]) <= ALIASES_MAX:
+        alias = publish.properties[Property.TOPIC_ALIAS]
+        if not 0 < alias <= ALIASES_MAX:
             raise MqttError(Reason.TOPIC_ALIAS_INVALID, f"topic alias {alias} is not from 1 to {ALIASES_MAX}")
         old = self._aliases.get(alias, b"")
         if not (publish.topic or old):
             raise protocol_error(f"topic alias {alias} was never set")
-        publish.topic = self._aliases[alias] = publish.topic or old
+        publish.topic = publish.topic or old
+        self._aliases[alias] = publish.topic
         self._client.context.reservation.hold(len(publish.topic) - len(old))
 
     def check_permissions(self) -> None:
@@ -113,10 +121,12 @@ class MqttPublisher:
             write.refusal = write.refusal or self._client.access.refuse_publish(write.record.key)
 
     def _add_pending(self, write: HubWrite, sign: int) -> None:
+        """Count the memory of a waiting write (`sign` is 1), or release it (`sign` is -1)."""
         self._pending_bytes += sign * write.size_bytes
         self._client.context.reservation.hold(sign * (WRITE_BYTES + 2 * write.size_bytes))
 
     def _on_done(self, write: HubWrite, error: MqttError | None) -> None:
+        """Acknowledge a message that is stored, or report why it is not."""
         is_oldest = write is next(iter(self._writes))
         client = self._client
         qos, packet_id, pending = self._writes.pop(write)
@@ -127,9 +137,10 @@ class MqttPublisher:
             for reply in pending:
                 reply.is_ready = True
         elif not qos or client.encoder.version != V5 or error.reason not in _IN_PUBACK:
-            client.end(error)  # the only way to tell it
-            for later in self._writes if is_oldest else ():  # they would overtake its resend
-                later.refusal = error
+            client.end(error)  # no acknowledgement can carry this error
+            if is_oldest:  # withdraw the later messages, or they would be stored before the client's resend of this one
+                for later in self._writes:
+                    later.refusal = error
         else:
             client.count_refusal("publish", error)
             packet = client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id, error)
@@ -151,7 +162,7 @@ class MqttPublisher:
 
 
 def refuse_message(client: MqttClientState, publish: Publish, size_bytes: int) -> MqttError | None:
-    """Why a message or a will is not taken. `size_bytes` is that of its record."""
+    """The error if a message or a will is forbidden or too large; otherwise None. `size_bytes` is its record's size."""
     hub = client.hub
     if (denial := client.access.refuse_publish(publish.topic)) is not None:
         return denial
@@ -164,7 +175,7 @@ def refuse_message(client: MqttClientState, publish: Publish, size_bytes: int) -
 
 
 def _refuse_publish(client: MqttClientState, publish: Publish, size_bytes: int) -> MqttError | None:
-    """Like `refuse_message`, but for no will: a retained message also needs memory."""
+    """`refuse_message`, plus the check that there is memory for a retained message. Wills have their own check."""
     refusal = refuse_message(client, publish, size_bytes)
     if refusal is not None or not publish.retain:
         return refusal

@@ -48,14 +48,14 @@ STEP_FILTERS: Final = 1000
 """A packet with more filters is handled in parts, so that other work gets through."""
 
 
-def _full(outcome: mq.Outcome.ValueType = mq.FULL) -> MqttError:
+def _no_room_error(outcome: mq.Outcome.ValueType = mq.FULL) -> MqttError:
     text = "the cluster has no room for more sessions or subscriptions of this user: run quorumlog doctor"
     if outcome == mq.SHARES_FULL:
         text = "this user can begin no more shared subscriptions: end some, or use wildcards"
     return MqttError(Reason.QUOTA_EXCEEDED, text)
 
 
-def _capped(expiry_seconds: int, config: NodeConfig) -> int:
+def _capped_expiry(expiry_seconds: int, config: NodeConfig) -> int:
     """The expiry that a client of MQTT 5 gets when it asks for this one."""
     return min(expiry_seconds, config.mqtt_session_expiry_seconds_max or NEVER)
 
@@ -69,9 +69,8 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
         raise from_error(rejected.error) from None
     if (error := admit_connection(api, context)) is not None:
         raise from_error(error)
-    if len(connect.client_id) > CLIENT_ID_BYTES_MAX or not (
-        connect.client_id or connect.clean or connect.version == V5
-    ):
+    may_omit_id = connect.clean or connect.version == V5
+    if len(connect.client_id) > CLIENT_ID_BYTES_MAX or not (connect.client_id or may_omit_id):
         text = f"a client id has at most {CLIENT_ID_BYTES_MAX} bytes, and a persistent session needs one"
         raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
     hub = await broker.parts.mqtt.open_hub()
@@ -79,17 +78,22 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
     client_id = connect.client_id or b"auto-%016x-%d" % (hub.hub_id, number)
     key = (context.principal or "").encode() + b"\0" + client_id
     if connect.version == V5:
-        expiry_seconds = _capped(connect.properties.get(Property.SESSION_EXPIRY, 0), broker.config)
+        expiry_seconds = _capped_expiry(connect.properties.get(Property.SESSION_EXPIRY, 0), broker.config)
     else:
         expiry_seconds = 0 if connect.clean else broker.config.mqtt_session_expiry_seconds
     encoder = Encoder(connect.version, connect.properties)
     access = TopicAccess(api, context, client_id.decode())
-    client = MqttClientState(api, context, hub, number, client_id, key, expiry_seconds > 0, encoder, access, wake)
+    is_persistent = expiry_seconds > 0
+    client = MqttClientState(api, context, hub, number, client_id, key, is_persistent, encoder, access, wake)
     return MqttSession(client, expiry_seconds, broker.parts.mqtt.shares)
 
 
 class MqttSession:
-    """The listener calls it within `ClientApi.working`, and awaits one of its coroutines at a time."""
+    """Handles a connection's CONNECT, SUBSCRIBE, UNSUBSCRIBE and end. `publisher` and `deliverer` handle messages.
+
+    To *claim* a session makes this connection its owner in the replicated state; to *release* it gives that up. The
+    listener calls these methods within `ClientApi.working`, and awaits only one of the coroutines at a time.
+    """
 
     def __init__(self, client: MqttClientState, expiry_seconds: int, shares: SharedSubscriptions) -> None:
         self.client = client
@@ -102,7 +106,7 @@ class MqttSession:
         self._will_topic = b""
         """Empty if the client has no will, or has lost the permission for it."""
         self._has_dropped_will = False
-        """Whether the client's will is a bridge's state that it may not write."""
+        """Whether the client's will was accepted but not stored; see `TopicAccess.drops`."""
         self._is_bridge = False
         """See `Connect.is_bridge`."""
         self._share_window = SHARE_WINDOW
@@ -112,15 +116,16 @@ class MqttSession:
         self._is_claimed = False
         """Whether the connection has become the session's owner, and so must release it."""
         self._last_walk = 0
-        """The highest number that the session has given to a walk through retained messages."""
+        """The highest number that the session has given to a walk: the sending of one filter's retained messages."""
         self._filters_peak = 0
         """The most filters that the connection has had at once."""
         self._denied_shares: set[bytes] = set()
         """Shared subscriptions that the resumed session has, but this connection may not join."""
-        self._guard = StreamGuard(client.api.access, client.context, self._check, self._on_login_ended)
+        self._guard = StreamGuard(client.api.access, client.context, self._recheck_permissions, self._on_login_ended)
         client.hub.connections[client.number] = client.end
 
-    def _check(self) -> None:
+    def _recheck_permissions(self) -> None:
+        """After a change of users or ACLs: end the connection if its will or a shared subscription is now forbidden."""
         client = self.client
         before = client.access.read, client.access.write
         client.access.refresh()
@@ -136,7 +141,7 @@ class MqttSession:
                 client.end(denial)
 
     def _on_login_ended(self, error: pb.Error) -> None:
-        """The will stays, and tells others that the device is gone. `close` drops it if the user was deleted."""
+        """Close the connection. Its will is still sent, unless `close` finds that the user was deleted."""
         self.client.access.read = self.client.access.write = NONE
         if self.publisher is not None:
             self.publisher.check_permissions()
@@ -146,15 +151,16 @@ class MqttSession:
         """When a user of this name was last deleted; 0 if never."""
         return self.client.hub.context.catalogue.security.deletions_ms.get(self.client.context.principal or "", 0)
 
-    def _check_open(self) -> None:
+    def _raise_if_ended(self) -> None:
         if (error := self.client.error) is not None:
             raise error
 
     async def open(self, connect: Connect, is_wanted: Callable[[], bool]) -> None:
         """Claim the session, and put CONNACK into the output. Raises MqttError."""
-        client, hub = self.client, self.client.hub
+        client = self.client
+        hub = client.hub
         self._guard.verify()
-        self._check_open()
+        self._raise_if_ended()
         claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
         if client.serves_fleets:
             claim.protocol = V5 if connect.version == V5 else V311
@@ -170,7 +176,8 @@ class MqttSession:
         if self._expiry_seconds < connect.properties.get(Property.SESSION_EXPIRY, 0):
             limits[Property.SESSION_EXPIRY] = self._expiry_seconds
         assigned_id = b"" if connect.client_id else client.client_id
-        client.encoder.connack(False, limits, assigned_id)  # a client that cannot take it must not end a session
+        # A trial, which raises if CONNACK is too large for the client. Fail before the claim ends an older session.
+        client.encoder.connack(False, limits, assigned_id)
         will = connect.will
         self._has_dropped_will = will is not None and client.access.drops(will.topic)
         if will is not None and not self._has_dropped_will:
@@ -178,12 +185,13 @@ class MqttSession:
         answer = await hub.claim(client.number, claim, lambda: client.error is None and is_wanted())
         self._is_claimed = answer.outcome in (mq.DONE, mq.RESUMED)
         if not self._is_claimed:
-            raise client.error or (_full() if answer.outcome == mq.FULL else taken_over())
-        if (stored := answer.session) is not None:
+            raise client.error or (_no_room_error() if answer.outcome == mq.FULL else taken_over())
+        stored = answer.session
+        if stored is not None:
             await hub.reach(max(answer.end_offset, answer.matched, stored.cursor))
-        self._check_open()
+        self._raise_if_ended()
         client.output.append(client.encoder.connack(stored is not None, limits, assigned_id))
-        await self._attach(answer, window_of(connect, hub.context.config.mqtt_unacked_max))
+        await self._start_messaging(answer, window_of(connect, hub.context.config.mqtt_unacked_max))
 
     def _packet_limits(self) -> dict[str, int]:
         """The largest packet in bytes, by each setting that limits it."""
@@ -194,7 +202,7 @@ class MqttSession:
         }
 
     def check_packet_size(self, size_bytes: int) -> None:
-        """Raises MqttError."""
+        """Raise MqttError if a packet of this size exceeds a limit."""
         for setting, size_bytes_max in self._packet_limits().items():
             if size_bytes > size_bytes_max:
                 fix = f"raise {setting}" if size_bytes < MESSAGE_BYTES_MAX else "send smaller messages"
@@ -202,7 +210,7 @@ class MqttSession:
                 raise MqttError(Reason.PACKET_TOO_LARGE, text)
 
     def _add_will(self, claim: mq.Claim, will: packets.Publish) -> None:
-        """Raises MqttError."""
+        """Check the client's will, and put it into the claim. Raises MqttError."""
         client = self.client
         hub = client.hub
         if will.retain and not hub.retained.has_room_for_will(client.owner, will.topic, len(will.payload)):
@@ -216,16 +224,17 @@ class MqttSession:
         if (refusal := refuse_message(client, will, len(claim.will.record))) is not None:
             raise refusal
 
-    async def _attach(self, answer: Answer, window: int) -> None:
+    async def _start_messaging(self, answer: Answer, window: int) -> None:
+        """Create the publisher and the deliverer for a claimed session, and restore its subscriptions."""
         stored = answer.session or mq.Session()
         client = self.client
         progress = mq.Progress.FromString(stored.progress)
         filters = [Filter.of(one) for one in stored.filters]
         self._last_walk = max([progress.walk, *(one.walk for one in filters)])
-        # The session may know of the raised level before this node does.
-        is_raised = client.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME
-        is_raised |= bool(self._last_walk or progress.done_bounds or progress.displaced)
-        client.resumes_exactly = client.is_persistent and is_raised
+        # Fields of that level in the session prove it too: this node's metadata may be behind.
+        has_level = client.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME
+        has_level |= bool(self._last_walk or progress.done_bounds or progress.displaced)
+        client.resumes_exactly = client.is_persistent and has_level
         self.deliverer = Deliverer(client, window, progress)
         self.publisher = MqttPublisher(client, received_in(stored), self.deliverer.save_release)
         self.publisher.marks_own = self._is_bridge
@@ -233,12 +242,12 @@ class MqttSession:
             self.deliverer.subscriber.resume(stored, progress, answer.matched, answer.end_offset)
         for one in filters:
             if shared_filter(one.name) is None:
-                self._add(one, with_retained=False)
+                self._add_filter(one, with_retained=False)
         for one in filters:
             if shared_filter(one.name) is None:
                 continue
             if self.client.access.refuse_subscribe(one.name) is None:
-                await self._join(one)
+                await self._join_shared(one)
             else:
                 self._denied_shares.add(one.name)
 
@@ -248,7 +257,7 @@ class MqttSession:
             name in self.deliverer.subscriber.filters or name in self.deliverer.members or name in self._denied_shares
         )
 
-    def _add(self, subscription: Filter, *, with_retained: bool) -> None:
+    def _add_filter(self, subscription: Filter, *, with_retained: bool) -> None:
         assert self.deliverer is not None
         assert self.publisher is not None
         if subscription.name not in self.deliverer.subscriber.filters:
@@ -257,7 +266,7 @@ class MqttSession:
         self._filters_peak = max(self._filters_peak, len(self.deliverer.subscriber.filters))
         self.publisher.marks_own |= bool(subscription.options & NO_LOCAL)
 
-    async def _join(self, subscription: Filter) -> None:
+    async def _join_shared(self, subscription: Filter) -> None:
         assert self.deliverer is not None
         client = self.client
         members = self.deliverer.members
@@ -268,11 +277,13 @@ class MqttSession:
             memory = client.context.reservation
             member = await self._shares.join(subscription, memory, holder, self._share_window, client.wake)
             members[subscription.name] = member
-            if (denial := client.access.refuse_subscribe(subscription.name)) is not None:  # lost while it waited
+            if (denial := client.access.refuse_subscribe(subscription.name)) is not None:  # revoked during the await
                 client.end(denial)
 
     async def subscribe(self, packet: packets.Subscribe) -> None:
-        """SUBACK waits until the hub has reached the log's end, so that retained messages are the latest."""
+        """Handle SUBSCRIBE. SUBACK waits until this node has read the log up to it, so retained messages are
+        current.
+        """
         results: list[int | MqttError] = []
         for start in range(0, len(packet.filters), STEP_FILTERS):
             results += await self._subscribe_some(packet.filters[start : start + STEP_FILTERS], packet.subscription_id)
@@ -281,24 +292,26 @@ class MqttSession:
     async def _subscribe_some(self, filters: list[tuple[bytes, int]], subscription_id: int) -> list[int | MqttError]:
         assert self.deliverer is not None
         client = self.client
-        if self.deliverer.subscriber.walks > 2 * max(FREE_FILTERS, self._filters_peak) + len(
-            self.deliverer.flights.inherited
-        ):
+        # Each subscription queues a walk, even a repeated one. So does each retained message that must be resent.
+        walks_max = 2 * max(FREE_FILTERS, self._filters_peak) + len(self.deliverer.flights.inherited)
+        if self.deliverer.subscriber.walks > walks_max:
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
         room = FilterRoom(client.hub.filter_memory, self.deliverer.subscriber)
-        judged = [self._judge(name, options, subscription_id, room) for name, options in filters]
-        wanted = [one for one in judged if isinstance(one, Filter)]
+        checked = [self._check_filter(name, options, subscription_id, room) for name, options in filters]
+        wanted = [one for one in checked if isinstance(one, Filter)]
         stored = [one.stored() for one in wanted if client.is_persistent or shared_filter(one.name) is not None]
-        answer = await self._change(mq.ChangeFilters(added=stored)) if wanted else Answer(mq.DONE)
+        answer = await self._store_filter_change(mq.ChangeFilters(added=stored)) if wanted else Answer(mq.DONE)
         await client.hub.reach(answer.end_offset)
         results: list[int | MqttError] = []
-        for one in judged:
-            results.append(result := await self._grant(one, answer) if isinstance(one, Filter) else one)
+        for one in checked:
+            result = await self._grant(one, answer) if isinstance(one, Filter) else one
+            results.append(result)
             if isinstance(result, MqttError):
                 client.count_refusal("subscribe", result)
         return results
 
-    def _judge(self, name: bytes, options: int, subscription_id: int, room: FilterRoom) -> Filter | MqttError:
+    def _check_filter(self, name: bytes, options: int, subscription_id: int, room: FilterRoom) -> Filter | MqttError:
+        """The subscription to make for one filter of a SUBSCRIBE, or its refusal. `_grant` sets its `since` later."""
         shared = shared_filter(name)
         if shared is not None and options & NO_LOCAL:
             raise protocol_error("a shared subscription cannot have No Local")
@@ -314,48 +327,51 @@ class MqttSession:
         if self._is_bridge:
             options |= RETAIN_AS_PUBLISHED | (NO_LOCAL if shared is None else 0)
         if shared is not None:
-            is_capped = options & QOS == 2  # another member may get a repeat
-            return Filter(name, options - is_capped, subscription_id, 0)
+            if options & QOS == 2:  # grant only QoS 1, because another member may get a repeat
+                options = options & ~QOS | 1
+            return Filter(name, options, subscription_id, since=0)
         if self.client.resumes_exactly and options & QOS and self._wants_retained(name, options):
             self._last_walk += 1
-            return Filter(name, options, subscription_id, 0, walk=self._last_walk)
-        return Filter(name, options, subscription_id, 0)
+            return Filter(name, options, subscription_id, since=0, walk=self._last_walk)
+        return Filter(name, options, subscription_id, since=0)
 
     def _wants_retained(self, name: bytes, options: int) -> bool:
         return not (options & NO_RETAINED or (options & RETAINED_IF_NEW and self._has_filter(name)))
 
     async def _grant(self, wanted: Filter, answer: Answer) -> int | MqttError:
+        """Start a subscription, given the `answer` to storing it. Returns the granted QoS, or the refusal."""
         assert self.deliverer is not None
         name = wanted.name
         options = wanted.options
         is_shared = shared_filter(name) is not None
         if answer.outcome in (mq.FULL, mq.SHARES_FULL) and (self.client.is_persistent or is_shared):
-            return _full(answer.outcome)
+            return _no_room_error(answer.outcome)
         if is_shared:
             assert answer.session is not None
             try:
-                await self._join(next(Filter.of(one) for one in answer.session.filters if one.name == name))
+                await self._join_shared(next(Filter.of(one) for one in answer.session.filters if one.name == name))
             except MqttError as error:
-                await self._change(mq.ChangeFilters(removed=[name]))
+                await self._store_filter_change(mq.ChangeFilters(removed=[name]))
                 return error
         else:
             old = self.deliverer.subscriber.filters.get(name)
             since = self.client.hub.position if old is None else old.since
-            self._add(wanted._replace(since=since), with_retained=self._wants_retained(name, options))
+            self._add_filter(wanted._replace(since=since), with_retained=self._wants_retained(name, options))
         return options & QOS
 
     async def unsubscribe(self, packet: packets.Unsubscribe) -> None:
-        """Messages that are already on their way are still sent."""
+        """Handle UNSUBSCRIBE. Messages that are already on their way are still sent."""
         existed: list[bool] = []
         for start in range(0, len(packet.filters), STEP_FILTERS):
             names = packet.filters[start : start + STEP_FILTERS]
             existed += map(self._has_filter, names)
-            if known := sorted(set(filter(self._has_filter, names))):
-                await self._change(mq.ChangeFilters(removed=known))
-                self._remove(known)
+            known = sorted(set(filter(self._has_filter, names)))
+            if known:
+                await self._store_filter_change(mq.ChangeFilters(removed=known))
+                self._remove_filters(known)
         self.client.output.append(self.client.encoder.unsuback(packet.packet_id, existed))
 
-    def _remove(self, names: list[bytes]) -> None:
+    def _remove_filters(self, names: list[bytes]) -> None:
         assert self.deliverer is not None
         client = self.client
         subscriber = self.deliverer.subscriber
@@ -368,23 +384,24 @@ class MqttSession:
                 subscriber.remove(name)
                 client.context.reservation.release(filter_bytes(name))
 
-    async def _change(self, change: mq.ChangeFilters) -> Answer:
+    async def _store_filter_change(self, change: mq.ChangeFilters) -> Answer:
         answer = await self.client.hub.call(mq.Call(connection=self.client.number, change_filters=change))
-        self._check_open()
+        self._raise_if_ended()
         if answer.outcome == mq.NOT_OWNER:
             raise taken_over()
         return answer
 
     def close(self, disconnect: Disconnect | None, done: Callable[[], None]) -> None:
         """Release the session after the client's last messages. Call it while no coroutine of this class runs."""
-        client, release = self.client, mq.Release()
+        client = self.client
+        release = mq.Release()
         release.drop_will = not self._will_topic or self.deliverer is None
         if self._user_deleted_ms() > self._claimed_deleted_ms:
             release.drop_will = True  # the keeper's node may not know of the deletion yet
         if disconnect is not None:
             release.drop_will |= not disconnect.keeps_will
             if disconnect.expiry_seconds is not None:
-                release.expiry_seconds = _capped(disconnect.expiry_seconds, client.hub.context.config)
+                release.expiry_seconds = _capped_expiry(disconnect.expiry_seconds, client.hub.context.config)
         if self.deliverer is not None:
             if self._has_dropped_will and (disconnect is None or disconnect.keeps_will):
                 client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1

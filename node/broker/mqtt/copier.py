@@ -1,4 +1,9 @@
-"""Writes the keeper's copies of retained messages to `mqtt.retained`."""
+"""Writes retained MQTT messages to the topic `mqtt.retained`, so that a late write never replaces a newer one.
+
+A write may be held up in the network, or come from a deposed leader. So each gets a fencing number that begins with the
+leader's term. The check is the one that queues use to move a message only once (queues/moves.py): the target partition
+refuses every number that the sender has declared finished.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from quorumlog.proto import client_pb2 as pb
 
 
 class _Fence:
-    """A source of moves that has finished with all numbers below one."""
+    """A `MoveSource` that declares all numbers below `number` finished, so that the target refuses older writes."""
 
     def __init__(self, group_id: int, number: int) -> None:
         self.source = (NO_QUEUE, group_id)
@@ -28,17 +33,17 @@ class _Fence:
 
 
 class Copier:
-    """Writes are numbered like a queue's moves, beginning with the keeper's term, and each cancels all lower numbers.
-
-    So a write that was held up in the network, or comes from a deposed keeper, never replaces a newer copy.
-    """
+    """Numbers and sends the writes to `mqtt.retained`."""
 
     def __init__(self, producer: InternalProducer) -> None:
         self._producer = producer
         self._serial = 0
+        """How many writes it has begun. This is the lower part of a fencing number."""
 
     async def copy(self, leader: LeaderTerm, target: Topic, records: list[pb.Record]) -> None:
-        """Call it once at a time. Raises Refused."""
+        """Store the records in `target`. Calls must not overlap, since each cancels all earlier ones. Raises
+        Refused.
+        """
         self._serial += 1
         number = leader.term << SERIAL_BITS | self._serial
         write_id = MoveId(_Fence(leader.replica.group_id, number), number)

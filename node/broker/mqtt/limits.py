@@ -18,10 +18,13 @@ from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.quotas import ANONYMOUS
 
 NEARLY_FULL: Final = 0.8
+"""Above this fraction of a limit, the node warns."""
 USERS_NAMED: Final = 3
+"""How many of the largest users a warning names."""
 BEHIND_SECONDS: Final = 30
+"""From this lag on, a subscriber is reported."""
 CLIENT_ID_SHOWN: Final = 100
-"""In characters."""
+"""How many characters of a client id a warning shows."""
 
 
 class LimitUse(NamedTuple):
@@ -30,13 +33,15 @@ class LimitUse(NamedTuple):
     name: str
     """The metrics' label: retained, filters, sessions or shares."""
     number: int
+    """How many messages, filters, sessions or shared subscriptions there are."""
     fullness: float
-    """1 at the limit."""
+    """The used fraction of the limit."""
     largest: Callable[[int], list[UserShare]]
-    """Returns so many of the users who take most. It looks at all users."""
+    """`largest(n)` returns the n users who take most. It looks at all users, so it is called only on demand."""
 
 
 def limit_uses(hub: Hub | None, keeper: Keeper | None) -> Iterator[LimitUse]:
+    """The limits that this node knows: its own if it has MQTT clients (`hub`), and the cluster's if it is `keeper`."""
     if hub is not None:
         yield LimitUse("retained", hub.retained.total.count, hub.retained.fullness, hub.retained.largest_owners)
         filters = hub.filter_memory
@@ -53,7 +58,7 @@ def user_name(user: bytes) -> str:
 
 
 def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iterator[pb.Finding]:
-    """MQTT has no way to tell a client about a limit in advance."""
+    """Warn the operator of limits that are nearly reached. MQTT has no way to warn the clients."""
     left_out = 0 if hub is None else hub.retained.left_out
     for use in limit_uses(hub, keeper):
         if use.fullness <= NEARLY_FULL and not (use.name == "retained" and left_out):
@@ -63,7 +68,9 @@ def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iter
         taken = f"take {use.fullness:.0%} of their limit: {takers}"
         whose = f"--for-user {shlex.quote(user_name(largest[0].user))}" if largest else ""
         if use.name == "retained":
-            text = f"{use.number} retained MQTT messages {taken}" + f"; {left_out} were left out" * bool(left_out)
+            text = f"{use.number} retained MQTT messages {taken}"
+            if left_out:
+                text += f"; {left_out} were left out"
             fix = f"see quorumlog mqtt retained list {whose}, and clear unused ones; or raise memory_bytes"
             yield finding(pb.WARNING, "MQTT_RETAINED_FULL", node_id, text, fix)
         elif use.name == "filters":

@@ -1,5 +1,8 @@
-"""The keeper's reader of the log. It notes the offsets that persistent sessions are owed, so that a returning device
-need not scan the log, and copies retained messages to their own topic, so that they outlive retention.
+"""Follows the log `mqtt` on its leader, on behalf of the persistent sessions.
+
+It notes which offsets match each session's filters, so that a returning device need not scan the log. It also copies
+retained messages to `mqtt.retained`, so that they outlive the log's retention. Every few seconds a *checkpoint* stores
+both, and the offset from which the next leader continues. See docs/design/mqtt.md.
 """
 
 from __future__ import annotations
@@ -29,20 +32,31 @@ CHECKPOINT_SECONDS: Final = 5.0
 RETAINED_SECONDS: Final = 0.5
 """A checkpoint comes this soon after a retained message."""
 UNSTORED_BYTES_MAX: Final = 8 << 20
-"""Or at once, if this much waits for it."""
+"""A checkpoint comes at once when the matches and retained messages that wait for it take this much memory."""
 TRIM_SECONDS: Final = 30.0
-"""This often, a checkpoint also drops from the filters' backlogs what all their sessions have got."""
+"""This often, a checkpoint also trims each filter's backlog to what its sessions still need."""
 RECORD_BYTES: Final = 1 << 10
-STEP_MATCHES: Final = 4096
-STEP_CHANGES: Final = 1024
-STEP_SESSIONS: Final = 256
-STEP_OFFSETS: Final = 32_768
-STEP_COPIES: Final = 1024
+"""The estimated memory of a retained message that waits, besides its encoded size."""
+
+# How much it does before it lets the event loop run. A match counts as one unit of work.
+_WORK_PER_RECORD: Final = 4
+_WORK_PER_PAUSE: Final = 4096
+_CHANGES_PER_PAUSE: Final = 1024
+
+# A large checkpoint is split into several log entries and writes.
+_BACKLOGS_PER_ENTRY: Final = 256
+_OFFSETS_PER_ENTRY: Final = 32_768
+_COPIES_PER_WRITE: Final = 1024
+
 RETRY_SECONDS: Final = 1.0
 
 
 class Matcher:
-    """`commit` appends a step of the keeper, and `copy` stores retained messages. Both may raise Refused."""
+    """Runs for one term of the leader.
+
+    `commit` appends a step (an entry that changes the sessions), and `copy` stores retained messages. Both may raise
+    Refused.
+    """
 
     def __init__(
         self,
@@ -65,12 +79,13 @@ class Matcher:
         self._retained_bytes = 0
         """About the memory of the retained messages since the last checkpoint."""
         self._work = 0
-        """Matches since it last yielded to the event loop. A record counts as four more."""
+        """The units of work since it last let the event loop run."""
         self._stored_at = context.clock.now()
+        """When the last checkpoint ended, in seconds of the monotonic clock."""
         self._trimmed_at = self._stored_at
-        """When the last checkpoint was, and the last that trimmed, in seconds of the monotonic clock."""
+        """When a checkpoint last trimmed the filters' backlogs, on the same clock."""
         self._copied_at_source = min(retained_offset(context.catalogue, topic), replica.high_watermark)
-        """In a promoted mirror: `copied`, as its source has told it."""
+        """In a promoted mirror: the value of `copied` that the source cluster last reported."""
         self.position = self.copied
         """The next offset to match."""
 
@@ -81,15 +96,15 @@ class Matcher:
 
     @property
     def serves_fleets(self) -> bool:
-        """Whether the feature level is MQTT_FLEETS. The state may know that before this node's metadata does."""
+        """Whether the feature level has MQTT_FLEETS. The sessions' state may show that before this node's metadata."""
         return self._state().serves_fleets or self._context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
 
     def backlog_of(self, session: StoredSession) -> SessionBacklog:
-        """The stored backlog with what no checkpoint has yet. It is complete below `position`."""
+        """A session's stored backlog plus the matches since the last checkpoint. It is complete below `position`."""
         return self._pending.backlog_of(self._state(), session, as_ranges=self.serves_fleets)
 
     def count_owed(self, session: StoredSession) -> int:
-        """The most messages that a session is owed below `position`, and that the log still has."""
+        """An upper bound for a session's undelivered messages below `position` that the log still has."""
         backlog = self.backlog_of(session)
         return backlog.count(max(backlog.cursor, self._replica.log_start_offset), self.position, self.position)
 
@@ -129,13 +144,13 @@ class Matcher:
         fetched = await read(self._context, self._topic, self.position)
         if is_trimmed(fetched, self.position):
             self.position = fetched.error.log_start_offset
-        elif not fetched.batches:  # a transaction from before the topic was marked is still open
+        elif not fetched.batches:  # blocked by an open transaction from before MQTT used this topic
             await self._context.tasks.sleep(RETRY_SECONDS)
         for batch in batches_of(fetched, self.position):
             for records, end in batch.steps(self.position):
                 for record in records:
                     self._match(record)
-                    if self._work >= STEP_MATCHES:
+                    if self._work >= _WORK_PER_PAUSE:
                         self.position = record.offset + 1
                         self._work = 0
                         await pause()
@@ -148,7 +163,7 @@ class Matcher:
         qos, retain = qos_and_retain(record)
         topic = record.key
         found = self._state().index.of_filters(topic) if qos else []
-        self._work += 4 + len(found)
+        self._work += _WORK_PER_RECORD + len(found)
         if not (retain or found) or not is_topic(topic):
             return
         if retain:
@@ -160,7 +175,7 @@ class Matcher:
             self._pending.add(owners.name, record.offset)
 
     async def _checkpoint(self) -> None:
-        """Only sessions and filters with new messages are written. `matched` covers all the others."""
+        """Store the retained messages and matches up to `position`, and then that offset itself."""
         clock = self._context.clock
         await self._copy_retained()
         step = mq.Step()
@@ -176,18 +191,18 @@ class Matcher:
 
     async def _store(self, changes: Iterable[mq.Matches | None], step: mq.Step) -> mq.Step:
         """Add changes to `step`, and commit it whenever it is full. Returns the step with the rest."""
-        count = 0
+        offset_count = 0
         for number, matches in enumerate(changes, 1):
             if matches is not None:
                 step.matches.append(matches)
-                count += len(matches.offsets)
+                offset_count += len(matches.offsets)
                 if matches.ends:
                     step.log_start = self._replica.log_start_offset
-            if len(step.matches) >= STEP_SESSIONS or count >= STEP_OFFSETS:
+            if len(step.matches) >= _BACKLOGS_PER_ENTRY or offset_count >= _OFFSETS_PER_ENTRY:
                 await self._commit(step)
                 step = mq.Step()
-                count = 0
-            elif not number % STEP_CHANGES:
+                offset_count = 0
+            elif not number % _CHANGES_PER_PAUSE:
                 await pause()
         return step
 
@@ -195,8 +210,9 @@ class Matcher:
         while self._retained:
             records: list[pb.Record] = []
             free_bytes = BATCH_BYTES
-            for record in islice(self._retained.values(), STEP_COPIES):
-                if (free_bytes := free_bytes - record.ByteSize()) < 0 and records:
+            for record in islice(self._retained.values(), _COPIES_PER_WRITE):
+                free_bytes -= record.ByteSize()
+                if free_bytes < 0 and records:
                     break
                 records.append(record)
             await self._copy(records)

@@ -1,8 +1,8 @@
-"""Reads the payloads of retained messages that a hub does not keep in memory."""
+"""Reads the large payloads of retained MQTT messages from disk, when a node had no memory to keep them."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.reading import BatchCache, ask_leader
@@ -15,34 +15,48 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.relay_pb2 import Request
 
 READS_MAX: Final = 4
+"""How many reads may be under way at once."""
+
+
+class _Loaded(NamedTuple):
+    stub: Stub
+    message: MqttMessage | None
 
 
 class Payloads:
-    """A payload comes from the log while that has it, and afterwards from `mqtt.retained`."""
+    """Loads a payload from the log `mqtt` while that has the message, and afterwards from `mqtt.retained`."""
 
     def __init__(self, context: BrokerContext, cache: BatchCache, retained: Topic) -> None:
         self._context = context
         self._cache = cache
         self._retained = retained
         self._turns = Turns(READS_MAX)
-        self._asked = 0
-        self._last: tuple[Stub, MqttMessage | None] | None = None
-        """A whole fleet may want the same one."""
+        self._load_count = 0
+        """Numbers the calls of `load`, so that they take their turns in order."""
+        self._last: _Loaded | None = None
+        """The last result, kept because many devices may ask for the same message."""
 
     async def load(self, stub: Stub) -> MqttMessage | None:
-        """None if a newer message has replaced it, which subscribers get from the log. Raises Refused."""
-        self._asked += 1
-        await self._turns.take(self._asked)
+        """The message with its payload. Raises Refused.
+
+        None if a newer message has replaced it. Subscribers then get that one from the log.
+        """
+        self._load_count += 1
+        await self._turns.take(self._load_count)
         try:
-            if self._last is None or self._last[0] is not stub:
-                self._last = stub, stub.filled(await self._read(stub.message))
-            return self._last[1]
+            if self._last is None or self._last.stub is not stub:
+                payload = await self._read(stub.message)
+                self._last = _Loaded(stub, stub.filled(payload))
+            return self._last.message
         finally:
             self._turns.release()
 
     async def _read(self, message: MqttMessage) -> bytes:
-        if message.offset != NOT_IN_LOG and (batch := await self._cache.load(message.offset, alone=True)) is not None:
-            return b"".join(one.value for one in batch.take(message.offset, 1)[0])
+        if message.offset != NOT_IN_LOG:
+            batch = await self._cache.load(message.offset, alone=True)
+            if batch is not None:
+                records, _ = batch.take(message.offset, count=1)
+                return records[0].value if records else b""
         wanted = pb.LookupRequest(topic_id=self._retained.topic_id, keys=[message.topic])
         response = await ask_leader(self._context, self._retained, Request(mqtt_lookup=wanted))
         return response.mqtt_lookup.records[0].value

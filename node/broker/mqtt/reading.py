@@ -1,4 +1,4 @@
-"""Reads MQTT's topics from any node, and keeps recent batches for the subscribers that are behind."""
+"""Reads the topics `mqtt` and `mqtt.retained` through their leaders, and caches batches for subscribers that lag."""
 
 from __future__ import annotations
 
@@ -17,20 +17,22 @@ from quorumlog.proto.relay_pb2 import Request, Response
 from quorumlog.proto.rows import BatchRows
 
 TIMEOUT_SECONDS: Final = 30.0
-"""How long a hub waits for a leader before it sends its clients away."""
+"""How long a request waits for a leader. After that, the node closes its MQTT connections."""
 READ_BYTES: Final = 256 << 10
 STEP_RECORDS: Final = 256
+"""The most records that are decoded at a time, so that the event loop is not blocked."""
 STEP_BYTES: Final = 128 << 10
-"""About so much is decoded at a time."""
+"""The same limit in bytes, judged by a batch's average record."""
 LOADS_MAX: Final = 8
-"""Reads of backlogs that a node has under way. A returning fleet waits in line, and mostly finds its batches cached."""
+"""The most reads that a cache has under way. Further readers wait, and then often find their batch cached."""
 BATCH_BYTES: Final = 2 << 10
+"""The estimated memory of a cached batch, besides its records."""
 RECORD_BYTES: Final = 100
-"""The memory of a cached batch and of each record in it, besides the payload."""
+"""The estimated memory of a cached record, besides its encoded size."""
 
 
 class Batch(NamedTuple):
-    """The offsets from `start` to `end`. Without `rows`, they hold no records."""
+    """A batch that covers the offsets from `start` to below `end`. `rows` is None if it has no records to deliver."""
 
     start: int
     end: int
@@ -41,23 +43,25 @@ class Batch(NamedTuple):
         return BATCH_BYTES + (self.rows.size_bytes + RECORD_BYTES * len(self.rows.offsets) if self.rows else 0)
 
     def take(self, offset: int, count: int = STEP_RECORDS) -> tuple[list[pb.Record], int]:
-        """Some records from `offset` on, and the offset at which to continue."""
-        if (rows := self.rows) is None:
+        """Decode up to `count` records from `offset` on. Returns them, and the offset at which to continue."""
+        rows = self.rows
+        if rows is None:
             return [], self.end
         total = len(rows.offsets)
         first = bisect_left(rows.offsets, offset)
-        stop = min(total, first + count, first + STEP_BYTES * total // (rows.size_bytes + 1) + 1)
+        count_by_size = STEP_BYTES * total // (rows.size_bytes + 1) + 1
+        stop = min(total, first + count, first + count_by_size)
         return rows.decode(first, stop), rows.offsets[stop] if stop < total else self.end
 
     def steps(self, offset: int) -> Iterator[tuple[list[pb.Record], int]]:
-        """`take` until the end."""
+        """Yield the results of repeated calls of `take`, until the batch ends."""
         while offset < self.end:
             records, offset = self.take(offset)
             yield records, offset
 
 
 def batches_of(fetched: pb.FetchedPartition, offset: int) -> Iterator[Batch]:
-    """Open the answer to a read at `offset`, one batch at a time."""
+    """The batches in the answer to a read at `offset`. Each starts where the last ends, so they leave no gaps."""
     for one in fetched.batches:
         has_records = one.count and not one.flags & CONTROL  # the leader sends aborted batches as markers too
         end = one.base_offset + one.last_offset_delta + 1
@@ -110,24 +114,32 @@ async def read_to_end(
 
 
 class BatchCache:
-    """Batches of the message log, still encoded. The one that came first goes first."""
+    """Still encoded batches of the topic `mqtt`. When it is full, the batch that was added first is dropped."""
 
     def __init__(self, context: BrokerContext, topic: Topic, size_bytes_max: int) -> None:
         self.log_start = 0
-        """Nothing below it may be read any more, even if it is still cached."""
+        """The log's first offset, as far as known. Retention has deleted what is below, so that is not served."""
         self._context = context
         self._topic = topic
         self._size_bytes = 0
         self._size_bytes_max = size_bytes_max
         self._by_end: dict[int, Batch] = {}
+        """The batches by their `end`, in the order in which they were added."""
         self._ends: list[int] = []
+        """The keys of `_by_end`, sorted."""
         self._turns = Turns(LOADS_MAX)
-        self._asked = 0
+        self._load_count = 0
+        """Numbers the calls of `load`, so that they take their turns in order."""
 
     def find(self, offset: int) -> Batch | None:
-        if offset < self.log_start or (place := bisect_right(self._ends, offset)) == len(self._ends):
+        """The cached batch that covers `offset`, if any."""
+        if offset < self.log_start:
             return None
-        return batch if (batch := self._by_end[self._ends[place]]).start <= offset else None
+        index = bisect_right(self._ends, offset)
+        if index == len(self._ends):
+            return None
+        batch = self._by_end[self._ends[index]]
+        return batch if batch.start <= offset else None
 
     def add(self, batch: Batch) -> None:
         if batch.end in self._by_end:
@@ -145,12 +157,13 @@ class BatchCache:
     async def load(self, offset: int, *, alone: bool) -> Batch | None:
         """The batch at a committed offset; None if retention has taken it. Raises Refused.
 
-        Unless it is wanted `alone`, some that follow are cached too.
+        With `alone`, only that batch is read. Otherwise the next ones are read ahead and cached.
         """
-        self._asked += 1
-        await self._turns.take(self._asked)
+        self._load_count += 1
+        await self._turns.take(self._load_count)
         try:
-            if (found := self.find(offset)) is not None or offset < self.log_start:
+            found = self.find(offset)
+            if found is not None or offset < self.log_start:
                 return found
             fetched = await read(self._context, self._topic, offset, 1 if alone else READ_BYTES)
         finally:
@@ -162,8 +175,8 @@ class BatchCache:
         for batch in batches_of(fetched, offset):
             self.add(batch)
             found = found or batch
-            opened_bytes = opened_bytes + batch.size_bytes
-            if opened_bytes > 4 * READ_BYTES:  # they were compressed, or are very many
+            opened_bytes += batch.size_bytes
+            if opened_bytes > 4 * READ_BYTES:  # compressed or tiny batches take far more memory than was read
                 break
         if found is None:
             raise Refused(pb.Error(code=pb.OUT_OF_RANGE, message=f"the log no longer reaches offset {offset}"))

@@ -1,4 +1,4 @@
-"""Lists and clears retained messages for an operator, a page at a time, from a hub's copy."""
+"""Lists and clears retained MQTT messages for an operator, a page at a time, from this node's copy in memory."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from quorumlog.node.util.tasks import Callback, check, pause, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
 
+_INT64_MAX: Final = (1 << 63) - 1
 PAGE_MESSAGES: Final = 1000
 PAGE_BYTES: Final = 256 << 10
-"""Of the topics on one page."""
+"""A page also ends once its topic names take this much."""
 STEP_NODES: Final = 1024
 """How much of the trie is walked before yielding to the event loop."""
 
@@ -28,6 +29,7 @@ class _RetainedPage(NamedTuple):
 
 
 async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_max: int) -> _RetainedPage:
+    """Up to `count_max` unexpired messages that the selector matches, in order, from those after the topic `after`."""
     if selector.HasField("filter"):
         walk = hub.retained.matching_in_order(selector.filter.encode(), after)
     else:
@@ -51,19 +53,20 @@ async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_m
 
 
 async def list_retained(hub: Hub, request: ma.ListRetainedRequest) -> ma.ListRetainedResponse:
-    """The selector's filter must be valid."""
+    """One page of retained messages. The caller must have validated the selector's filter."""
     page = await _select(hub, request.selector, request.after, min(request.limit or PAGE_MESSAGES, PAGE_MESSAGES))
     response = ma.ListRetainedResponse(next=page.next)
     for kept in page.messages:
         message = message_of(kept)
         size_bytes = payload_bytes_of(kept)
+        expires_ms = None if message.expires_ms is None else min(message.expires_ms, _INT64_MAX)
         response.messages.add(
             topic=message.topic.decode(),
             user=message.owner.decode(),
             qos=message.qos,
             size_bytes=size_bytes,
             payload=message.payload if size_bytes <= SMALL_BYTES else None,
-            expires_ms=None if message.expires_ms is None else min(message.expires_ms, (1 << 63) - 1),
+            expires_ms=expires_ms,
         )
     return response
 
@@ -76,6 +79,7 @@ async def clear_retained(
     if page.messages and not request.dry_run:
         retain = pb.Header(name=RETAIN_HEADER, value=b"1")
         records = [pb.Record(key=message_of(kept).topic, value=b"", headers=[retain]) for kept in page.messages]
-        send = partial(producer.send, hub.messages_topic.topic_id, 0, records, exempt=Exempt.ALL)  # it frees space
+        # Clearing frees space, so no limit may refuse it.
+        send = partial(producer.send, hub.messages_topic.topic_id, 0, records, exempt=Exempt.ALL)
         check(await uninterrupted(Callback[pb.Error | None](send)))
     return ma.ClearRetainedResponse(cleared=len(page.messages), next=page.next)

@@ -1,4 +1,8 @@
-"""Writes tombstones to `mqtt.retained` for the messages that have expired, so that compaction removes them."""
+"""Keeps the compacted topic `mqtt.retained` current: stores new retained messages, and deletes the expired ones.
+
+Compaction knows nothing of expiry. So whenever a message may have expired, a *sweep* reads the whole topic, and writes
+a tombstone for each expired one.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +24,11 @@ PAUSE_SECONDS_MIN: Final = 5.0
 RECORDS_PER_SECOND: Final = 2000
 """A sweep reads the whole topic. The pause after it keeps the average below this rate."""
 EXPIRED_BYTES_MAX: Final = 8 << 20
-"""The memory for the topics that one sweep removes. Further ones wait for the next."""
+"""The memory for the MQTT topics that one sweep finds expired. Further ones wait for the next sweep."""
 TOPIC_BYTES: Final = 100
 """The memory of one such topic, besides its name."""
 STEP_TOMBSTONES: Final = 1024
+"""The most tombstones in one write."""
 
 
 class _Sweep:
@@ -38,14 +43,17 @@ class _Sweep:
         """How many it has read."""
         self._now_ms = now_ms
         self._free_bytes = EXPIRED_BYTES_MAX
+        """What is left of EXPIRED_BYTES_MAX."""
 
     def take(self, records: list[pb.Record]) -> None:
+        """Look at the next records, in log order. A later record of a topic overrides an earlier one."""
         self.records += len(records)
         for record in records:
             if record.key in self.expired:
                 del self.expired[record.key]
                 self._free_bytes += TOPIC_BYTES + len(record.key)
-            if not record.value or (expires_ms := expiry_of(record)) is None:
+            expires_ms = expiry_of(record) if record.value else None
+            if expires_ms is None:
                 continue
             if expires_ms <= self._now_ms and self._free_bytes > 0:
                 self.expired[record.key] = None
@@ -55,17 +63,18 @@ class _Sweep:
 
 
 class RetainedWriter:
-    """All of one keeper's writes to `mqtt.retained`: the matcher's copies, and tombstones. `write` may raise Refused.
+    """Makes all writes to `mqtt.retained` for one term of the leader of `mqtt`. `write` may raise Refused.
 
-    Invariant: no copy is under way between a sweep's last read and its tombstones, so none deletes a newer message.
+    Invariant: no `copy` runs between a sweep's last read and its tombstones, so no tombstone deletes a newer message.
     """
 
     def __init__(self, context: BrokerContext, write: Callable[[list[pb.Record]], Awaitable[None]]) -> None:
         self._context = context
         self._write = write
         self._turns = Turns()
+        """The lock that keeps the invariant."""
         self._next_expiry_ms = -inf
-        """No stored message expires before this time. A new keeper does not know, so it sweeps once."""
+        """No stored message expires before this time. A new leader does not know it, and so sweeps once."""
         self._sweep_at = context.clock.now() + PAUSE_SECONDS_MIN
         """The earliest time for the next sweep, on the node's clock; infinite while one runs."""
 
@@ -80,6 +89,7 @@ class RetainedWriter:
             self._turns.release()
 
     def tick(self, now: float) -> None:
+        """Begin a sweep if a message may have expired, and the pause after the last sweep is over."""
         if now < self._sweep_at or self._context.clock.earlier_wall_ms() < self._next_expiry_ms:
             return
         topic = self._context.catalogue.topics.get(MQTT_RETAINED)
@@ -94,13 +104,13 @@ class RetainedWriter:
             end = await read_to_end(context, topic, 0, sweep.take)
             await self._turns.take(1)
             try:
-                await read_to_end(context, topic, end, sweep.take)
+                await read_to_end(context, topic, end, sweep.take)  # what was copied during the first read
                 await self._write_tombstones(sweep.expired)
                 self._next_expiry_ms = sweep.next_expiry_ms
             finally:
                 self._turns.release()
         except Refused:
-            pass  # `_next_expiry_ms` is still due
+            pass  # `_next_expiry_ms` has not moved, so a later tick tries again
         self._sweep_at = context.clock.now() + max(PAUSE_SECONDS_MIN, sweep.records / RECORDS_PER_SECOND)
 
     async def _write_tombstones(self, topics: dict[bytes, None]) -> None:

@@ -1,4 +1,4 @@
-"""Lists and ends sessions for an operator, a page at a time. It runs on the keeper's node."""
+"""Lists and ends MQTT sessions for an operator, a page at a time. It runs on the keeper: the leader of `mqtt`."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ from quorumlog.proto import mqtt_pb2 as mq
 PAGE_SESSIONS: Final = 1000
 PAGE_BYTES: Final = 1 << 20
 EXAMINED_MAX: Final = 8192
-"""The most sessions that one page looks at, after the conditions on their keys."""
+"""The most sessions that one page examines, not counting those that the user or client id rules out."""
 STEP_KEYS: Final = 16_384
+"""How many keys are compared before yielding to the event loop."""
 STEP_EXAMINED: Final = 128
-"""So many keys are compared, or sessions looked at, before yielding to the event loop."""
+"""How many sessions are examined before yielding to the event loop."""
 FILTERS_LISTED: Final = 100
 
 
@@ -30,7 +31,7 @@ class _SessionPage(NamedTuple):
 
 
 async def list_sessions(keeper: Keeper, request: ma.ListSessionsRequest) -> ma.ListSessionsResponse:
-    """Raises Refused."""
+    """One page of the selected sessions. Raises Refused."""
     page = await _select(keeper, request.selector, request.after, min(request.limit or PAGE_SESSIONS, PAGE_SESSIONS))
     response = ma.ListSessionsResponse(next=page.next)
     size_bytes = 0
@@ -47,13 +48,14 @@ async def list_sessions(keeper: Keeper, request: ma.ListSessionsRequest) -> ma.L
 
 
 async def end_sessions(keeper: Keeper, request: ma.EndSessionsRequest) -> ma.EndSessionsResponse:
-    """Raises Refused."""
+    """End one page of the selected sessions, or with `dry_run` only count them. Raises Refused."""
     selector = request.selector
     page = await _select(keeper, selector, request.after, PAGE_SESSIONS if request.dry_run else STEP_SESSIONS)
     now_ms = keeper.context.clock.wall_ms()
-    sessions = [one for one in page.sessions if _is_selected(keeper, one, selector, now_ms)]  # it has paused
+    # Check again: sessions may have changed while `_select` yielded to the event loop.
+    sessions = [one for one in page.sessions if _is_selected(keeper, one, selector, now_ms)]
     if sessions and not request.dry_run:
-        # One that was selected for being offline stays if its device returns before the step is applied.
+        # With `left_ms`, a session selected for being offline is spared if its device returns before the commit.
         only_offline = selector.offline_ms or (selector.HasField("online") and not selector.online)
         await keeper.end([mq.Ending(key=one.key, left_ms=one.left_ms if only_offline else None) for one in sessions])
     return ma.EndSessionsResponse(ended=len(sessions), next=page.next)
@@ -76,7 +78,7 @@ async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, co
 
 
 async def _next_keys(keeper: Keeper, selector: ma.SessionSelector, after: bytes) -> list[bytes]:
-    """The first keys behind `after` that have the selected user and client id, in order."""
+    """The lowest EXAMINED_MAX keys above `after` that have the selected user and client id, sorted."""
     user_part = selector.user.encode() + b"\0" if selector.HasField("user") else b""
     # A key has exactly one NUL, before its client id.
     id_start = b"\0" + selector.client_id_prefix.encode()
@@ -95,7 +97,7 @@ async def _next_keys(keeper: Keeper, selector: ma.SessionSelector, after: bytes)
 
 
 def _is_selected(keeper: Keeper, session: StoredSession, selector: ma.SessionSelector, now_ms: int) -> bool:
-    """Whether a session meets the conditions that its key does not decide. One that has ended never does."""
+    """Whether a session meets the selector's conditions other than user and client id. An expired one never does."""
     is_online = bool(session.hub)
     if keeper.expiry_limits.has_expired(session, now_ms):
         return False

@@ -15,10 +15,14 @@ PAUSE_SECONDS_MIN: Final = 2.0
 SESSIONS_PER_SECOND: Final = 5000
 """A review looks at all sessions. The pause after it keeps the average below this rate."""
 STEP_EXAMINED: Final = 512
+"""How many sessions are examined before yielding to the event loop."""
 
 
 class SessionReview:
-    """For one keeper. It only compares the state with the metadata and settings, so a new keeper needs no history."""
+    """Periodically checks all sessions, on the keeper (the leader of `mqtt`).
+
+    It only compares them with the current users and settings, so a new leader needs no history.
+    """
 
     def __init__(self, keeper: Keeper) -> None:
         self._keeper = keeper
@@ -29,8 +33,9 @@ class SessionReview:
         """The version of users and ACLs at the start of the last review. A newer one may have deleted a user."""
 
     def tick(self, now: float) -> None:
-        has_news = self._security_version != self._security.version and self._review_at < inf
-        if (has_news or now >= self._review_at) and self._keeper.serves_fleets:
+        """Begin a review if one is due, or if users have changed and none is running."""
+        users_changed = self._security_version != self._security.version and self._review_at < inf
+        if (users_changed or now >= self._review_at) and self._keeper.serves_fleets:
             self._review_at = inf
             self._security_version = self._security.version
             self._keeper.context.tasks.spawn(self._review())
@@ -54,6 +59,7 @@ class SessionReview:
         self._review_at = clock.now() + max(PAUSE_SECONDS_MIN, len(keys) / SESSIONS_PER_SECOND)
 
     def _ending_of(self, session: StoredSession, now_ms: int) -> mq.Ending | None:
+        """The request to end a session, with the condition that must still hold when it is applied; None to keep it."""
         deleted_ms = self._security.deletions_ms.get(user_of(session.key).decode(), 0)
         if deleted_ms > session.user_deleted_ms:
             return mq.Ending(key=session.key, user_deleted_ms=deleted_ms)

@@ -1,4 +1,8 @@
-"""A shared subscription is a work queue on the message log, with a filter on keys. It lasts while a session has it."""
+"""MQTT's shared subscriptions (`$share/GROUP/FILTER`), whose members each get a part of the messages.
+
+Each one is a work queue on the topic `mqtt` that selects records by key. The queue is created for the first member, and
+deleted when no session has the subscription any more.
+"""
 
 from __future__ import annotations
 
@@ -32,21 +36,25 @@ from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.queue_headers import KEY_TAG
 
 CREATE_RETRY_SECONDS: Final = 0.5
+
+# Some members work in batches: they collect messages, and acknowledge them together. A small window would slow them.
+# So the window grows by BATCH_GROWTH if it is full, its oldest message has waited for BATCH_WAIT_SECONDS, and the
+# member then acknowledges all of it within BATCH_ACK_SECONDS.
 BATCH_WAIT_SECONDS: Final = 0.5
 BATCH_ACK_SECONDS: Final = 0.25
 BATCH_GROWTH: Final = 4
-"""A member that holds a full window that long, and then acknowledges all of it that fast, works in batches. Its
-window grows by this factor.
-"""
 
 
 def queue_name(name: bytes, since: int) -> str:
-    """`since` tells it from an earlier subscription of that name, whose queue may not be deleted yet."""
+    """The queue of the shared subscription `name` that began at the offset `since`.
+
+    The offset tells it from an earlier subscription of that name, whose queue may not be deleted yet.
+    """
     return f"mqtt.share.{sha256(name).hexdigest()[:16]}.{since}"
 
 
 class SharedSubscriber:
-    """One connection's part in a shared subscription."""
+    """One connection's membership in a shared subscription."""
 
     def __init__(self, subscription: Filter, window: Window, clock: Clock) -> None:
         self.subscription = subscription
@@ -54,12 +62,14 @@ class SharedSubscriber:
         self._window = window
         self._clock = clock
         self._batch_end = 0
-        """The number of the last delivery in what may be a batch; 0 if there is none."""
+        """While a member may be acknowledging a batch: the number of that batch's last delivery. Otherwise 0."""
         self._batch_until = 0.0
-        """By when all of it must be acknowledged, in seconds of the monotonic clock."""
+        """By when that batch must be acknowledged for the window to grow, in seconds of the monotonic clock."""
 
     def take(self) -> MqttDelivery | None:
-        """The next message. It goes to another member unless its `on_done` is called. Raises MqttError."""
+        """The next message, if any. Call its `on_done` once it is acknowledged, or it is redelivered. Raises
+        MqttError.
+        """
         window = self._window
         options = self.subscription.options
         subscription_id = self.subscription.subscription_id
@@ -68,15 +78,17 @@ class SharedSubscriber:
             raise MqttError(Reason.SERVER_UNAVAILABLE, text)
         while (taken := window.take()) is not None:
             settle = partial(self._settle, window.taken)
-            if is_topic(taken[1].key):
-                message = MqttMessage(taken[1])
+            _, record = taken
+            if is_topic(record.key):
+                message = MqttMessage(record)
                 ids = (subscription_id,) if subscription_id else ()
                 retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
                 return MqttDelivery(message, NOT_IN_LOG, min(message.qos, options & QOS), retain, ids, on_done=settle)
-            settle()
+            settle()  # its key is no MQTT topic, so skip it
         return None
 
     def _settle(self, number: int) -> None:
+        """Acknowledge a delivery, and grow the window if that completes a batch in time."""
         window = self._window
         now = self._clock.now()
         is_full = len(window.unsettled) >= window.size
@@ -95,23 +107,29 @@ class SharedSubscriber:
 
 
 class SharedSubscriptions:
-    """Creates, joins and deletes the queues."""
+    """Creates, joins and deletes the queues of shared subscriptions."""
 
     def __init__(self, context: BrokerContext, queue_admin: QueueAdminHandler, subscriptions: Subscriptions) -> None:
         self._context = context
         self._queue_admin = queue_admin
         self._subscriptions = subscriptions
         self._creating: dict[str, list[Callable[[pb.QueueResponse], None]]] = {}
+        """By queue name: the callbacks that wait for its creation. They share one request."""
         self._part = context.supervisor.part("MQTT's shared subscriptions")
 
     async def join(
         self, subscription: Filter, memory: Reservation, holder: str, window_size: int, wake: Callable[[], None]
     ) -> SharedSubscriber:
-        """The session must have the subscription already, or the keeper would delete the queue. Raises MqttError."""
+        """Make a connection a member. `holder` names it to operators, and `wake` is called when it should `take`.
+
+        The stored session must have the subscription already, or the queue would be deleted as unused. Raises
+        MqttError.
+        """
         name = queue_name(subscription.name, subscription.since)
         locator = self._subscriptions.locator
         error = await self._ensure_queue(name, subscription)
-        if (queue := locator.routes.queue(DEFAULT_VHOST, name)) is None:
+        queue = locator.routes.queue(DEFAULT_VHOST, name)
+        if queue is None:
             reason = Reason.UNSPECIFIED_ERROR if error.retriable else Reason.QUOTA_EXCEEDED
             raise MqttError(reason, f"cannot share {subscription.name.decode()!r}: {explain(error)}")
 
@@ -130,7 +148,7 @@ class SharedSubscriptions:
     async def _ensure_queue(self, name: str, subscription: Filter) -> pb.Error:
         """Create the queue unless it exists. Returns the error to report if this node still does not know it.
 
-        Services that start together begin hundreds, and clients ignore refusals. So a busy cluster is asked again.
+        It retries while the cluster is busy: hundreds may be created at once, and clients ignore a refused SUBSCRIBE.
         """
         context = self._context
         deadline = context.clock.now() + TIMEOUT_SECONDS
@@ -161,13 +179,16 @@ class SharedSubscriptions:
     def unused(self, keeper: Keeper) -> list[pb.Queue]:
         """The queues of shared subscriptions that no session has."""
         queues = self._context.catalogue.queues_of(keeper.leader.replica.descriptor.topic_id)
-        if not (ours := [one for one in queues if is_share_queue(one)]):
+        share_queues = [one for one in queues if is_share_queue(one)]
+        if not share_queues:
             return []
         used = {queue_name(name, share.since) for name, share in keeper.state.shares.items()}
-        return [one for one in ours if one.name not in used]
+        return [one for one in share_queues if one.name not in used]
 
     async def delete_unused(self, keeper: Keeper) -> None:
-        """A deposed keeper would take new subscriptions for unused, so it confirms its leadership first."""
+        """Delete the `unused` queues. Leadership is confirmed first, since a deposed leader misses new
+        subscriptions.
+        """
         for queue in self.unused(keeper):
             if await Callback[bool](keeper.leader.confirm) and queue in self.unused(keeper):
                 request = pb.DeleteQueueRequest(name=queue.name, queue_id=queue.queue_id)

@@ -1,7 +1,10 @@
-"""Sends what a hub's clients do to the keeper: one step at a time, and each exactly once.
+"""Sends what a node's MQTT clients do to the keeper (the leader of `mqtt`), in order and exactly once.
 
-Messages keep their order, and so do calls. A call never passes a message, so a will follows its client's last words.
-Messages do pass calls, so they do not wait for a fleet that comes or goes.
+There are *writes*, which append a message, and *calls*, which change a session. All that wait are sent together as one
+numbered *step*, and only one step is under way at a time.
+
+Writes keep their order, and so do calls. A call never overtakes a write, so a will follows its client's last messages.
+A write may overtake calls, so that publishing does not wait while many devices connect or leave.
 """
 
 from __future__ import annotations
@@ -25,8 +28,9 @@ from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.relay_pb2 import Request
 
 CALLS_MAX: Final = 128
+"""The most calls in one step."""
 RECORD_BYTES: Final = 64
-"""More than a record grows by in a batch."""
+"""An upper bound for the framing that a batch adds to a record."""
 
 
 @dataclass(slots=True, eq=False)
@@ -42,27 +46,32 @@ class HubWrite:
     """Of a message with QoS 2; otherwise 0."""
     done: Callable[[HubWrite, MqttError | None], None]
     refusal: MqttError | None = None
-    """Set to withdraw it. That has no effect once it is sent."""
+    """Set this to withdraw the write; `done` then gets this error. It has no effect once the write is sent."""
 
 
 class Answer(NamedTuple):
-    """What became of a call. `session` comes with RESUMED; the offsets are as in `StepResponse`."""
+    """The result of a call."""
 
     outcome: mq.Outcome.ValueType
     end_offset: int = 0
+    """Where the log ended after the call's step."""
     matched: int = 0
+    """The backlog in `session` is complete below this offset."""
     copied: int = 0
+    """The retained messages below this offset are in `mqtt.retained`."""
     session: mq.Session | None = None
+    """The stored session, if the outcome is RESUMED."""
 
 
 class _StepCall(NamedTuple):
     make: Callable[[], mq.Call]
     done: Callable[[Answer], None]
-    after: int
-    """How many writes came before it."""
+    writes_before: int
+    """How many writes the uplink had been given before this call. The call must not overtake them."""
 
 
 def explain(error: pb.Error) -> str:
+    """An error's message and hint, as one text."""
     return f"{error.message}: {error.hint}" if error.hint else error.message
 
 
@@ -75,35 +84,43 @@ def given_up() -> MqttError:
 
 
 class Uplink:
-    """If a step has no answer, it calls `fail`. Its owner then closes it, and what waits gets NOT_OWNER."""
+    """One hub's queue of writes and calls.
+
+    If the keeper cannot be reached, or has given the hub up, it calls `fail`. The hub must then `close` it.
+    """
 
     def __init__(
         self, context: BrokerContext, topic: Topic, hub_id: int, owner: Owner, fail: Callable[[MqttError], None]
     ) -> None:
         self.size_bytes_max = size_limit(topic)
-        """Of a batch, and so of a message."""
+        """The size limit of a batch, and so of a message."""
         self._context = context
         self._topic = topic
         self._hub_id = hub_id
         self._owner = owner
         self._fail = fail
         self._sequence = 0
+        """The number of the last step."""
         self._waiting_writes: deque[HubWrite] = deque()
         self._waiting_calls: deque[_StepCall] = deque()
         self._taken_writes = 0
+        """How many writes have ever left `_waiting_writes`."""
         self._writes: list[HubWrite] = []
+        """The writes of the step that is under way."""
         self._calls: list[_StepCall] = []
+        """The calls of that step."""
         self._is_sending = False
+        """Whether `_send_all` runs or is scheduled."""
         self._is_closed = False
 
     def write(self, write: HubWrite) -> None:
-        """If the uplink closes first, `done` is never called: the outcome is unknown."""
+        """Queue a message. If the uplink closes first, its `done` is never called, because the outcome is unknown."""
         if not self._is_closed:
             self._waiting_writes.append(write)
             self._send_soon()
 
     def call(self, make: Callable[[], mq.Call], done: Callable[[Answer], None]) -> None:
-        """`make` runs when the step is sent, so that a report of progress is as new as it can be."""
+        """Queue a call. `make` builds it only when it is sent, so that a report of progress is as new as possible."""
         if self._is_closed:
             done(Answer(mq.NOT_OWNER))
         else:
@@ -111,6 +128,7 @@ class Uplink:
             self._send_soon()
 
     def close(self) -> None:
+        """Drop all writes, and answer all calls with NOT_OWNER."""
         unanswered = [*self._calls, *self._waiting_calls]
         self._is_closed = True
         self._writes = []
@@ -145,12 +163,17 @@ class Uplink:
         request = Request()
         sent = request.mqtt_step
         step = request.mqtt_step.step
-        step.hub, step.node_id, step.sequence = self._hub_id, self._context.node_id, self._sequence
+        step.hub = self._hub_id
+        step.node_id = self._context.node_id
+        step.sequence = self._sequence
         self._take_writes()
         waiting = self._waiting_calls
         free_bytes = BATCH_BYTES
-        while waiting and waiting[0].after <= self._taken_writes and len(self._calls) < CALLS_MAX and free_bytes > 0:
-            step.calls.append(call := waiting[0].make())
+        while waiting and len(self._calls) < CALLS_MAX and free_bytes > 0:
+            if waiting[0].writes_before > self._taken_writes:
+                break
+            call = waiting[0].make()
+            step.calls.append(call)
             free_bytes -= call.ByteSize()
             self._calls.append(waiting.popleft())
         sent.records.extend([one.record for one in self._writes])
@@ -161,20 +184,24 @@ class Uplink:
         return request
 
     def _take_writes(self) -> None:
+        """Move as many waiting writes into `_writes` as fit one batch, and answer the withdrawn ones."""
         waiting = self._waiting_writes
         free_bytes = min(BATCH_BYTES, self.size_bytes_max)
         records_max = min(BATCH_RECORDS, self._context.config.batch_records_max)
         while waiting and len(self._writes) < records_max:
-            if (write := waiting[0]).refusal is not None:
+            write = waiting[0]
+            if write.refusal is not None:
                 write.done(write, write.refusal)
-            elif (free_bytes := free_bytes - write.size_bytes - RECORD_BYTES) < 0 and self._writes:
-                return
             else:
+                free_bytes -= write.size_bytes + RECORD_BYTES
+                if free_bytes < 0 and self._writes:
+                    return
                 self._writes.append(write)
             waiting.popleft()
             self._taken_writes += 1
 
     def _finish(self, step: mq.Step, response: mq.StepResponse) -> None:
+        """Give each write and call of an answered step its result."""
         result = response.result
         refused = set(response.result.refused)
         refusal = None

@@ -25,7 +25,7 @@ async def log_in(
 
     It may never return if the client has left.
     """
-    # RabbitMQ's default login, which its clients send when they were given none.
+    # Clients made for RabbitMQ send guest/guest when they have no login. Treat it as none, unless that user exists.
     is_default = (connect.user, connect.password) == ("guest", b"guest") and "guest" not in api.access.state.users
     if is_default or not connect.password:
         return _without_password(api, context, origin)
@@ -34,11 +34,16 @@ async def log_in(
     if isinstance(result, RequestContext):
         return result
     error = from_error(result)
-    raise MqttError(Reason.BAD_USER_NAME_OR_PASSWORD, str(error)) if error.reason is Reason.NOT_AUTHORIZED else error
+    if error.reason is Reason.NOT_AUTHORIZED:
+        raise MqttError(Reason.BAD_USER_NAME_OR_PASSWORD, str(error))
+    raise error
 
 
 def _without_password(api: ClientApi, context: RequestContext, origin: str | None) -> RequestContext:
-    """Any web page can make a browser connect, from the user's machine and with the user's certificate."""
+    """Accept a client by its certificate, or an anonymous one from localhost if that is allowed. Raises MqttError.
+
+    Remote web pages get neither: any page can make a browser connect from the user's machine, with its certificate.
+    """
     needs_login = api.access.needs_login or not api.access.allow_anonymous
     if origin is not None and not _is_local_page(origin):
         text = f"a web page from {origin[:100]!r} must log in with a password or a token"

@@ -23,15 +23,19 @@ class WebSocket:
         self.origin: str | None = None
         """The web page that has opened the connection, if a browser has."""
         self._host = ""
+        """The Host header of the upgrade request."""
         self.error: MqttError | None = None
-        """Set once nothing more can be received. What came before is valid."""
+        """Set when the client has broken the protocol. The bytes that `receive` returned before that are valid."""
         self.has_ended = False
+        """Whether nothing more can be received, after a close frame or an error."""
         self._link = link
         self._socket = WSConnection(ConnectionType.SERVER)
 
     @property
     def is_own_origin(self) -> bool:
-        """Whether the origin is this port, which serves no pages. Libraries such as paho send that."""
+        """Whether Origin names this port. It serves no pages, so the client is a library such as paho, not a
+        browser.
+        """
         return self.origin in (f"http://{self._host}", f"https://{self._host}")
 
     def receive(self, data: bytes) -> bytes:
@@ -57,7 +61,8 @@ class WebSocket:
             if self._link.writable:  # or a client that never reads could pile up answers
                 self._link.write(self._socket.send(event.response()))
         elif isinstance(event, events.TextMessage):
-            self.has_ended, self.error = True, protocol_error("MQTT needs binary WebSocket frames, not text")
+            self.has_ended = True
+            self.error = protocol_error("MQTT needs binary WebSocket frames, not text")
         elif isinstance(event, events.CloseConnection):
             self.has_ended = True
             if self._socket.state is ConnectionState.OPEN:  # the client has not closed: wsproto reports a bad frame
@@ -69,11 +74,13 @@ class WebSocket:
             self._reject(f"a WebSocket client must offer the subprotocol {SUBPROTOCOLS[0]!r}")
             return
         self._host = request.host
-        self.origin = next((its.decode("latin-1") for name, its in request.extra_headers if name == b"origin"), None)
+        origins = [value for name, value in request.extra_headers if name == b"origin"]
+        self.origin = origins[0].decode("latin-1") if origins else None
         self._link.write(self._socket.send(events.AcceptConnection(subprotocol=subprotocol)))
 
     def _reject(self, text: str) -> None:
-        self.has_ended, self.error = True, protocol_error(text)
+        self.has_ended = True
+        self.error = protocol_error(text)
         if self._socket.state is ConnectionState.CONNECTING:
             body = f"{text}\n".encode()
             head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nX-Content-Type-Options: nosniff\r\n"
