@@ -11,8 +11,9 @@ from quorumlog.node.metadata.copy_space import SMALL_BYTES, SpaceBudget
 from quorumlog.node.metadata.layout import Layout
 
 GAP_SHARE_MIN: Final = 0.2
+"""Two nodes count as even unless their bytes differ by more than this fraction of the heavier one's."""
 GAP_BYTES_MIN: Final = 8 << 20
-"""Two nodes count as even unless they differ by this much, and by GAP_SHARE_MIN of the heavier one's bytes."""
+"""They also count as even unless they differ by more than this."""
 SIZE_RATIO_MIN: Final = 1.5
 """An exchange copies both replicas, which is not worth it for two of nearly the same size."""
 SHIFT_SHARE_MAX: Final = 0.75
@@ -25,6 +26,7 @@ class ByteBalance:
     Every exchange lowers the sum of the squares of the nodes' bytes, so repeated balancing comes to an end.
 
     Args:
+        group_ids: the Raft group id of each partition. A partition's *number* is its index here, and in the layout.
         numbers: the partitions that may move.
     """
 
@@ -38,7 +40,7 @@ class ByteBalance:
         """What each node holds in the layout."""
 
     def steps(self) -> Iterator[None]:
-        """Make exchanges until none helps. Yields twice after each, once for each replica that it copies."""
+        """Make exchanges until none helps. Yields once for each replica to copy, so that the caller can limit them."""
         for number, chosen in enumerate(self._layout.sets):
             for node_id in chosen:
                 self._node_bytes[node_id] += self._sizes[number]
@@ -47,7 +49,7 @@ class ByteBalance:
             exchanged = False
             pairs = permutations(self._layout.fit_nodes, 2)
             for heavy, light in sorted(pairs, key=lambda pair: -self._gap_bytes(*pair)):
-                for _ in self._even(heavy, light):
+                for _ in self._even_out(heavy, light):
                     exchanged = True
                     yield
                     yield
@@ -58,14 +60,15 @@ class ByteBalance:
     def _is_uneven(self, heavy: int, light: int) -> bool:
         return self._gap_bytes(heavy, light) > max(GAP_BYTES_MIN, GAP_SHARE_MIN * self._node_bytes[heavy])
 
-    def _even(self, heavy: int, light: int) -> Iterator[None]:
-        """Offer each replica of `heavy` once, the largest first, for the smallest that `light` can give.
+    def _even_out(self, heavy: int, light: int) -> Iterator[None]:
+        """Exchange large replicas of the node `heavy` for small ones of the node `light`. Yields after each exchange.
 
-        Yields after each exchange.
+        Each replica of `heavy` is tried once, the largest first, against the smallest that `light` can give.
         """
         if not self._is_uneven(heavy, light):
             return
         layout = self._layout
+        # The replicas that `light` could give, with the smallest last.
         offers = [number for number in reversed(self._smallest_first) if layout.can_take(number, light, heavy)]
         offers_by_topic: defaultdict[str, list[int]] = defaultdict(list)
         for number in offers:
@@ -83,9 +86,9 @@ class ByteBalance:
             if not layout.can_take(large, heavy, light) or not self._leaves_room(large, heavy, light):
                 continue
             topic = layout.topic_of(large)
-            candidates = [_last_that(can_return, offers_by_topic[topic])]
+            candidates = [_last_eligible(can_return, offers_by_topic[topic])]
             if layout.has_more(topic, heavy, light):  # then another topic may go the other way
-                candidates.append(_last_that(is_surplus, offers))
+                candidates.append(_last_eligible(is_surplus, offers))
             for small in candidates:
                 if small is not None and self._is_worthwhile(large, small, self._gap_bytes(heavy, light)):
                     self._move(large, heavy, light)
@@ -107,7 +110,7 @@ class ByteBalance:
         self._node_bytes[target] += self._sizes[number]
 
 
-def _last_that(is_eligible: Callable[[int], bool], numbers: list[int]) -> int | None:
+def _last_eligible(is_eligible: Callable[[int], bool], numbers: list[int]) -> int | None:
     """Return the last eligible number. Those after it are removed, so that a pass tests each only once."""
     while numbers and not is_eligible(numbers[-1]):
         numbers.pop()

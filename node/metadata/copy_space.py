@@ -1,6 +1,7 @@
-"""How large the partitions are, and whether a copy of one fits on a node's disk. Does no IO.
+"""How large the partitions are, and whether a new replica of one fits on a node's disk. Does no IO.
 
-Sizes are not replicated, so they may shape a decision before it is proposed, but never how it is applied.
+The sizes come from the nodes' reports, and are not replicated. So a leader may use them to plan a change, but the state
+machine must not use them when it applies one.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ def copy_floor_bytes(free_bytes_min: int, total_bytes: int) -> int:
 
     The margin takes what is in flight when a copy is paused, and what clients write until an operator has acted.
     """
+    # 5% of the disk, but from half to four times `free_bytes_min`.
     margin = min(max(total_bytes // 20, free_bytes_min // 2), 4 * free_bytes_min)
     return free_bytes_min + max(margin, MARGIN_BYTES_MIN)
 
@@ -70,7 +72,9 @@ class SpaceBudget:
         self.survey = survey
         self._claimed_bytes: Counter[int] = Counter()
         """By node id: the disk space that its assigned and planned replicas will still take."""
-        for topic in catalogue.topics.values() if survey.reports else ():
+        if not survey.reports:
+            return
+        for topic in catalogue.topics.values():
             for partition in topic.partitions:
                 for node_id in partition.replicas:
                     self.claim(partition.group_id, node_id)
@@ -84,7 +88,7 @@ class SpaceBudget:
         self._claimed_bytes[node_id] -= self._needed_bytes(group_id, node_id)
 
     def room_bytes(self, node_id: int) -> float:
-        """Negative if the node has promised more than it has."""
+        """The space left for further copies. Negative if the claims exceed it, and infinite if it is unknown."""
         report = self.survey.reports.get(node_id)
         if report is None or not report.HasField("free_bytes"):
             return inf
@@ -97,7 +101,7 @@ class SpaceBudget:
         return self._needed_bytes(group_id, node_id) <= self.room_bytes(node_id)
 
     def shortage(self, group_id: int, node_id: int) -> str:
-        """The figures for a replica that does not fit."""
+        """A text for operators, with the figures of a replica that does not fit on the node."""
         report = self.survey.reports[node_id]
         claimed = self._claimed_bytes[node_id]
         others = f", and other copies will take {size(claimed)}" if claimed > SMALL_BYTES else ""

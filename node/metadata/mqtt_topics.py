@@ -1,4 +1,9 @@
-"""The two topics that MQTT uses. A config marks them, so that a topic which only has the name is never taken over."""
+"""The configs and rules of MQTT's two topics: `mqtt` has all messages, and `mqtt.retained` the retained ones.
+
+The config MQTT_MARK *marks* them as MQTT's, so that a user's topic of the same name is never taken over.
+
+Each `refuse_` function returns the error that forbids something, or None if it is allowed.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +18,13 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 
-_SHARED: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
-"""The largest packet makes a slightly larger batch."""
+_COMMON: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
+"""For both topics. The size limit is 64 KiB above the largest packet, whose batch is slightly larger."""
 _COMPACTED: Final = {"cleanup.policy": "compact", "max.compaction.lag.ms": str(24 * 3600 * 1000)}
-"""A cleared or expired message leaves the disk within a day, however few there are."""
-NEW_CONFIGS: Final = {MQTT_RETAINED: _SHARED | _COMPACTED, MQTT_MESSAGES: _SHARED}
+"""For `mqtt.retained`. A cleared or expired message leaves the disk within a day, even if little else changes."""
+NEW_CONFIGS: Final = {MQTT_RETAINED: _COMMON | _COMPACTED, MQTT_MESSAGES: _COMMON}
 SHARES_MAX: Final = 1000
-"""The shared subscriptions of a cluster, from the feature level MQTT_FLEETS on."""
+"""The most shared subscriptions in a cluster, from the feature level MQTT_FLEETS on."""
 _SHARE_QUEUE: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")
 
 
@@ -28,7 +33,7 @@ def new_topic(name: str) -> pb.CreateTopicRequest:
 
 
 def creation_hint(name: str) -> str | None:
-    """For a missing topic. The usual hint would create one that MQTT cannot use."""
+    """How to create one of MQTT's topics; None for another name. The usual hint would leave out its configs."""
     if name not in NEW_CONFIGS:
         return None
     configs = "".join(f" -c {key}={value}" for key, value in NEW_CONFIGS[name].items())
@@ -40,7 +45,7 @@ def is_marked(topic: Topic) -> bool:
 
 
 def with_default_configs(topic: Topic) -> Mapping[str, str]:
-    """A topic's configs. An `mqtt.retained` that release 0.6 has created is compacted as soon as a new one."""
+    """A topic's configs. For an `mqtt.retained` from release 0.6, it adds the compaction settings of a new one."""
     return {**_COMPACTED, **topic.configs} if topic.name == MQTT_RETAINED and is_marked(topic) else topic.configs
 
 
@@ -50,7 +55,7 @@ def is_share_queue(queue: pb.Queue) -> bool:
 
 
 def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:
-    """Why a user may not delete a queue. The next member would create it again, and repeat all finished messages."""
+    """Forbid deleting a shared subscription's queue. Its next member would recreate it, and repeat old messages."""
     if not is_share_queue(queue):
         return None
     message = f"queue {queue.name!r} belongs to a shared subscription of MQTT, and is deleted with its last session"
@@ -59,7 +64,7 @@ def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:
 
 
 def refuse_direct_change(topic: Topic, level: int) -> pb.Error | None:
-    """Why a client may not add or delete records. Nodes read `mqtt.retained` only once, so they would disagree."""
+    """Forbid clients to add or delete records in `mqtt.retained`. Nodes load it only once, so they would disagree."""
     if topic.name != MQTT_RETAINED or not is_marked(topic) or level < FeatureLevel.MQTT_FLEETS:
         return None
     message = f"topic {MQTT_RETAINED!r} is the cluster's own copy of MQTT's retained messages"
@@ -68,7 +73,7 @@ def refuse_direct_change(topic: Topic, level: int) -> pb.Error | None:
 
 
 def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.Error | None:
-    """Why a topic cannot have the mark together with these configs and partitions."""
+    """Forbid configs or a number of partitions that a marked topic cannot work with."""
     if not serves_mqtt(name, configs):
         return None
     if partitions != 1:
@@ -84,7 +89,7 @@ def refuse_shape(name: str, configs: Mapping[str, str], partitions: int) -> pb.E
 
 
 def refuse_use(topic: Topic) -> pb.Error | None:
-    """Why MQTT cannot use an existing topic now."""
+    """Forbid MQTT to use an existing topic that is being restored, is a mirror, or lacks the mark."""
     if topic.restoring:
         return make_error(pb.NOT_YET_AVAILABLE, f"topic {topic.name!r} is being restored")
     if topic.mirrored:

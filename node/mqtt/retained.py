@@ -27,7 +27,7 @@ WILLS_PER_MEMORY: Final = 1.5
 """Retained wills are accepted up to this multiple of the budget."""
 KEPT_PER_MEMORY: Final = 2
 """Records of other protocols, and wills that were accepted earlier, cannot be refused. Beyond this multiple of the
-budget, new topics are left out of memory.
+budget, their new topics are left out of memory.
 """
 RELOAD_FULLNESS: Final = 0.8
 """Below this `fullness`, the topics that were left out are loaded again."""

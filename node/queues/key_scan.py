@@ -18,12 +18,13 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queue_headers import KEY_TAG, TAG
 
 STEP_RECORDS: Final = 4096
-"""About so many records are read before yielding to the event loop. Each match counts as another."""
+"""How much work one `run` does before it yields to the event loop. Each record and each match counts as one."""
 OFFSETS_MAX: Final = 1024
 """The matches that are remembered for one queue. A queue that is further behind reads the older records by itself."""
 REFRESH_RECORDS: Final = 50_000
+"""A queue without matches still runs after this many records, to store its position for the next leader."""
 REFRESH_SECONDS: Final = 30.0
-"""A queue without matches still runs after so many records or seconds, and stores its position for the next leader."""
+"""It also runs after this long, if the log has grown."""
 INHERITED_RECORDS_MAX: Final = 2 * REFRESH_RECORDS
 """A new leader's scan begins no further than this behind the log's end, because all its queues wait for it."""
 
@@ -31,14 +32,14 @@ _KEY_TAG: Final = KEY_TAG.encode()
 
 
 def can_share_scan(queue: pb.Queue) -> bool:
-    """Whether a queue needs nothing from the records that its filters exclude, and may store its position late."""
+    """Whether a queue can use the shared scan: it selects only by key, and need not see the other records."""
     policy = queue.policy
     has_only_key_filters = 0 < len(policy.tags) == len(key_filters(policy))
     return has_only_key_filters and policy.follows_retention and not (policy.max_priority or queue.tags_version)
 
 
 class KeyMatches:
-    """One queue's part of a `KeyScan`.
+    """The offsets that a `KeyScan` has found for one queue.
 
     Invariant: `offsets` holds every record from `start` to the scan's position that the queue's filters match.
     """
@@ -69,7 +70,7 @@ class KeyMatches:
         return self.offsets[place] if place < len(self.offsets) else self._scan.position
 
     def is_passed_by(self, offset: int) -> bool:
-        """Whether no record from `offset` on is known to match, and the scan will tell of any that does."""
+        """Whether a queue at `offset` has nothing to read until the scan wakes it: no known match is that late."""
         return offset >= self.start and not (self.offsets and self.offsets[-1] >= offset)
 
     def require(self, offset: int) -> None:
@@ -80,7 +81,9 @@ class KeyMatches:
 
 
 class KeyScan:
-    """For one term of a partition's leader. `positions` are the offsets up to which its queues have scanned."""
+    """The shared scan, for one term of a partition's leader. `positions` are the offsets that its queues have
+    reached.
+    """
 
     def __init__(self, log: QueueLog, positions: Iterable[int], now: float) -> None:
         near = (one for one in positions if one >= log.end - INHERITED_RECORDS_MAX)
@@ -93,9 +96,11 @@ class KeyScan:
         self._log = log
         self._index = FilterIndex[KeyMatches, None]()
         self._refreshed_position = self.position
+        """`position` at the last refresh, which wakes all queues."""
         self._refreshed_at = now
+        """The time of that refresh, in seconds."""
         self._refreshed_removals = log.start, log.passes
-        """The position, the time, and the log's start and compactions, when all queues were last woken."""
+        """The log's start and its number of compactions then. If either changes, records were removed."""
 
     def add(self, queue: pb.Queue, wake: Callable[[], None]) -> KeyMatches:
         """Match a queue's filters from now on."""
@@ -124,11 +129,12 @@ class KeyScan:
             self._match_some(woken)
             has_more = self.position < log.end
         except NotLoaded:
-            has_more = False  # the log calls back
+            has_more = False  # the log wakes the scan once the records are in memory
         if self.position >= log.end:
             woken.update(self.waiting)
             self.waiting.clear()
-        for matches in self.queues.values() if self._is_refresh_due(now) else woken:
+        to_wake = self.queues.values() if self._is_refresh_due(now) else woken
+        for matches in to_wake:
             matches.wake()
         return has_more
 
@@ -145,7 +151,7 @@ class KeyScan:
         return True
 
     def _match_some(self, woken: dict[KeyMatches, None]) -> None:
-        """Raises NotLoaded."""
+        """Advance `position`, and add the queues with new matches to `woken`. Raises NotLoaded."""
         log = self._log
         work = 0
         while self.position < log.end and work < STEP_RECORDS:
@@ -165,7 +171,7 @@ class KeyScan:
                     break
 
     def _owners_of(self, record: pb.Record) -> list[Owners[KeyMatches, None]]:
-        """The queues that `OptionReader` may select the record for: by its key, or by a tag that spells a filter."""
+        """The queues that may want a record, grouped by filter. Like `OptionReader`, it also honours tag headers."""
         found = self._index.of_filters(record.key)
         for header in record.headers[:]:
             if header.name == TAG and (owners := self._index.get(header.value.removeprefix(_KEY_TAG))):

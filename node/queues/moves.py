@@ -1,7 +1,11 @@
-"""Numbers the letters that a queue moves, so that their targets recognize one that a later leader sends again.
+"""Numbers the messages that a queue moves elsewhere, so that the target stores each once, even across an election.
 
-A letter gets its number in the update that marks it, and is sent only after that update's commit. A number begins with
-the leader's term. So a partition that an unsafe recovery has set back uses none a second time.
+Such a message is a *letter*: a dead letter, a delayed exchange's message, or one that a *redrive* sends back from a
+dead-letter queue. `replicated/move_receipts.py` is the target's side.
+
+A letter gets its number in a `QueueUpdate`, and is sent only after that is committed. So a later leader resends it with
+the same number. A number's upper bits are the leader's term, so that none is reused after an unsafe recovery has cut
+the log.
 """
 
 from __future__ import annotations
@@ -20,9 +24,11 @@ from quorumlog.node.util.range_set import RangeSet
 from quorumlog.proto.internal_pb2 import MovedLetters, QueueUpdate
 
 RANGES_SENT: Final = 8
+"""How many ranges of finished numbers `Moves.finished` reports, besides the first."""
 RANGES_SEARCHED: Final = 1024
-"""With its letters, a source sends the longest of its latest ranges of finished numbers."""
+"""It chooses the longest among about this many of the latest."""
 _NOT_YET: Final = -1
+"""Stands for a number that the next update will assign."""
 
 
 class Moves:
@@ -30,55 +36,67 @@ class Moves:
 
     def __init__(self, queue_id: int, state: QueueState, log: QueueLog, rng: Random) -> None:
         self.source = queue_id, state.move_source
+        """Identifies this partition to targets: the queue's id, and a random id that is 0 until the first move."""
         self.numbers = dict(state.moves)
-        """By offset, the letters whose move has begun and not ended."""
+        """By offset: the number of each letter whose move has begun and not ended."""
         self._state = state
         self._log = log
         self._rng = rng
         self._next = max(state.next_move, log.term << SERIAL_BITS)
+        """The next number to assign."""
         self._begun: dict[int, None] = {}
+        """The offsets whose moves have begun since the last update."""
         self._ended: dict[int, int] = {}
+        """By offset: the numbers of the moves that have ended since the last update."""
         self._unopened = state.moves.keys() - state.open.keys()
-        """A redrive of selected letters leaves them in their backlog, where many things can end them unnoticed."""
+        """The numbered letters that are still in their backlog, as in a redrive of selected letters. They can be
+        removed there without a call of `end`, so `write_changes` ends those that the queue has passed.
+        """
         self._unsent: set[int] = set()
-        """The letters of the current redrive step that no earlier one has sent."""
+        """The letters of the current redrive step that no earlier redrive has sent."""
         self._ahead: set[int] = set()
         """The offsets that have a number only because the next redrive step may send them."""
         self._held: dict[int, bool] = {}
-        """The numbers that a redrive is sending, and whether each has ended meanwhile."""
+        """The numbers that a redrive is sending, each with whether its move has ended meanwhile."""
         unfinished = sorted(state.moves.values())
-        self._finished = RangeSet(zip([0, *(one + 1 for one in unfinished)], [*unfinished, self._next], strict=True))
+        gap_starts = [0, *(number + 1 for number in unfinished)]
+        gap_ends = [*unfinished, self._next]
+        self._finished = RangeSet(zip(gap_starts, gap_ends, strict=True))
         """The numbers that no leader will send again."""
         self._summary: bytes | None = None
+        """The cached result of `finished`."""
 
     def begin(self, offset: int) -> None:
         """Give a letter a new number with the next update."""
         if self._log.numbers_moves:
             if offset in self.numbers:
                 self.end(offset)
-            self.numbers[offset], self._begun[offset] = _NOT_YET, None
+            self.numbers[offset] = _NOT_YET
+            self._begun[offset] = None
 
     def end(self, offset: int) -> None:
-        """The letter has left the queue, or has started a new life in it."""
+        """End a letter's move: it has left the queue, or has become an ordinary message in it again."""
         self._begun.pop(offset, None)
         self._unopened.discard(offset)
         self._unsent.discard(offset)
         self._ahead.discard(offset)
-        if (number := self.numbers.pop(offset, _NOT_YET)) != _NOT_YET:
+        number = self.numbers.pop(offset, _NOT_YET)
+        if number != _NOT_YET:
             self._ended[offset] = number
 
     def id_of(self, offset: int) -> MoveId | None:
-        """None if the move began below feature level 12, or before an unsafe recovery.
+        """The id to send a letter with. None if it has no number, as below feature level 12.
 
-        The entries that a recovery has dropped may have finished the number without moving the letter.
+        Also None if the number is from before an unsafe recovery: the dropped entries may have declared it finished
+        without moving the letter, and the target would then refuse it.
         """
         number = self.numbers.get(offset, _NOT_YET)
         return MoveId(self, number) if number != _NOT_YET and self._log.continues(number >> SERIAL_BITS) else None
 
     def begin_redrive(self, offsets: Collection[int]) -> bool:
-        """Number the letters of a step. Returns whether their numbers still need a commit.
+        """Number the letters of one step of a redrive. Returns whether their numbers still need a commit.
 
-        A letter keeps the number of an earlier redrive, which may have arrived.
+        A letter keeps the number from an earlier redrive, because that copy may have arrived.
         """
         self._unsent = self._ahead.intersection(offsets)
         self._ahead -= self._unsent
@@ -101,7 +119,7 @@ class Moves:
             self._unopened.update(new)
 
     def hold(self, offset: int) -> MoveId | None:
-        """Like `id_of`. Until `let_go`, targets accept the number even if the letter expires or is purged."""
+        """Like `id_of`, but the number is not declared finished before `let_go`, even if the letter expires."""
         if (move := self.id_of(offset)) is not None:
             self._held[move.number] = False
         return move
@@ -112,8 +130,9 @@ class Moves:
             self.end(offset)
 
     def let_go(self) -> None:
-        """The redrive has all its answers."""
-        held, self._held, self._unsent = self._held, {}, set()
+        """Release the numbers of `hold`, once the redrive step has all its answers."""
+        held, self._held = self._held, {}
+        self._unsent = set()
         self._finish([number for number, ended in held.items() if ended])
 
     def write_changes(self, update: QueueUpdate) -> Callable[[], None] | None:
@@ -123,9 +142,10 @@ class Moves:
             for offset in sorted(one for one in self._unopened if one < floor and one not in self._begun):
                 self.end(offset)
         if self._begun:
-            if not self.source[1]:
+            queue_id, source_id = self.source
+            if not source_id:
                 update.move_source = self._rng.randrange(1, 1 << 64)
-                self.source = self.source[0], update.move_source
+                self.source = queue_id, update.move_source
             self.numbers.update(zip(self._begun, range(self._next, self._next + len(self._begun)), strict=True))
             add_moves(update, self._next, self._begun)
             self._next += len(self._begun)
@@ -137,6 +157,7 @@ class Moves:
         return partial(self._finish, ended.values())
 
     def _finish(self, numbers: Collection[int]) -> None:
+        """Declare the numbers of ended moves finished. Held ones are only noted, for `let_go`."""
         self._held.update(dict.fromkeys(self._held.keys() & numbers, True))
         self._finished.update(RangeSet.of(set(numbers).difference(self._held)))
         self._summary = None
@@ -151,22 +172,28 @@ class Moves:
 
 
 class Reopenings:
-    """The leader's view of `QueueState.reopened`: the redriven letters whose originals it has made ready again."""
+    """Remembers which redriven letters have made their original message ready again, so that a repeat does not.
+
+    This is the leader's view of `QueueState.reopened`, including what is not committed yet.
+    """
 
     def __init__(self, state: QueueState) -> None:
         self._known = MoveReceipts(state.reopened.stored())
         self._new: list[MovedLetters] = []
+        """What `add` was given since the last update."""
 
     def has(self, letters: MovedLetters, number: int) -> bool:
         return number in self._known.by_source.get(key_of(letters), ())
 
     def add(self, letters: MovedLetters, numbers: RangeSet) -> None:
-        """These of the letters have arrived."""
+        """Note that the letters with these numbers have arrived from the source of `letters`."""
         self._new.append(letters_of(key_of(letters), numbers, letters.finished))
         self._known.add(self._new[-1:])
 
     def write_changes(self, update: QueueUpdate) -> None:
-        """The update must have the rows of the reopened messages, or a new leader would never deliver them."""
+        """Add the new numbers to an update. It must also hold the reopened messages, or a new leader would lose
+        them.
+        """
         if self._new:
             update.reopened.extend(self._new)
             self._new = []
@@ -186,6 +213,7 @@ class MoveId(NamedTuple):
     moves: MoveSource
     number: int
     via: bytes = b""
+    """A hash of the full queues that have refused it on the way; see `onward`. Usually empty."""
 
     @property
     def key(self) -> SourceKey:
@@ -196,13 +224,16 @@ class MoveId(NamedTuple):
         return letters_of(self.key, RangeSet.of([self.number]), self.moves.finished()).SerializeToString()
 
     def onward(self, full: bytes | str) -> MoveId:
-        """The identity of the dead letter that a full target makes of this one. Both may reach the same queue."""
+        """The id for the dead letter that the target `full` makes of this letter when it has no room for it.
+
+        It must differ from this id, because both may reach the same queue.
+        """
         name = full.encode(errors="surrogatepass") if isinstance(full, str) else full
         return self._replace(via=blake2b(self.via + name, digest_size=8).digest())
 
 
 def describe(ids: Iterable[MoveId]) -> list[MovedLetters]:
-    """What a target needs to know of these letters."""
+    """Group the ids by source, in the form that a target's receipt stores."""
     by_source: dict[tuple[MoveSource, bytes], list[int]] = {}
     for moves, number, via in ids:
         by_source.setdefault((moves, via), []).append(number)

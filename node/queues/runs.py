@@ -1,7 +1,7 @@
-"""Delivers many messages in one step, which costs far less than one at a time and has the same result.
+"""A fast path for a queue's dispatcher: assigns a *run* of messages to workers in one go.
 
-A run is only as long as nothing can happen in it that needs a decision: no worker runs out of credit or memory before
-its last message, and no message expires. Whatever ends a run is left to the dispatcher.
+That costs far less than one message at a time, and has the same result. A run stops before anything that needs a
+decision, such as a worker out of credit or memory, or an expired message. The dispatcher handles that message itself.
 """
 
 from __future__ import annotations
@@ -21,25 +21,29 @@ from quorumlog.proto import client_pb2 as pb
 RUN_MIN: Final = 4
 """A shorter run costs more than it saves."""
 PAUSE: Final = 16
-"""After a run that was too short, so many messages go one at a time."""
+"""After a run that was too short, this many messages go one at a time before the next try."""
 
 Chosen = defaultdict[Worker, tuple[list[QueueMessage], list[pb.Record]]]
+"""For each worker: the messages that it will be sent, and their records."""
 
 
 class Room(NamedTuple):
     """What the dispatcher's limits leave for a run."""
 
     deliveries: int
+    """How many messages may be delivered."""
     opened: int
-    """How many messages may leave their backlog."""
+    """How many messages may be opened: taken from their backlog into the table of unsettled messages."""
     window: int
-    """The same for workers that need a window."""
+    """How many may leave their backlog before the next commit. It applies if a worker `needs_window`."""
     now_ms: int
     expired_ms: float
-    """Messages that were appended until then have outlived the queue's time to live."""
+    """Messages that were appended up to this time have outlived the queue's time to live."""
 
 
 class _Run(NamedTuple):
+    """The messages of a run, with each one's record and its size in bytes."""
+
     messages: list[QueueMessage]
     records: list[pb.Record]
     sizes: list[int]
@@ -55,46 +59,56 @@ class Runs:
         self._backlogs = backlogs
         self._workers = workers
         self._log = log
-        self._reach = next_reach(0)
+        self._length_max = next_reach(0)
+        """The longest next run. It follows the last run's length, so that little is read in vain."""
 
     def add(self, chosen: Chosen, last: Worker, backlog: PriorityBacklog, room: Room, *, resigned: bool) -> int:
-        """Choose the messages that follow one that `last` has got, and return their number. Raises NotLoaded."""
+        """Add a run to `chosen`, and return its length. Raises NotLoaded.
+
+        The dispatcher calls it after giving one message of `backlog` to the worker `last`. With `resigned`,
+        `room.window` applies to all workers.
+        """
         returned = self._table.first_returned(backlog) is not None
-        count = min(room.deliveries, len(backlog.returned) if returned else min(backlog.count, room.opened))
+        available = len(backlog.returned) if returned else min(backlog.count, room.opened)
+        count = min(room.deliveries, available)
         if self._backlogs.in_runs:  # a share group's workers get a run each in turn
-            line = [last] if last.wants_more and not returned else []
+            workers = [last] if last.wants_more and not returned else []
         else:
-            count = min(count, self._reach)
-            line = self._workers.next_in_line(count) if count >= RUN_MIN else []
+            count = min(count, self._length_max)
+            workers = self._workers.next_in_line(count) if count >= RUN_MIN else []
         run = _Run([], [], [])
-        taken = self._backlogs.taken
-        if line and all(worker.has_memory_for_run for worker in line):
-            if resigned or any(worker.needs_window for worker in line):
+        taken_before = self._backlogs.taken
+        if workers and all(worker.has_memory_for_run for worker in workers):
+            if resigned or any(worker.needs_window for worker in workers):
                 count = min(count, room.window)
-            count = min(count, len(line) * min(worker.credit for worker in line))
-            bytes_max = min(RUN_BYTES, *(worker.unwritten_bytes_max - worker.unwritten_bytes for worker in line))
+            count = min(count, len(workers) * min(worker.credit for worker in workers))
+            bytes_max = min(RUN_BYTES, *(worker.unwritten_bytes_max - worker.unwritten_bytes for worker in workers))
             take = self._take_returned if returned else self._take_new
             take(run, backlog, count, bytes_max, room)
-            self._deal(run, line, chosen)
-        self._reach = next_reach(max(len(run.messages), self._backlogs.taken - taken))
-        if len(run.messages) < max(RUN_MIN, len(line)) and not self._backlogs.in_runs:
+            self._deal(run, workers, chosen)
+        self._length_max = next_reach(max(len(run.messages), self._backlogs.taken - taken_before))
+        if len(run.messages) < max(RUN_MIN, len(workers)) and not self._backlogs.in_runs:
             self.pause = PAUSE
         return len(run.messages)
 
     def _take_new(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, room: Room) -> None:
+        """Fill `run` with up to `count` messages from the backlog. Those whose key is busy are set aside."""
         table = self._table
         taken = []
-        passed = []
+        undeliverable = []
         keys = set[int]()
-        (messages, records, sizes), expired_ms = run, room.expired_ms
+        messages, records, sizes = run
+        expired_ms = room.expired_ms
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
-            if key_hash := message.key_hash:
+            key_hash = message.key_hash
+            if key_hash:
                 if key_hash in keys or table.must_pass(message):
-                    passed.append(message)
+                    undeliverable.append(message)
                     taken.append(message)
                     continue
                 keys.add(key_hash)
-            left_bytes -= (size := record.ByteSize())
+            size = record.ByteSize()
+            left_bytes -= size
             if left_bytes <= 0 or message.appended_ms <= expired_ms:
                 break
             if message.ttl_ms != NO_TTL and message.appended_ms + message.ttl_ms <= room.now_ms:
@@ -105,20 +119,22 @@ class Runs:
             taken.append(message)
         self._backlogs.take_all(backlog, taken)
         table.open_leased(messages)
-        table.block_or_coalesce(passed)
+        table.block_or_coalesce(undeliverable)
 
     def _take_returned(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, room: Room) -> None:
+        """Fill `run` with up to `count` messages that are open already, and ready to be delivered (again)."""
         messages, records, sizes = run
-        with suppress(NotLoaded):  # the dispatcher meets it again
+        with suppress(NotLoaded):  # end the run here; the dispatcher will wait for that record
             while len(messages) < count and (message := self._table.first_returned(backlog)) is not None:
-                if messages and message is messages[-1]:  # it has returned twice, and is still READY
+                if messages and message is messages[-1]:  # a second heap entry for the same message
                     heappop(backlog.returned)
                     continue
                 may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= room.expired_ms
                 if may_expire or message.suspect or message.requeue_rank != UNRANKED:
                     break
                 record, _ = self._log.read(message.offset)
-                left_bytes -= (size := record.ByteSize())
+                size = record.ByteSize()
+                left_bytes -= size
                 if left_bytes <= 0 or record is NO_RECORD:
                     break
                 heappop(backlog.returned)
@@ -127,14 +143,15 @@ class Runs:
                 sizes.append(size)
         self._table.lease_ready(messages)
 
-    def _deal(self, run: _Run, line: list[Worker], chosen: Chosen) -> None:
-        """One message for each worker in turn."""
+    def _deal(self, run: _Run, workers: list[Worker], chosen: Chosen) -> None:
+        """Distribute a run round-robin, and charge each worker for its part."""
         count = len(run.messages)
-        step = len(line)
-        for place, worker in enumerate(line[:count]):
+        step = len(workers)
+        for place, worker in enumerate(workers[:count]):
             messages, records = chosen[worker]
             messages += run.messages[place::step]
             records += run.records[place::step]
-        for position in range(max(0, count - step), count):  # in the order of their last messages
+        # Visit each worker's last message. So they rejoin the waiting line in the same order as without a run.
+        for position in range(max(0, count - step), count):
             sizes = run.sizes[position % step :: step]
-            self._workers.on_chosen(line[position % step], run.messages[position], sum(sizes), len(sizes))
+            self._workers.on_chosen(workers[position % step], run.messages[position], sum(sizes), len(sizes))

@@ -1,7 +1,8 @@
-"""Recognizes a repeated write by the identity that its origin gave it, whichever node passes it on.
+"""Lets a partition store a repeated write only once, by an id that the write keeps whichever node passes it on.
 
-A `Receipt` lists the identities in one batch: ids of `Publish` requests, and numbers of letters that queues move. It is
-a control entry of its own, so batches keep their format, and it counts only if its batch is the very next entry.
+There are two kinds: the request ids of `Publish`, and the numbers of messages that queues move (queues/moves.py). A
+`Receipt` lists the ids in one batch. It is a control entry of its own, so that batches keep their format, and it counts
+only if its batch is the very next entry.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from quorumlog.raft.types import EntryKind
 
 REQUEST_ID_BYTES: Final = 16
 REQUEST_IDS_MAX: Final = 100_000
-"""A partition remembers at most this many. `broker/produce/receipt_expiry.py` removes them by age."""
+"""The most request ids that a partition remembers. `broker/produce/receipt_expiry.py` also removes them by age."""
 
 
 def is_for(receipt: Receipt, header: EntryHeader) -> bool:
-    """Whether the entry after a receipt is its batch. A new leader begins with a no-op, so a lost batch is none."""
+    """Whether the entry after a receipt is its batch. If the batch was lost, that entry is a new leader's no-op."""
     return header.kind in (EntryKind.RECORDS, EntryKind.QUEUE) and header.batch_crc == receipt.entry_crc
 
 
@@ -34,13 +35,14 @@ class Receipts:
         self.requests_added = stored.requests_added if stored else 0
         """How many ids the partition has ever stored. This numbers them, so that the oldest can be forgotten."""
         self.pending = Receipt.FromString(stored.pending) if stored and stored.pending else None
-        """The receipt in the last applied entry."""
+        """If the last applied entry was a receipt: that receipt, which waits for its batch."""
         self.unapplied: dict[int, Receipt] = {}
         """Only on the leader: the receipts of the batches that are not applied yet, by the batch's index."""
         joined = stored.request_ids if stored else b""
         ids = [joined[at : at + REQUEST_ID_BYTES] for at in range(0, len(joined), REQUEST_ID_BYTES)]
         self._request_ids = set(ids)
         self._in_order = deque(ids) if ids else None  # even an empty deque takes 0.6 kB
+        """`_request_ids`, oldest first. None until there is one."""
 
     @property
     def request_count(self) -> int:
@@ -63,19 +65,21 @@ class Receipts:
         self._keep_requests(REQUEST_IDS_MAX)
 
     def forget(self, command: ForgetReceipts) -> None:
+        """Apply the leader's command to drop old request ids, and the moves from deleted queues."""
         self._keep_requests(self.requests_added - command.requests_below)
         self._request_ids = set(self._request_ids)  # a set does not shrink by itself
         self.moves.forget(set(command.queue_ids))
 
     def _keep_requests(self, count: int) -> None:
+        """Drop all but the newest `count` request ids."""
         while self._in_order and len(self._in_order) > count:
             self._request_ids.remove(self._in_order.popleft())
 
     def repeats(self, receipt: Receipt) -> Receipt | None:
         """The part of a receipt that is already in the leader's log, committed or not; None if nothing is."""
         unapplied = self.unapplied.values()
-        newest = {request_id for one in unapplied for request_id in one.request_ids}
-        request_ids = [one for one in receipt.request_ids if one in self._request_ids or one in newest]
+        unapplied_ids = {request_id for one in unapplied for request_id in one.request_ids}
+        request_ids = [one for one in receipt.request_ids if one in self._request_ids or one in unapplied_ids]
         moves = self.moves.repeats(receipt.moves)
         if receipt.moves and unapplied:
             moves += MoveReceipts(letters for one in unapplied for letters in one.moves).repeats(receipt.moves)

@@ -1,4 +1,4 @@
-"""`Publish` of `proto/messaging.proto`."""
+"""Admits a `Publish` request (proto/messaging.proto), checks its permissions, and passes it to the broker."""
 
 from __future__ import annotations
 

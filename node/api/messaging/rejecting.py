@@ -17,14 +17,18 @@ from quorumlog.proto.names import DEAD_SUFFIX
 
 
 def takes_rejects(stored: pb.Queue, routed: Queue) -> bool:
-    """Whether a message may be rejected now. A temporary group skips it, since its dead letters would outlive it."""
+    """Whether a reject can be applied at once, without first adding a dead-letter queue.
+
+    That is so if the queue has a dead-letter route, or belongs to a temporary group. Such a group drops rejected
+    messages, because a dead-letter queue would outlive it.
+    """
     return bool(stored.policy.dead_letters or stored.temporary or "x-dead-letter-exchange" in routed.arguments)
 
 
 async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Broker, name: str) -> None:
-    """Route the dead letters of the queue `name` to GROUP.dead, unless it has a route by now. Raises Refused.
+    """Send the dead letters of the queue `name` to the queue GROUP.dead, unless it has a route by now.
 
-    The caller needs the permission to create that queue, or to write to it if it exists.
+    The client's user needs the permission to create GROUP.dead, or to write to it if it exists. Raises Refused.
     """
     await broker.context.metadata.current()
     queue = broker.catalogue.queues.get(name)
@@ -33,23 +37,27 @@ async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Brok
     if queue.policy.dead_letters:
         return
     if not queue.group or _drops_by_choice(queue.policy):
-        raise _kept(queue, "there is no dead-letter queue")
+        raise _reject_refused(queue, "there is no dead-letter queue")
     try:
         check(broker.catalogue.require(FeatureLevel.GROUP_DEAD_LETTERS, "adding one on first use"))
         await _add_route(api, context, broker, queue)
     except Refused as refused:
         if refused.error.retriable:
             raise
-        raise _kept(queue, f"there is no dead-letter queue, and {refused.error.message}") from None
+        raise _reject_refused(queue, f"there is no dead-letter queue, and {refused.error.message}") from None
     await broker.context.metadata.current()
 
 
 def _drops_by_choice(policy: pb.QueuePolicy) -> bool:
-    """A group without a dead-letter queue has such a limit only if an operator gave `--dead-letters none`."""
+    """Whether an operator has chosen to drop dead letters.
+
+    A group has one of these limits and no dead-letter queue only after `--dead-letters none`.
+    """
     return bool(policy.max_attempts or policy.ttl_ms or policy.drop_head)
 
 
 async def _add_route(api: ClientApi, context: RequestContext, broker: Broker, queue: pb.Queue) -> None:
+    """Alter the queue on the user's behalf. The route stores who set it (its `maker`), for permission checks."""
     access = api.access
     dead = queue.group + DEAD_SUFFIX
     access.check_queue(context, "produce" if dead in broker.catalogue.queues else "create_queue", dead)
@@ -64,7 +72,7 @@ async def _add_route(api: ClientApi, context: RequestContext, broker: Broker, qu
     check(response.error)
 
 
-def _kept(queue: pb.Queue, cause: str) -> Refused:
+def _reject_refused(queue: pb.Queue, cause: str) -> Refused:
     dead = (queue.group or queue.name) + DEAD_SUFFIX
     hint = f"ack it to skip it, or add one: quorumlog queue alter {queue.name} --dead-letters {dead}"
     return invalid(f"the rejected message is kept, because {cause}", hint)

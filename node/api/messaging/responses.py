@@ -1,4 +1,7 @@
-"""Turns deliveries into `ConsumeResponse`s, and their `ack_id`s back into numbers."""
+"""Builds the responses of a `Consume` stream, and parses the `ack_id`s that its client sends back.
+
+An `ack_id` is TAG-NUMBER: the stream's tag, and the number of the delivery within that stream.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ _NUMBER_DIGITS_MAX: Final = 19
 
 
 def response_for(stream_tag: str, taken: list[Taken], *, as_list: bool) -> mp.ConsumeResponse:
-    """The response that carries these messages. Unless it is a list, there must be exactly one."""
+    """The response that carries these messages. Without `as_list`, there must be exactly one."""
     response = mp.ConsumeResponse()
     for one, record in taken:
         target = response.deliveries.add() if as_list else response
@@ -34,9 +37,9 @@ def response_for(stream_tag: str, taken: list[Taken], *, as_list: bool) -> mp.Co
 
 
 def numbers_of(stream_tag: str, ack_ids: list[str]) -> list[int]:
-    """The numbers of a stream's deliveries. Raises Refused for text that is no `ack_id`.
+    """The delivery numbers in these ids. Raises Refused for text that is no `ack_id`.
 
-    It skips a heartbeat's empty id, and the ids of earlier streams, which a handler may settle late.
+    It skips a heartbeat's empty id, and the ids of earlier streams, which a client may acknowledge late.
     """
     numbers = []
     for ack_id in filter(None, ack_ids):

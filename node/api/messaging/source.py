@@ -1,4 +1,8 @@
-"""Checks the first request of a `Consume` stream, and finds or creates the queue that it reads."""
+"""Checks the first request of a `Consume` stream, and finds or creates the queue that it reads.
+
+A stream without a group is a worker of an existing work queue. A stream with a group reads a topic through that group's
+own queue, which the group's first stream creates.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ from quorumlog.proto.names import NameInvalid, check_group_name, check_name
 UNACKED_DEFAULT: Final = 32
 UNACKED_MAX: Final = 10_000
 _FIRST_ONLY: Final = ("topic", "group", "max_unacked", "start", "lists", "use_lease", "temporary")
+"""The fields that only a stream's first request may set."""
 
 
 def invalid(message: str, hint: str) -> Refused:
@@ -32,7 +37,7 @@ def invalid(message: str, hint: str) -> Refused:
 
 
 def check_first(first: mp.ConsumeRequest) -> None:
-    """Raise Refused if a first request is invalid in any cluster."""
+    """Raise Refused if a stream's first request is malformed. This looks at no metadata."""
     if not first.topic:
         raise invalid("the first request of a stream names no topic", "set topic, and group unless it is a work queue")
     try:
@@ -54,7 +59,7 @@ def check_first(first: mp.ConsumeRequest) -> None:
 
 
 def check_later(request: mp.ConsumeRequest, first: mp.ConsumeRequest) -> None:
-    """Raise Refused if a later request would change what the first has chosen. It may repeat that."""
+    """Raise Refused if a later request changes a field of `_FIRST_ONLY`. Repeating the same value is allowed."""
     for field, value in request.ListFields():
         if field.name in _FIRST_ONLY and value != getattr(first, field.name):
             raise invalid(f"only the first request may set {field.name}", "open another stream")
@@ -93,19 +98,25 @@ async def group_topic(broker: Broker, name: str) -> Topic:
 async def group_queue(
     api: ClientApi, context: RequestContext, broker: Broker, topic: Topic, first: mp.ConsumeRequest
 ) -> pb.Queue:
-    """The queue of a group that the stream has joined, so that nobody can delete it meanwhile. Raises Refused."""
+    """Find or create a group's queue. Raises Refused.
+
+    The stream must have joined the group, because that keeps the queue from being deleted meanwhile.
+    """
     group = first.group
     metadata = broker.context.metadata
     find = partial(shares.queue_of, broker.catalogue, group, topic.topic_id)
     is_current = await metadata.try_current()  # the group may have been reset just now
     if find() is None:
-        check(None if is_current else no_leader())
-        if user := api.access.maker(context):
+        if not is_current:
+            raise Refused(no_leader())
+        user = api.access.maker(context)
+        if user:
             check(await Callback(partial(api.tokens.users.record, context)))
         at_end = first.start == mp.START_LATEST
         await broker.parts.share_groups.start_for_streams(group, topic, user, at_end=at_end, temporary=first.temporary)
         await metadata.current()
-    if (queue := find()) is None:
+    queue = find()
+    if queue is None:
         raise Refused(make_error(pb.NOT_YET_AVAILABLE, f"the queue of group {group!r} was deleted meanwhile"))
     if not queue.policy.ordered_by_key:
         message = f"group {group!r} reads topic {topic.name!r} as a Kafka share group, which keeps no order"
@@ -115,7 +126,10 @@ async def group_queue(
 
 
 async def keep_out_of_temporary_group(broker: Broker, topic: Topic, first: mp.ConsumeRequest) -> None:
-    """Raise Refused for a lasting stream of a temporary group. It would lose its position, and what it rejects."""
+    """Raise Refused if the group is temporary, but the stream has not asked for that.
+
+    Its client would not expect to lose its position and its rejected messages when the group is deleted.
+    """
 
     def is_temporary() -> bool:
         queue = shares.queue_of(broker.catalogue, first.group, topic.topic_id)
@@ -137,7 +151,7 @@ async def require_temporary_groups(broker: Broker) -> None:
 
 
 def routed(broker: Broker, stored: pb.Queue) -> Queue | None:
-    """A queue as subscriptions name it; None if it was deleted or replaced."""
+    """The routing table's entry for a stored queue, which `Subscription` needs. None if it was deleted or replaced."""
     routes = broker.parts.subscriptions.locator.routes
     declared = broker.catalogue.amqp.replicated.get(stored.name)
     queue = routes.queue(DEFAULT_VHOST, stored.name) if declared is None else routes.current(declared)

@@ -1,4 +1,8 @@
-"""One `Consume` stream: a subscription to each partition of its queue, and its membership in a group."""
+"""The server's side of one `Consume` stream, apart from gRPC.
+
+The first request names a queue, or a topic and a group. The stream then subscribes to each partition of the queue, and
+delivers up to a window of unsettled messages. Later requests *settle* them: ack, retry or reject.
+"""
 
 from __future__ import annotations
 
@@ -36,20 +40,26 @@ from quorumlog.proto.quotas import FETCH_BYTES
 HEARTBEAT_SECONDS: Final = 10.0
 """Proxies close a silent stream, nginx after a minute."""
 TICK_SECONDS: Final = 0.5
+"""How often an open stream checks its queue, its timeouts and its heartbeat."""
 QUOTA_POLL_SECONDS: Final = 0.1
 LEAVE_SECONDS: Final = 2.0
+"""How long a closing stream tries to tell its group's coordinator."""
 SUBSCRIPTION_BYTES: Final = 8 << 10
+"""The estimated memory of a subscription to one partition."""
 UNSETTLED_BYTES: Final = 384
+"""The estimated memory of one unsettled delivery."""
 LIST_BYTES_MAX: Final = 256 << 10
-"""The records of one list. With the ids of 10,000 deliveries, still far below the 4 MiB that gRPC clients accept."""
+"""The most record bytes in one response. Even with 10,000 `ack_id`s, that is far below gRPC's usual 4 MiB."""
 
 
 class ConsumeStream:
-    """The listener calls `take` until it gives None, and again after each `wake`, until the stream has `ended`.
+    """One stream. The listener passes it requests with `on_request`, and gets responses from `take`.
+
+    It calls `take` until that returns None, and again after each `wake`, until the stream has `ended`.
 
     Args:
         client_name: what the client calls itself.
-        wake: must not call back.
+        wake: tells the listener to call `take`. It must not call this stream itself.
 
     Raises:
         RequestRejected: as from the methods of `ClientApi`.
@@ -64,21 +74,22 @@ class ConsumeStream:
         self._context = context
         self._client_name = shown(client_name)
         self._wake = wake
-        self._broker = broker = api.admit(context, "consume")
+        broker = api.admit(context, "consume")
+        self._broker = broker
         self._tasks = broker.context.tasks
         self._locator = broker.parts.subscriptions.locator
         self._tag = f"{self._locator.new_id():016x}"
-        """Its member id, and the start of each `ack_id`: one of another stream must not settle a message here."""
+        """The stream's member id, and the prefix of its `ack_id`s, so that another stream's id settles nothing here."""
         self._first = mp.ConsumeRequest()
         """The first request; without a topic until that has come."""
         self._member: StreamMember | None = None
-        """What it tells its group's coordinator; None for a worker."""
+        """Its heartbeat to the group's coordinator; None without a group."""
         self._stored = pb.Queue()
         """The queue that it reads, as it was when the stream opened."""
         self._window = Window(self._locator, source.UNACKED_DEFAULT, wake)
         self._guard = StreamGuard(api.access, context, self._check_permissions, self._fail)
         self._is_open = False
-        """It has found its queue."""
+        """Whether it has found its queue."""
         self._client_stops = False
         """The client has sent `stop`."""
         self._client_has_finished = False
@@ -86,11 +97,13 @@ class ConsumeStream:
         self._waiting_rejects: dict[int, None] = {}
         """The numbers of rejected deliveries, which stay unsettled while the group gets a dead-letter queue."""
         self._stop_timer: Timer | None = None
-        """Ends the stream when its stopping node has waited for the stop timeout."""
+        """While the node stops: ends the stream if the client has not settled everything within the stop timeout."""
         self._closing = False
-        """It handles no more requests, and has returned what the client held."""
+        """Whether closing has begun: requests are ignored, and unsettled messages go back to the queue."""
         self._silent_ticks = 0
-        """Ticks since the last request, while the client held messages. A pause of this node adds only one."""
+        """Ticks since the last request, while the client held messages. Ticks are counted, not seconds, so that a stall
+        of this node does not use up the client's lease.
+        """
         self._throttled = False
         """Its user is over the fetch quota, and a timer will wake it."""
         self._heartbeat_due = False
@@ -136,7 +149,8 @@ class ConsumeStream:
         return make_error(pb.SHUTTING_DOWN, f"node {self._locator.node_id} is stopping")
 
     def _check_contact(self) -> None:
-        if (contact := self._broker.context.contact).is_cut_off:
+        contact = self._broker.context.contact
+        if contact.is_cut_off:
             raise Refused(make_error(pb.NO_LEADER, contact.explain(), hint="connect to another node"))
 
     async def _open(self) -> None:
@@ -147,21 +161,22 @@ class ConsumeStream:
                 await source.require_temporary_groups(broker)
             if first.group:
                 topic = await source.group_topic(broker, first.topic)
-                await source.keep_out_of_temporary_group(broker, topic, first)  # joining would keep that alive
-                await self._join()
+                await source.keep_out_of_temporary_group(broker, topic, first)  # before joining prolongs that group
+                await self._join_group()
                 self._stored = await source.group_queue(self._api, self._context, broker, topic, first)
             else:
                 self._stored = await source.work_queue(broker, first.topic)
-            self._check_permissions()  # a queue that was unknown here may need them on its topic
+            self._check_permissions()  # again: only now may this node know the queue, and so its topic
         except Refused as refused:
             self._fail(refused.error)
         else:
             self._is_open = True
-            # The guard takes over from the permit. An early heartbeat tells the client that the stream is open.
+            # An early heartbeat tells the client that the stream is open.
             self._heartbeat_at = broker.clock.now() + TICK_SECONDS / 2
+            # The ticks belong to the stream, not to this request. From now on, `_guard` watches the permissions.
             self._tasks.containment.run(self._context.reservation, self._tick)
 
-    async def _join(self) -> None:
+    async def _join_group(self) -> None:
         if self._closing:
             raise Refused(make_error(pb.NOT_YET_AVAILABLE, "the stream has ended"))
         self._member = StreamMember(
@@ -173,9 +188,11 @@ class ConsumeStream:
             temporary=self._first.temporary,
         )
         check(await self._broker.parts.share_groups.stream_members.tell(self._member))
-        self._tasks.containment.run(self._context.reservation, self._tasks.spawn, self._stay(self._member))
+        self._tasks.containment.run(
+            self._context.reservation, self._tasks.spawn, self._send_member_heartbeats(self._member)
+        )
 
-    async def _stay(self, member: StreamMember) -> None:
+    async def _send_member_heartbeats(self, member: StreamMember) -> None:
         await self._tasks.sleep(MEMBER_SECONDS)
         while not self._closing:
             await self._broker.parts.share_groups.stream_members.tell(member, MEMBER_SECONDS)
@@ -257,6 +274,7 @@ class ConsumeStream:
         return self._broker.catalogue.queues.get(self._stored.name, self._stored)
 
     def _check_lease(self) -> None:
+        """With `use_lease`, raise Refused if the client holds messages and has been silent for the queue's lease."""
         if not (self._first.use_lease and self._window.unsettled):
             return
         lease_ms = self._definition.policy.lease_ms
@@ -314,14 +332,18 @@ class ConsumeStream:
         return response
 
     def _count_unwritten(self, size_bytes: int) -> None:
-        """Leaders send less to a node whose clients do not read."""
+        """Count memory of a response that is not written yet; negative to release it.
+
+        This gives backpressure: leaders send less to a node whose clients do not read.
+        """
         self._unwritten_bytes += size_bytes
         self._locator.relay.memory.unread_bytes += size_bytes
         self._context.reservation.mark_undelivered(size_bytes * (DELIVERY_COPIES - 1) // DELIVERY_COPIES)
 
     def _is_over_quota(self) -> bool:
         limiter = limiter_of(self._api, self._context.principal)
-        if limiter is None or not (seconds := limiter.debt_seconds(FETCH_BYTES)):
+        seconds = 0.0 if limiter is None else limiter.debt_seconds(FETCH_BYTES)
+        if limiter is None or not seconds:
             return False
         if not self._throttled:
             self._throttled = True
@@ -364,6 +386,7 @@ class ConsumeStream:
                 self._tasks.spawn(self._reject_once_possible())
 
     async def _reject_once_possible(self) -> None:
+        """Give the group a dead-letter queue, and then apply the rejects that wait for it."""
         error = None
         try:
             await rejecting.add_dead_letters(self._api, self._context, self._broker, self._stored.name)
@@ -376,7 +399,8 @@ class ConsumeStream:
         numbers = list(self._waiting_rejects)
         self._waiting_rejects.clear()
         if error is not None:
-            if not self._definition.policy.max_attempts:  # without a backoff, it would end one stream after another
+            # Retry them with a backoff. Otherwise they would come again at once, and fail the next stream too.
+            if not self._definition.policy.max_attempts:
                 self._settle(numbers, pb.Settlement.NACK)
             self._fail(error)
             return
@@ -393,15 +417,15 @@ class ConsumeStream:
             consumer.prefetch = window.size
             consumer.held = len(window.unsettled)
             consumer.timeout_ms = self._timeout_ms(window.partitions[0].queue)
-            yield consumer, map(self._job, window.unsettled.values())
+            yield consumer, map(self._describe_job, window.unsettled.values())
 
-    def _job(self, one: UnsettledMessage) -> ap.Job:
+    def _describe_job(self, one: UnsettledMessage) -> ap.Job:
         job = ap.Job(partition=one.source.partition, offset=one.delivery.offset, attempt=one.delivery.attempt)
         job.held_seconds = self._broker.clock.now() - one.since
         return job
 
     def finish(self) -> None:
-        """The client sends nothing more. What it has not settled goes back, and loses no attempt."""
+        """The client has closed its side. Its unsettled messages go back to the queue, and lose no attempt."""
         with self._api.working(self._context):
             self._client_has_finished = True
             if not self._first.topic:
@@ -412,7 +436,7 @@ class ConsumeStream:
                 self._close(crashed=False)
 
     def close(self) -> None:
-        """The call has ended."""
+        """Clean up after the gRPC call has ended, in whatever way."""
         self._count_unwritten(-self._unwritten_bytes)
         with self._api.working(self._context):
             self._close(crashed=not self._broker.gate.stopping)
@@ -422,12 +446,14 @@ class ConsumeStream:
         self._close(crashed=error.code == pb.TIMED_OUT)  # other errors are no fault of the messages
 
     def _end(self, error: pb.Error | None) -> None:
+        """Tell the listener to end the call, with this error if any. Only the first outcome counts."""
         if not self.ended:
             self.ended = True
             self.error = error
             self._wake()
 
     def _close(self, *, crashed: bool) -> None:
+        """Begin to give back unsettled messages and leave the group. If `crashed`, the messages lose an attempt."""
         if not self._closing:
             self._closing = True
             self._guard.close()
@@ -447,12 +473,13 @@ class ConsumeStream:
         self._broker.parts.subscriptions.stream_windows.pop(self._window, None)
         if self._member is not None:
             self._member.leave = True
-            # Only `stop` is proof. Programs also close their side when they give a stream up, and then open another.
+            # Only `stop` lets a temporary group end at once. A client that merely closes may open another stream.
             self._member.is_done = self._stored.temporary and self._client_stops
             await self._broker.parts.share_groups.stream_members.tell(self._member, LEAVE_SECONDS)
         self._end(None)
 
     def _abort(self, error: pb.Error) -> None:
+        """End at once, without waiting for the partitions' leaders."""
         self._end(error)
         self._broker.parts.subscriptions.stream_windows.pop(self._window, None)
         for partition in self._window.partitions:

@@ -14,13 +14,18 @@ from quorumlog.proto.scram import PASSWORD_BYTES_MAX
 def log_in_with_secret(
     api: ClientApi, config: NodeConfig, context: RequestContext, user: str, secret: bytes, done: Done
 ) -> None:
-    """`user` is ignored for a token. `done` may never be called if the client has left."""
-    text, issuers = secret.decode(errors="replace").strip(), [one.issuer for one in config.issuers]
+    """Treat `secret` as an OIDC token if it names a configured issuer or is too long for a password.
+
+    Otherwise it is the password of `user`. `done` may never be called if the client has left.
+    """
+    text = secret.decode(errors="replace").strip()
+    issuers = [one.issuer for one in config.issuers]
     issuer = unverified_claims(text).get("iss") if issuers else None
 
     def on_password_checked(result: RequestContext | pb.Error) -> None:
         if issuer and isinstance(result, pb.Error) and not result.retriable:
-            api.tokens.log_in(context, text, done)  # refuses another issuer's token, with that reason
+            # It is a token of an unknown issuer. The token login refuses it too, but with the more helpful reason.
+            api.tokens.log_in(context, text, done)
         else:
             done(result)
 

@@ -1,4 +1,4 @@
-"""A kind of request that a service sends to partitions' leaders, in two fields of `Forwarded`."""
+"""A typed request and response between any node and the leader of a Raft group, wherever that leader is."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ RequestT = TypeVar("RequestT", bound=Message)
 
 
 class LeaderRpc(Generic[RequestT, ResponseT]):
-    """Sends such requests through `LeaderCalls`, and has `serve(request, reply)` answer those of all nodes.
+    """Both ends of one kind of request. `LeaderCalls` finds the leader and resends, so it must be safe to repeat.
 
-    `request` and `response` are a field's name and the type of the message in it. A request must be safe to repeat.
+    `request` and `response` each name a bytes field of the peer message `Forwarded`, and the protobuf type that is
+    encoded in it. `serve(request, reply)` answers the requests that reach this node.
     """
 
     def __init__(
@@ -73,7 +74,8 @@ class LeaderRpc(Generic[RequestT, ResponseT]):
 
     def _on_message(self, sender: int, message: Forwarded) -> None:
         with suppress(DecodeError):
-            if message.ListFields()[-1][0].name == self._request_field:
+            body_field, _ = message.ListFields()[-1]  # the body follows `correlation_id`
+            if body_field.name == self._request_field:
                 reply = partial(self._send, self._response_field, node_id=sender, correlation_id=message.correlation_id)
                 self._serve(self._request_type.FromString(getattr(message, self._request_field)), reply)
             else:

@@ -1,4 +1,4 @@
-"""Health findings about the bytes that moves and rebuilds copy. Only the leader of `__cluster` knows them."""
+"""Health findings about the copying of data to new replicas. Only the leader of `__cluster` has the figures."""
 
 from __future__ import annotations
 
@@ -28,13 +28,14 @@ def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterato
             f"free disk space on node {node_id} or lower its disk_free_bytes_min, and it continues; or "
             f"{_how_to_give_up(paused[0])}",
         )
-    if homeless := [copy for copy in copies if copy.shortage]:
-        first = homeless[0]
+    without_room = [copy for copy in copies if copy.shortage]
+    if without_room:
+        first = without_room[0]
         yield finding(
             pb.WARNING,
             "NO_ROOM_FOR_REPLICA",
             "placement",
-            f"no node has the disk space for a new replica of {_described(homeless)}; as for {_name(first)}, "
+            f"no node has the disk space for a new replica of {_described(without_room)}; as for {_name(first)}, "
             f"{first.shortage}",
             "free disk space, grow a disk, lower disk_free_bytes_min or add a node (quorumlog cluster add), and the "
             "copying starts by itself",
@@ -47,7 +48,7 @@ def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterato
 
 
 def _how_to_give_up(copy: PartitionCopy) -> str:
-    """Cancelling is not advised where it would lower the replication factor."""
+    """The advice for ending a paused move. It avoids `--cancel` where that would leave too few replicas."""
     partition = copy.partition
     command = f"quorumlog cluster reassign {copy.topic.name} {partition.partition}"
     if len(partition.voted) < len(partition.placed):

@@ -1,4 +1,4 @@
-"""Warns of what piles up as a cluster gets older."""
+"""Health warnings about things that accumulate over a cluster's life, before they reach a limit or fill a disk."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from quorumlog.proto.text import size
 NEAR_SHARE: Final = 0.8
 """Above this share of a count limit, the node warns. The alert `QuorumlogLimitNear` has the same threshold."""
 REMOVED_REPLICAS_MAX: Final = 200_000
-"""Above this, the node warns. The alert `QuorumlogRemovedReplicas` has the same threshold."""
+"""A node keeps the Raft vote of each replica that it has removed, and warns above this many. The alert
+`QuorumlogRemovedReplicas` has the same threshold.
+"""
 QUARANTINE_SHARE_MAX: Final = 0.05
 """If `quarantine/` takes more than this share of the disk, the node warns."""
 
@@ -27,13 +29,15 @@ class GrowthWarnings(Service):
         self._context = context
 
     def findings(self) -> Iterator[pb.Finding]:
-        """The message of a limit has no count: nodes estimate some differently, and equal findings are merged."""
+        """The current warnings."""
         context = self._context
         for use in count_uses(context.catalogue, context.multi):
             if use.limit is not None and use.used > NEAR_SHARE * use.limit:
+                # No exact count: nodes estimate some counts differently, and only equal findings are merged.
                 message = f"over {NEAR_SHARE:.0%} of the limit of {use.limit:,} {use.name} is used"
                 yield finding(pb.WARNING, "LIMIT_NEAR", f"limit {use.name}", message, use.fix)
-        if (removed := context.multi.removed_count) > REMOVED_REPLICAS_MAX:
+        removed = context.multi.removed_count
+        if removed > REMOVED_REPLICAS_MAX:
             yield finding(
                 pb.WARNING,
                 "MANY_REMOVED_REPLICAS",

@@ -23,9 +23,9 @@ def reclaimable_bytes(storage: Storage, replicas: Iterable[Replica]) -> int:
 def reclaimable_findings(
     node_id: int, storage: Storage, replicas: Iterable[Replica], *, is_disk_full: bool
 ) -> Iterator[client_pb2.Finding]:
-    """Say how much space is still to come, while an operator may be waiting for it.
+    """Report the space that deleted records still take, while it is being freed or the disk is full.
 
-    Under retention some is always reclaimable, which alone is not worth a finding.
+    At other times it is not worth a finding: with retention, there is always some.
     """
     is_reclaiming = storage.is_reclaiming()
     if not is_reclaiming and not is_disk_full:

@@ -1,4 +1,7 @@
-"""Warns of replication settings that are safe on Kafka, and are not here, where a write needs a majority."""
+"""Warns of replication settings that are safe on Kafka but not here, where every write needs a majority.
+
+With two replicas, the loss of either stops writes. And a `min.insync.replicas` below the majority has no effect.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,11 @@ from quorumlog.proto.findings.replication import topics_named, two_replicas_find
 log = logging.getLogger(__name__)
 
 LOOK_SECONDS = 1.0
-"""The least time between two looks for topics to log, as each visits all partitions."""
+"""The least time between two checks in `tick`, because each visits all partitions."""
 
 
 def has_two_replicas(topic: Topic, partition: Partition) -> bool:
-    """Whether two is its replication factor. Internal topics get a third replica by themselves."""
+    """Whether a user's partition has a replication factor of two. Internal topics get a third replica on their own."""
     return partition.replicas_wanted == 2 and not topic.internal
 
 
@@ -43,7 +46,7 @@ class ReplicationWarnings(Service):
         self._next_look_at = 0.0
 
     def on_metadata(self, change: CatalogueChange) -> None:
-        """Look again soon."""
+        """Have a later `tick` check the topics again."""
         self._has_changed = True
 
     def tick(self, now: float) -> None:
@@ -61,9 +64,11 @@ class ReplicationWarnings(Service):
 
     def findings(self) -> Iterator[pb.Finding]:
         """Report topics with two replicas, and those whose `min.insync.replicas` is below their majority."""
-        if topics := self._with_two_replicas():
-            yield self._two_replicas(topics)
-        if topics := sorted(name for name, topic in self._catalogue.topics.items() if _understates_majority(topic)):
+        with_two_replicas = self._with_two_replicas()
+        if with_two_replicas:
+            yield self._two_replicas(with_two_replicas)
+        topics = sorted(name for name, topic in self._catalogue.topics.items() if _understates_majority(topic))
+        if topics:
             yield finding(
                 pb.WARNING,
                 "MIN_INSYNC_MISLEADS",

@@ -1,4 +1,7 @@
-"""Which replicas could answer lookups as the leader. One that must first index its log would stall them."""
+"""Tracks which replicas have a current key index, so that leadership goes to one that can answer lookups by key.
+
+A new leader that must first index its log would stall those lookups.
+"""
 
 from __future__ import annotations
 
@@ -7,21 +10,25 @@ from quorumlog.node.replica.replica import Replica
 
 
 class KeyIndexes:
-    """The indexer sets the ids of this node's Raft groups. They stay empty below feature level 12."""
+    """The state of this node's indexes, as sets of Raft group ids, and what followers report of theirs.
+
+    broker/lookup/indexer.py fills the sets. They stay empty below feature level 12.
+    """
 
     def __init__(self, reports: LagReports) -> None:
         self._reports = reports
         self.usable = frozenset[int]()
-        """Lookups would be answered soon."""
+        """The index is close enough to the log's end to answer lookups soon."""
         self.ready = frozenset[int]()
-        """Lookups would be answered at once. The peers are told."""
+        """The index would answer lookups at once. This set is reported to the other nodes."""
         self.yielding = frozenset[int]()
-        """A replica that is ready should lead instead."""
+        """The index is far behind or has an old format, so a replica whose index is ready should lead instead."""
 
     def is_ready(self, led: Replica, node_id: int) -> bool:
-        """Whether a follower reports its index as ready."""
-        return (report := self._reports.of(node_id)) is not None and led.group_id in report.indexed
+        """Whether the follower `node_id` reports a ready index for `led`, a replica that this node leads."""
+        report = self._reports.of(node_id)
+        return report is not None and led.group_id in report.indexed
 
     def would_stall(self, led: Replica, node_id: int) -> bool:
-        """Whether lookups that this node answers would have to wait if the follower led."""
+        """Whether transferring leadership to the follower `node_id` would stall lookups that work now."""
         return led.group_id in self.usable and not self.is_ready(led, node_id)

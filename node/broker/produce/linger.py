@@ -20,6 +20,7 @@ LAG_SECONDS_MAX: Final = 0.025
 GAPS_MAX: Final = 12
 """No request is held for longer than this many gaps."""
 RECORDS_MAX: Final = 4096
+"""Once the held requests have this many messages, they go on at once."""
 
 
 class PublishLinger:
@@ -29,9 +30,13 @@ class PublishLinger:
         self._context = context
         self._part = context.supervisor.part("the gathering of Publish requests", restart=self._release)
         self._held: list[Callable[[], None]] = []
+        """For each held request, oldest first: the function that stores it."""
         self._records = 0
+        """How many messages the held requests have."""
         self._deadline = 0.0
+        """When they go on at the latest, in seconds of the monotonic clock."""
         self._were_concurrent = False
+        """Whether the last release had several requests. Their clients' next requests will come together too."""
         self._timer: Timer | None = None
 
     def add(self, store: Callable[[], None], records: int, open_requests: int) -> None:
@@ -55,6 +60,6 @@ class PublishLinger:
     def _release(self) -> None:
         held, self._held = self._held, []
         self._records = 0
-        self._were_concurrent = len(held) >= CONCURRENT_MIN  # its callers are answered together, and come back together
+        self._were_concurrent = len(held) >= CONCURRENT_MIN
         for store in held:
             store()

@@ -1,6 +1,7 @@
-"""Checks the messages of a `Publish` request, and cuts them into chunks, each for one batch of one partition.
+"""Checks the messages of a `Publish` request, and cuts them into *chunks*, each of which fits one batch of a partition.
 
-A repeat is recognized by the ids of its chunks. So every node, of any release, must cut and name them alike.
+If the request has a `request_id`, each chunk gets an id, by which its partition stores it only once. A client may
+repeat the request on any node, so all nodes and releases must cut the same chunks and compute the same ids.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from quorumlog.proto.murmur2 import partition_for_key
 RECORD_FRAMING_BYTES: Final = 16
 """What a record may take in a batch beyond its own size."""
 CACHED_KEY_BYTES_MAX: Final = 128
+"""The partitions of keys up to this size are cached."""
 TRACEPARENT: Final = "traceparent"
 _VALID_TRACEPARENT: Final = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}")
 """W3C Trace Context: the version, the trace's id, the span's id and the flags."""
@@ -49,12 +51,14 @@ class Chunk(NamedTuple):
 
     records: RecordColumns
     write_id: bytes | None
+    """The id by which the partition recognizes a repeat; None without a `request_id`."""
 
 
 def check_messages(request: PublishRequest, limits: BatchLimits) -> CheckedMessages | pb.Error:
     """Turn the messages into records, or say which of them the topic would refuse."""
     messages = request.messages[:]  # each pass over a protobuf container would wrap its elements anew
-    records = RecordColumns([one.key or None for one in messages], [one.value for one in messages], {}, [])
+    keys = [one.key or None for one in messages]
+    records = RecordColumns(keys, values=[one.value for one in messages], headers={}, sizes=[])
     if limits.keys_required and None in records.keys:
         position = records.keys.index(None)
         return _invalid(f"message {position} has no key, but topic {request.topic!r} is compacted", "set its key")
@@ -95,8 +99,10 @@ def _too_large(topic: str, sizes: Sequence[int], limits: BatchLimits) -> pb.Erro
 
 
 def digest_of(user: str, request_id: str, encoded: list[bytes]) -> bytes:
-    """Identifies a request. It covers the messages too, since two programs may both choose the id `order-17`."""
-    rows = b"".join(map(add, map(_row_prefix, map(len, encoded)), encoded))  # the records as a serialized `pb.Rows`
+    """A hash that identifies a request. It covers the messages too, since two programs may choose the same id."""
+    # The records as a serialized `pb.Rows`. With `map`, no Python code runs for a record whose prefix is cached.
+    prefixes = map(_row_prefix, map(len, encoded))
+    rows = b"".join(map(add, prefixes, encoded))
     digest = blake2b(digest_size=32)
     for part in (user.encode(), request_id.encode(), rows):
         digest.update(len(part).to_bytes(8))
@@ -118,27 +124,30 @@ def _row_prefix(size_bytes: int) -> bytes:
 def cut(
     records: RecordColumns, digest: bytes | None, partitions: int, limits: BatchLimits, rng: Random
 ) -> dict[int, deque[Chunk]]:
-    """By partition, the chunks in their order. All records without a key go to one partition."""
-    keyless = rng.randrange(partitions) if digest is None else int.from_bytes(digest[:8]) % partitions
+    """The chunks of each partition, in their order.
+
+    All records without a key go to one partition. It follows from the `digest`, if any, so a repeat chooses the same.
+    """
+    keyless_partition = rng.randrange(partitions) if digest is None else int.from_bytes(digest[:8]) % partitions
     positions: dict[int, list[int]] = defaultdict(list)
     for position, key in enumerate(records.keys):
         if key is None or partitions == 1:
-            partition = keyless
+            partition = keyless_partition
         elif len(key) <= CACHED_KEY_BYTES_MAX:
             partition = _cached_partition_for_key(key, partitions)
         else:
             partition = partition_for_key(key, partitions)
         positions[partition].append(position)
     chunks: dict[int, deque[Chunk]] = {partition: deque() for partition in positions}
-    for partition, placed in positions.items():
-        for some in _split(placed, records.sizes, limits):
-            write_id = None if digest is None else _chunk_id(digest, some)
-            chunks[partition].append(Chunk(records.pick(some), write_id))
+    for partition, partition_positions in positions.items():
+        for chunk_positions in _split(partition_positions, records.sizes, limits):
+            write_id = None if digest is None else _chunk_id(digest, chunk_positions)
+            chunks[partition].append(Chunk(records.pick(chunk_positions), write_id))
     return chunks
 
 
 def _split(positions: list[int], sizes: Sequence[int], limits: BatchLimits) -> Iterator[list[int]]:
-    """Cut a partition's records into chunks. No setting of a node has a say."""
+    """Cut a partition's records into chunks. This must not depend on a node's settings, or nodes would differ."""
     bytes_max = min(BATCH_BYTES, limits.size_bytes_max)
     chunk: list[int] = []
     chunk_bytes = 0
@@ -154,7 +163,7 @@ def _split(positions: list[int], sizes: Sequence[int], limits: BatchLimits) -> I
 
 
 def _chunk_id(digest: bytes, positions: Sequence[int]) -> bytes:
-    """After partitions were added, a repeat has other chunks. They must not be taken for the stored ones."""
+    """A chunk's id. It covers the records' positions, because a repeat has other chunks once partitions are added."""
     return blake2b(digest + pack(f">{len(positions)}I", *positions), digest_size=REQUEST_ID_BYTES).digest()
 
 

@@ -1,4 +1,4 @@
-"""Serves `Publish` on any node: places the messages, and stores them through the internal producer."""
+"""Serves `Publish` on any node: assigns the messages to partitions, and stores them through the internal producer."""
 
 from __future__ import annotations
 
@@ -39,7 +39,10 @@ class PublishCaller(NamedTuple):
 
 
 class PublishHandler:
-    """A request is not atomic across partitions. Its repeat stores what is missing."""
+    """Handles all `Publish` requests of a node.
+
+    A request is not atomic across partitions. If it has a `request_id`, a repeat stores only what is missing.
+    """
 
     def __init__(self, context: BrokerContext, appender: Appender, producer: InternalProducer) -> None:
         self._context = context
@@ -47,18 +50,21 @@ class PublishHandler:
         self._producer = producer
         self._linger = PublishLinger(context)
         self._open_calls: set[_PublishCall] = set()
+        """The requests that are not answered yet."""
 
     def publish(
         self, request: PublishRequest, publisher: PublishCaller, seconds: float, done: Done
     ) -> Callable[[], None]:
-        """Answer within `seconds`. Returns a function that gives the request up."""
+        """Store a request's messages, and call `done` within `seconds`. Returns a function that cancels the request."""
 
         def start(topic: Topic | pb.Error) -> None:
             if call.is_over:
                 return
             if isinstance(topic, pb.Error):
                 call.end(topic)
-            elif isinstance(chunks := self._place(request, topic, publisher), pb.Error):
+                return
+            chunks = self._make_chunks(request, topic, publisher)
+            if isinstance(chunks, pb.Error):
                 call.end(chunks)
             else:
                 store = partial(call.store, topic.topic_id, chunks)
@@ -66,20 +72,22 @@ class PublishHandler:
 
         async def look_again() -> Topic | pb.Error:
             await self._context.metadata.current()
-            return self._target(request)
+            return self._find_topic(request)
 
         call = _PublishCall(self._context, self._producer, self._open_calls, min(seconds, TIMEOUT_SECONDS), done)
         if not request.topic:
             call.end(_invalid("the request names no topic", "set its field `topic`"))
         elif len(request.request_id.encode()) > REQUEST_ID_BYTES_MAX:
             call.end(_invalid(f"request_id has more than {REQUEST_ID_BYTES_MAX} bytes", "use a UUID, or an event's id"))
-        elif isinstance(topic := self._target(request), Topic):
-            start(topic)
-        else:  # another node may just have created it, or raised the level
-            self._context.tasks.answer(lambda error: error, look_again(), start)
+        else:
+            topic = self._find_topic(request)
+            if isinstance(topic, Topic):
+                start(topic)
+            else:  # this node's metadata may lack a new topic, or a raised feature level
+                self._context.tasks.answer(lambda error: error, look_again(), start)
         return call.close
 
-    def _target(self, request: PublishRequest) -> Topic | pb.Error:
+    def _find_topic(self, request: PublishRequest) -> Topic | pb.Error:
         catalogue = self._context.catalogue
         if request.request_id:
             error = catalogue.require(FeatureLevel.REQUEST_IDS, "Publish with a request_id")
@@ -87,10 +95,10 @@ class PublishHandler:
             error = catalogue.require(FeatureLevel.QUEUES, "Publish")
         return error or catalogue.topic(request.topic) or catalogue.no_topic(request.topic)
 
-    def _place(
+    def _make_chunks(
         self, request: PublishRequest, topic: Topic, publisher: PublishCaller
     ) -> dict[int, deque[Chunk]] | pb.Error:
-        """By partition, what to store. Whatever this node can tell is wrong is refused before anything is stored."""
+        """Validate the whole request before any of it is stored, and return the chunks of each partition."""
         limits = self._appender.limits(topic)
         checked = check_messages(request, limits)
         if isinstance(checked, pb.Error):
@@ -107,7 +115,10 @@ class PublishHandler:
 
 
 class _PublishCall:
-    """One request. A partition gets its next chunk only once it has the last, so that a failure leaves no gap."""
+    """One request that is being stored.
+
+    A partition gets its next chunk only once the previous one is stored, so that a failure leaves no gap.
+    """
 
     def __init__(
         self,
@@ -124,7 +135,9 @@ class _PublishCall:
         self._deadline = context.clock.now() + seconds
         self._topic_id = b""
         self._chunks: dict[int, deque[Chunk]] = {}
+        """By partition: the chunks that are not sent yet."""
         self._writes: dict[int, Write] = {}
+        """By partition: the write that is under way."""
         self._timer = self._check_later()
         open_calls.add(self)
 
@@ -151,10 +164,12 @@ class _PublishCall:
         if self.is_over:
             return
         del self._writes[partition]
-        if error is None and self._chunks[partition]:
+        if error is not None:
+            self.end(_with_unknown_outcome(error))
+        elif self._chunks[partition]:
             self._send_next(partition)
-        elif error is not None or not self._writes:
-            self.end(error and _in_doubt(error))
+        elif not self._writes:
+            self.end(None)
 
     def _check_later(self) -> Timer:
         return self._context.timers.at(min(self._context.clock.now() + CONTACT_SECONDS, self._deadline), self._check)
@@ -181,7 +196,7 @@ class _PublishCall:
         self._done(error)
 
     def close(self) -> None:
-        """Free what has not been sent: the request's memory is accounted only as long as its call lasts."""
+        """Stop without an answer. Unsent writes are withdrawn, because their memory is no longer accounted for."""
         self._open_calls.discard(self)
         self._timer.cancel()
         for partition, write in self._writes.items():
@@ -190,8 +205,8 @@ class _PublishCall:
         self._writes = {}
 
 
-def _in_doubt(error: pb.Error) -> pb.Error:
-    """Other parts of the request may be stored. The error is copied, because the writes of a batch share it."""
+def _with_unknown_outcome(error: pb.Error) -> pb.Error:
+    """The error for a whole request, whose other chunks may be stored. It is a copy: a batch's writes share theirs."""
     error = copy(error)
     error.outcome = pb.OUTCOME_UNKNOWN
     return error

@@ -1,4 +1,8 @@
-"""Has partitions forget old request ids, and the moves of deleted queues."""
+"""Bounds the memory that partitions use to recognize repeated writes (see replica/receipts.py).
+
+A partition remembers the request ids of `Publish`, and the numbers of the messages that queues have moved to it. Its
+leader appends entries that drop ids which are old or too many, and the numbers from queues that were deleted.
+"""
 
 from __future__ import annotations
 
@@ -24,30 +28,37 @@ from quorumlog.raft import EntryKind
 log = logging.getLogger(__name__)
 
 WINDOW_SECONDS: Final = 120.0
+"""How long a request id is remembered if memory allows, and how long a queue must be unknown to count as deleted."""
 STEP_SECONDS: Final = 10.0
-"""Receipts expire in steps, because each step is an entry in the log."""
+"""Ids expire by age only this often, because each expiry is an entry in the log."""
 CHECK_SECONDS: Final = 1.0
 WARN_SECONDS: Final = 600.0
 RETRY_SECONDS: Final = 60.0
-"""How long the guide's retry policy repeats a request. Ids that last less are reported, for this long."""
+"""How long a client with the documented retry policy repeats a request. If ids are forgotten sooner, a warning stands
+for this long.
+"""
 REQUEST_MEMORY_BYTES: Final = 128
 """What a remembered request id takes."""
 
 
 def live_queue_ids(catalogue: CatalogueState) -> set[int]:
-    """The queues that may still move letters."""
+    """The ids of all existing queues. Only those may still move messages."""
     return {queue.queue_id for queue in catalogue.queues.values()} | catalogue.amqp.transient.keys()
 
 
 class DeletedSources:
-    """Tells when a target may forget a source. It waits a while: a new queue may only be unknown on this node."""
+    """Finds the deleted queues among those that have moved messages to one target.
+
+    A queue must be missing for WINDOW_SECONDS, because a new one may just not be in this node's metadata yet.
+    """
 
     def __init__(self) -> None:
         self._missing_since: dict[int, float] = {}
+        """By queue id: when it was first found missing."""
 
     def watch(self, moves: MoveReceipts, live: set[int], now: float) -> None:
         """Note which sources are not among the `live` queues."""
-        missing = sorted({key[0] for key in moves.by_source} - live - {NO_QUEUE})
+        missing = sorted({queue_id for queue_id, _, _ in moves.by_source} - live - {NO_QUEUE})
         self._missing_since = {queue_id: self._missing_since.get(queue_id, now) for queue_id in missing}
 
     def take_due(self, now: float) -> list[int]:
@@ -69,10 +80,10 @@ class _RequestCount(NamedTuple):
 class _Ages:
     """What this node has seen of one partition's receipts. Followers watch too, since they may lead next."""
 
-    marks: deque[_RequestCount] = field(default_factory=deque)
-    """One for each step of the last WINDOW_SECONDS, oldest first."""
+    samples: deque[_RequestCount] = field(default_factory=deque)
+    """One sample for each STEP_SECONDS of the last WINDOW_SECONDS, oldest first. They tell the ids' ages."""
     expired_below: int = 0
-    """The ids with a lower number are older than WINDOW_SECONDS."""
+    """Ids are numbered in the order of their arrival. Those below this number are older than WINDOW_SECONDS."""
     lifetime_seconds: float = WINDOW_SECONDS
     """The age of the oldest id that was kept, when the partition last had too many."""
     full_at: float = -inf
@@ -81,14 +92,20 @@ class _Ages:
 
 
 class ReceiptExpiry(Service):
-    """Ages are measured on the node's monotonic clock, so no wrong wall clock can shorten the window."""
+    """Expires receipts. Ages are measured on the monotonic clock, so a wrong wall clock cannot shorten them."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
         self._ids_max = budgets_of(context.config).request_ids_bytes // REQUEST_MEMORY_BYTES
+        """How many request ids all partitions on this node may remember together."""
         self._were_active: set[int] = set()
+        """The Raft groups that have been active since the last check. Only those can have new receipts."""
         self._ages: dict[int, _Ages] = {}
-        self._check_at = self._step_at = self._warn_at = -inf
+        """By Raft group id, for the partitions that have receipts."""
+        # When the next check, sample and log warning are due.
+        self._check_at = -inf
+        self._step_at = -inf
+        self._warn_at = -inf
 
     def tick(self, now: float) -> None:
         """Propose what is due, on the partitions that this node leads."""
@@ -96,18 +113,20 @@ class ReceiptExpiry(Service):
         if now < self._check_at:
             return
         self._check_at = now + CHECK_SECONDS
-        held = self._find_receipts()
-        if now >= self._step_at and held:
+        by_group = self._find_receipts()
+        if now >= self._step_at and by_group:
             self._step_at = now + STEP_SECONDS
             queue_ids = live_queue_ids(self._context.catalogue)
-            for group_id, receipts in held.items():
-                _age(self._ages[group_id], receipts, queue_ids, now)
-        share = fair_share((one.request_count for one in held.values()), self._ids_max)
-        if share < REQUEST_IDS_MAX and now >= self._warn_at:
+            for group_id, receipts in by_group.items():
+                _update_ages(self._ages[group_id], receipts, queue_ids, now)
+        count_max = fair_share((one.request_count for one in by_group.values()), self._ids_max)
+        if count_max < REQUEST_IDS_MAX and now >= self._warn_at:
             self._warn_at = now + WARN_SECONDS
-            log.warning("for lack of memory, partitions keep only their last %d request ids: raise memory_bytes", share)
-        for group_id, receipts in held.items():
-            self._expire(group_id, receipts, share, now)
+            log.warning(
+                "for lack of memory, partitions keep only their last %d request ids: raise memory_bytes", count_max
+            )
+        for group_id, receipts in by_group.items():
+            self._expire(group_id, receipts, count_max, now)
 
     @property
     def id_lifetime_seconds(self) -> float:
@@ -130,52 +149,56 @@ class ReceiptExpiry(Service):
         """By Raft group, the receipts that are not empty."""
         group_ids = self._were_active.union(self._ages)
         self._were_active = set()
-        held = {}
+        by_group = {}
         for group_id in sorted(group_ids):
             replica = self._context.multi.replicas.get(group_id)
             receipts = replica.partition.receipts if replica and replica.partition else None
             if receipts is not None and (receipts.request_count or receipts.moves.by_source):
-                held[group_id] = receipts
-        self._ages = {group_id: self._ages.get(group_id) or _Ages() for group_id in held}
-        return held
+                by_group[group_id] = receipts
+        self._ages = {group_id: self._ages.get(group_id) or _Ages() for group_id in by_group}
+        return by_group
 
-    def _expire(self, group_id: int, receipts: Receipts, share: int, now: float) -> None:
-        if (leader := self._context.leaders.serving.get(group_id)) is None:
+    def _expire(self, group_id: int, receipts: Receipts, count_max: int, now: float) -> None:
+        """If this node leads the partition, propose to forget what is too old, or beyond the newest `count_max` ids."""
+        leader = self._context.leaders.serving.get(group_id)
+        if leader is None:
             return
         ages = self._ages[group_id]
         added = receipts.requests_added
-        below = max(ages.expired_below, added - share)
-        if receipts.request_count >= share:
-            ages.lifetime_seconds = _age_seconds([*ages.marks, _RequestCount(now, added)], added - share)
+        below = max(ages.expired_below, added - count_max)
+        if receipts.request_count >= count_max:
+            ages.lifetime_seconds = _age_seconds([*ages.samples, _RequestCount(now, added)], added - count_max)
             ages.full_at = now
         deleted = ages.sources.take_due(now)
-        if deleted or added - receipts.request_count < below <= added:
+        oldest_kept = added - receipts.request_count
+        if deleted or oldest_kept < below <= added:
             control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
             leader.propose(EntryKind.CONTROL, control.SerializeToString(), lambda _: None, wall_ms=0)
 
 
-def _age(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> None:
-    if ages.marks and ages.marks[-1].requests_added > receipts.requests_added:  # an unsafe recovery has dropped some
-        ages.marks.clear()
+def _update_ages(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> None:
+    if ages.samples and ages.samples[-1].requests_added > receipts.requests_added:
+        # An unsafe recovery has set the partition back.
+        ages.samples.clear()
         ages.expired_below = 0
-    ages.marks.append(_RequestCount(now, receipts.requests_added))
-    while ages.marks and ages.marks[0].time + WINDOW_SECONDS <= now:
-        ages.expired_below = ages.marks.popleft().requests_added
+    ages.samples.append(_RequestCount(now, receipts.requests_added))
+    while ages.samples and ages.samples[0].time + WINDOW_SECONDS <= now:
+        ages.expired_below = ages.samples.popleft().requests_added
     ages.sources.watch(receipts.moves, queue_ids, now)
 
 
-def _age_seconds(marks: list[_RequestCount], number: int) -> float:
-    """Estimate the age of the id with this number at the last mark. WINDOW_SECONDS if it came before the first."""
-    for before, after in pairwise(marks):
+def _age_seconds(samples: list[_RequestCount], number: int) -> float:
+    """Interpolate the age of the id `number` at the last sample. WINDOW_SECONDS if it is older than all samples."""
+    for before, after in pairwise(samples):
         if before.requests_added <= number < after.requests_added:
-            share = (number - before.requests_added) / (after.requests_added - before.requests_added)
-            added_at = before.time + share * (after.time - before.time)
-            return min(marks[-1].time - added_at, WINDOW_SECONDS)
+            fraction = (number - before.requests_added) / (after.requests_added - before.requests_added)
+            added_at = before.time + fraction * (after.time - before.time)
+            return min(samples[-1].time - added_at, WINDOW_SECONDS)
     return WINDOW_SECONDS
 
 
 def fair_share(counts: Iterable[int], total_max: int) -> int:
-    """The highest limit for each count under which their sum fits, so that only the largest have to shrink."""
+    """The highest cap on each of `counts` that keeps their sum within `total_max`; REQUEST_IDS_MAX if all fit."""
     waiting = sorted(counts, reverse=True)
     while waiting:
         if waiting[-1] * len(waiting) > total_max:

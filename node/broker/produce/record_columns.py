@@ -1,4 +1,4 @@
-"""Records as columns, which become a batch without a protobuf message for each record."""
+"""Holds many records as lists of keys, values and headers. They become a batch faster than `pb.Record`s would."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class RecordColumns:
         return map(self.record, range(len(self)))
 
     def record(self, position: int) -> pb.Record:
-        """One record as a message."""
+        """The record at `position`, as a `pb.Record`."""
         record = pb.Record(key=self.keys[position], value=self.values[position])
         for name, value in self.headers.get(position, ()):
             record.headers.add(name=name, value=value)

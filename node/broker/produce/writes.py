@@ -1,4 +1,4 @@
-"""What the internal producer is asked to store, and the batches that it makes of that."""
+"""The writes that wait in a node's internal producer, and how several of them become one produce request."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from quorumlog.proto.rows import rows_to_batch
 
 Done = Callable[[pb.Error | None], None]
 DoneAlone = Callable[[int, pb.Error | None], None]
-"""Gets the position of a record in its write, and its outcome."""
+"""Reports the outcome of one record of a write that was split: its position in the write, and its error if any."""
 WriteId = bytes | MoveId
-"""A request id or a letter's number. A partition stores a write that has one only once, whichever node sends it."""
+"""The id of a `Publish` chunk, or of a message that a queue moves. A partition stores each id only once."""
 
 
 @dataclass(slots=True, eq=False)
@@ -36,16 +36,21 @@ class Write:
     size_bytes: int
     done: Done
     deadline: float
+    """When it times out, in seconds of the monotonic clock."""
     exempt: Exempt
+    """The limits that do not apply to it."""
     delay_ms: int
+    """How long its delivery is delayed; 0 for none."""
     scope: Owner | None
+    """The request or part of the node that the write is done for."""
     write_id: WriteId | None
     done_alone: DoneAlone | None
-    """Allows `split`."""
+    """If set, the records need not stay together: `split` may separate them, and this gets each one's outcome."""
 
     def split(self) -> list[Write]:
         """A write for each record, if they need not stay together."""
-        if (done := self.done_alone) is None:
+        done = self.done_alone
+        if done is None:
             return [self]
         return [
             replace(self, records=(record,), size_bytes=record.ByteSize(), done=partial(done, index), done_alone=None)
@@ -55,7 +60,9 @@ class Write:
     @property
     def identity(self) -> object:
         """Equal for a write and its repeat, even if the queue's leader sent them in different terms."""
-        return (move.key, move.number) if isinstance(move := self.write_id, MoveId) else self.write_id
+        if isinstance(self.write_id, MoveId):
+            return self.write_id.key, self.write_id.number
+        return self.write_id
 
     @property
     def has_all_keys(self) -> bool:
@@ -70,19 +77,20 @@ class Write:
         return id(self.records if isinstance(self.records, RecordColumns) else self.records[0])
 
     def refusal(self) -> pb.Error | None:
+        """The error if the request behind this write has lost its permission meanwhile."""
         return None if self.scope is None else self.scope.refusal()
 
     def can_join(self, first: Write) -> bool:
-        """Whether they may share a batch."""
+        """Whether this write may go into the batch that begins with `first`."""
         alike = self.exempt == first.exempt and bool(self.delay_ms) == bool(first.delay_ms)
         return alike and (self.write_id is None) == (first.write_id is None)
 
 
 def request_for(writes: list[Write], now_ms: int, producer_id: int, producer_epoch: int) -> pb.ProduceRequest:
-    """A request with one batch, and no address yet. Raises BatchInvalid."""
+    """A produce request with one batch of all writes. The caller sets topic and partition. Raises BatchInvalid."""
     first = writes[0]
     header, payload = _encode(writes, now_ms)
-    compression, payload = _fit(payload, COPY_BYTES_MAX if first.exempt else MESSAGE_BYTES_MAX)
+    compression, payload = _compress_if_too_large(payload, COPY_BYTES_MAX if first.exempt else MESSAGE_BYTES_MAX)
     header = header._replace(compression=compression, producer_id=producer_id, producer_epoch=producer_epoch)
     request = pb.ProduceRequest(exemptions=first.exempt)
     part = request.batches.add()
@@ -98,7 +106,10 @@ def request_for(writes: list[Write], now_ms: int, producer_id: int, producer_epo
 
 
 def _encode(writes: list[Write], now_ms: int) -> tuple[BatchHeader, bytes]:
-    """The header and the uncompressed payload of their batch. Both ways give the same bytes. Raises BatchInvalid."""
+    """The header and uncompressed payload of the writes' batch. Raises BatchInvalid.
+
+    If all writes are columns, it takes a faster way that gives the same bytes.
+    """
     columns = [one.records for one in writes if isinstance(one.records, RecordColumns)]
     if len(columns) == len(writes):
         return header_for(sum(map(len, columns)), first_timestamp_ms=now_ms), encode_together(columns)
@@ -107,16 +118,20 @@ def _encode(writes: list[Write], now_ms: int) -> tuple[BatchHeader, bytes]:
 
 
 def split_repeats(writes: list[Write], repeats: Receipt) -> tuple[list[Write], list[Write]]:
-    """The writes that the leader has stored before, and the others."""
+    """Separate the writes that the leader has reported as `repeats` from the others, and return both lists."""
     request_ids = set(repeats.request_ids)
     moves = MoveReceipts(repeats.moves).by_source
     stored: list[Write] = []
     others: list[Write] = []
     for one in writes:
-        if isinstance(move := one.write_id, MoveId):
-            (stored if move.number in moves.get(move.key, ()) else others).append(one)
+        if isinstance(one.write_id, MoveId):
+            is_stored = one.write_id.number in moves.get(one.write_id.key, ())
         else:
-            (stored if one.write_id in request_ids else others).append(one)
+            is_stored = one.write_id in request_ids
+        if is_stored:
+            stored.append(one)
+        else:
+            others.append(one)
     return stored, others
 
 
@@ -124,13 +139,17 @@ def error_of(invalid: BatchInvalid) -> pb.Error:
     return make_error(invalid.code, invalid.message, hint=invalid.hint or None, outcome=pb.NOT_APPENDED)
 
 
-def _fit(payload: bytes, size_bytes_max: int) -> tuple[pb.Compression.ValueType, bytes]:
-    """Compress a record that no batch could hold otherwise; it came compressed. Raises BatchInvalid."""
+def _compress_if_too_large(payload: bytes, size_bytes_max: int) -> tuple[pb.Compression.ValueType, bytes]:
+    """Return the codec and the payload. Raises BatchInvalid if even the compressed payload is too large.
+
+    This is for copies of a record that only fitted its original batch because that was compressed.
+    """
     if len(payload) <= size_bytes_max:
         return pb.NONE, payload
     codec = pb.ZSTD
     packed = deflate(pb.ZSTD, payload)
-    if len(packed) * INFLATED_RATIO_MAX < len(payload):  # readers would take it for a bomb; LZ4 stays below 256 to 1
+    # Readers refuse a higher ratio as a decompression bomb. LZ4's ratio always stays below 256.
+    if len(packed) * INFLATED_RATIO_MAX < len(payload):
         codec = pb.LZ4
         packed = deflate(pb.LZ4, payload)
     if len(packed) > size_bytes_max:

@@ -1,7 +1,7 @@
-"""Keeps `Consume` streams in their groups. A stream's node sends the heartbeats that a Kafka client sends itself.
+"""Makes `Consume` streams members of their group, which is a Kafka share group underneath.
 
-Deliveries do not depend on membership. It shows the streams to operators, and keeps their group from being reset,
-deleted or expired.
+A stream's node sends the heartbeats to the group's coordinator that a Kafka client would send itself. Deliveries do not
+depend on membership. It shows the streams to operators, and keeps their group from being reset, deleted or expired.
 """
 
 from __future__ import annotations
@@ -29,7 +29,10 @@ RESEND_SECONDS: Final = (0.5, 1.0)
 
 
 class StreamMembers:
-    """Both ends of the heartbeats. `closed` has the groups that take no members now."""
+    """Sends this node's heartbeats, and answers those for the groups that it coordinates.
+
+    `closed` has the groups that take no members now, because they are being reset or deleted.
+    """
 
     def __init__(
         self, context: BrokerContext, groups: GroupsHandler, closed: Container[str], temporary: TemporaryGroups
@@ -47,7 +50,7 @@ class StreamMembers:
         )
 
     async def tell(self, member: StreamMember, timeout: float = CALL_SECONDS) -> pb.Error:
-        """Join, stay or leave. The error is empty on success."""
+        """Send a heartbeat, which joins the group or with `member.leave` leaves it. The error is empty on success."""
         return (await self._rpc.call(self._groups.raft_group_of(member.group), member, timeout)).error
 
     def _serve(self, member: StreamMember, reply: Callable[[StreamMemberAnswer], None]) -> None:
@@ -57,11 +60,12 @@ class StreamMembers:
             reply(StreamMemberAnswer(error=error))
 
         group = member.group
-        if isinstance(at := self._groups.coordinator_of(group), pb.Error):
-            answer(at)
+        coordinator = self._groups.coordinator_of(group)
+        if isinstance(coordinator, pb.Error):
+            answer(coordinator)
         elif group in self._closed:
             answer(make_error(pb.NOT_YET_AVAILABLE, f"group {group!r} is being reset or deleted"))
-        elif group in at.state.groups and not at.is_share_group(group):
+        elif group in coordinator.state.groups and not coordinator.is_share_group(group):
             hint = (
                 f"choose another name, or delete that group: quorumlog group delete {group}. "
                 "If a reset has created it, then open and close a stream with START_LATEST, and reset again"
@@ -69,7 +73,7 @@ class StreamMembers:
             answer(make_error(pb.INVALID_REQUEST, f"group {group!r} exists, and commits offsets", hint=hint))
         else:
             # Every heartbeat is a join, which changes nothing for a member, and brings back one that has timed out.
-            beat = Heartbeat(
+            heartbeat = Heartbeat(
                 Sender(member.member_id, "", LEAVE_EPOCH if member.leave else JOIN_EPOCH),
                 member.client_id,
                 member.client_host,
@@ -78,8 +82,9 @@ class StreamMembers:
                 share_timeout_ms=SESSION_MS,
                 stream=True,
             )
-            owned = self._context.containment.bind(lambda result: answer(_error_of(member, result)))
-            self._groups.change(at, partial(at.consumer_heartbeat, group, beat, owned, self._context.clock.now()))
+            on_result = self._context.containment.bind(lambda result: answer(_error_of(member, result)))
+            apply = partial(coordinator.consumer_heartbeat, group, heartbeat, on_result, self._context.clock.now())
+            self._groups.change(coordinator, apply)
 
 
 def _error_of(member: StreamMember, result: HeartbeatResult) -> pb.Error | None:

@@ -1,4 +1,4 @@
-"""Decides when a temporary `Consume` group has ended."""
+"""Decides when to delete a temporary `Consume` group: once it has no members, and none is expected back."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class TemporaryGroups:
         """When `ended` next looks at the groups."""
 
     def on_stream(self, member: StreamMember) -> None:
-        """A stream has joined, stayed or left. If its client is done, the group need not wait for it."""
+        """Note a stream's heartbeat. If its client has stopped for good, an empty group ends without REOPEN_SECONDS."""
         if member.temporary:
             self._asked_for.add(member.group)
         if member.is_done:
@@ -47,12 +47,14 @@ class TemporaryGroups:
             self._ends_at.pop(member.group, None)
 
     def ended(self, now: float) -> list[str]:
-        """The groups that are due for deletion, or whose temporary queues are. They are named until that is done."""
+        """The groups that must be deleted, or whose temporary queues must. Later calls repeat them until that is
+        done.
+        """
         if now < self._check_at:
             return []
         self._check_at = now + CHECK_SECONDS
         self._list_groups()
-        self._asked_for = set(filter(self._is_here, self._asked_for - self._with_lasting_queue))
+        self._asked_for = set(filter(self._is_coordinated_here, self._asked_for - self._with_lasting_queue))
         empty = filter(self._is_empty_here, sorted(self._with_temporary_queue | self._asked_for))
         self._ends_at = {group: self._ends_at.get(group, now + REOPEN_SECONDS) for group in empty}
         return [group for group, ends_at in self._ends_at.items() if now >= ends_at]
@@ -65,7 +67,7 @@ class TemporaryGroups:
         self._with_temporary_queue = {queue.group for queue in queues if queue.temporary}
         self._with_lasting_queue = {queue.group for queue in queues if not queue.temporary}
 
-    def _is_here(self, group: str) -> bool:
+    def _is_coordinated_here(self, group: str) -> bool:
         coordinator = self._groups.coordinator_of(group)
         return not isinstance(coordinator, pb.Error) and coordinator.is_share_group(group)
 

@@ -1,4 +1,4 @@
-"""Reports the certificate of each gRPC connection, so that the node can warn before it ends."""
+"""Reports the client certificate of each gRPC connection, so that the node can warn before it expires."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from quorumlog.node.net.transport import Transport
 
 
 class CertificateNotes(grpc.aio.ServerInterceptor):
-    """Acts at a connection's first call, because grpcio tells nothing of handshakes."""
+    """Reads the certificate at a connection's first call, because grpcio has no hook for TLS handshakes."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
     async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Any:
-        """See grpc.aio."""
+        """Run `_note` before each call of quorumlog's own services."""
         handler = await continuation(details)
         if handler is None or not details.method.startswith("/quorumlog."):
             return handler
@@ -33,5 +33,5 @@ class CertificateNotes(grpc.aio.ServerInterceptor):
             return
         account.is_certificate_read = True
         pem = b"".join(context.auth_context().get("x509_pem_cert", ()))
-        if pem and certified_node(context) is None:  # a node reports its own
+        if pem and certified_node(context) is None:  # another node warns of its own certificate itself
             self._transport.on_client_certificate(account, "grpc", ssl.PEM_cert_to_DER_cert(pem.decode()))

@@ -1,6 +1,6 @@
-"""The Kafka release that a node reports to tools, which choose their requests by it.
+"""The Kafka release that a node claims to be. Kafka's tools choose their requests by it.
 
-It is the newest one for which we have every version that clients use of the APIs that we serve.
+It is the newest release whose clients need no API version that this node lacks, among the APIs that it serves.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What the target of moves remembers, so that it stores each letter once. `queues/moves.py` is the source's side."""
+"""What a partition remembers of the messages that queues have moved to it, so that it stores each only once.
+
+Such a message, for example a dead letter, is called a *letter*. Its *source* queue gives it a number; `queues/moves.py`
+is that side.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +12,13 @@ from typing import Final
 from quorumlog.node.util.range_set import RangeSet
 from quorumlog.proto.internal_pb2 import MovedLetters
 
+# Beyond these limits, on sources and on the ranges of one source, some numbers are forgotten. That can cause a second
+# copy of a message, but no loss.
 SOURCES_MAX: Final = 10_000
 RANGES_MAX: Final = 65_536
-"""Beyond these limits the oldest are forgotten. That can cause a second copy, but no loss."""
 
 NO_QUEUE: Final = 0
-"""The `queue_id` of a source that is no queue, and is not forgotten with one."""
+"""The `queue_id` of a source that is not a queue, such as MQTT's copier. It never counts as deleted."""
 
 SourceKey = tuple[int, int, bytes]
 """The fields `queue_id`, `source` and `via` of `MovedLetters`."""
@@ -31,13 +36,14 @@ class MoveReceipts:
 
     def __init__(self, stored: Iterable[MovedLetters] = ()) -> None:
         self.by_source: dict[SourceKey, RangeSet] = {}
-        """The source that was heard from last is last."""
+        """The numbers to refuse from each source. The source that was heard from longest ago is first."""
         self.add(stored)
 
     def add(self, moves: Iterable[MovedLetters]) -> None:
-        """These letters are stored."""
+        """Note that these letters are stored."""
         for letters in moves:
-            known = self.by_source.pop(key := key_of(letters), None) or RangeSet()
+            key = key_of(letters)
+            known = self.by_source.pop(key, None) or RangeSet()
             known.update(RangeSet.decode(letters.finished))
             known.update(RangeSet.decode(letters.numbers))
             known.keep_ends(RANGES_MAX)
@@ -49,13 +55,16 @@ class MoveReceipts:
         """Those of the letters that must not be stored again."""
         found = []
         for letters in moves:
-            known = self.by_source.get(key := key_of(letters)) or RangeSet()
-            if both := RangeSet(part for run in RangeSet.decode(letters.numbers) for part in known.within(*run)):
-                found.append(letters_of(key, both))
+            key = key_of(letters)
+            known = self.by_source.get(key) or RangeSet()
+            offered = RangeSet.decode(letters.numbers)
+            repeated = RangeSet(overlap for start, stop in offered for overlap in known.within(start, stop))
+            if repeated:
+                found.append(letters_of(key, repeated))
         return found
 
     def forget(self, queue_ids: Container[int]) -> None:
-        """These sources were deleted."""
+        """Drop the numbers from these queues, which were deleted."""
         self.by_source = {key: known for key, known in self.by_source.items() if key[0] not in queue_ids}
 
     def stored(self) -> list[MovedLetters]:
@@ -63,4 +72,5 @@ class MoveReceipts:
 
 
 def letters_of(key: SourceKey, numbers: RangeSet, finished: bytes = b"") -> MovedLetters:
-    return MovedLetters(queue_id=key[0], source=key[1], via=key[2], numbers=numbers.encode(), finished=finished)
+    queue_id, source, via = key
+    return MovedLetters(queue_id=queue_id, source=source, via=via, numbers=numbers.encode(), finished=finished)

@@ -1,4 +1,4 @@
-"""What moves and rebuilds still have to copy, and which of them wait for disk space. Does no IO."""
+"""Computes how many bytes must still be copied to new replicas, and which copies wait for disk space. Does no IO."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ class PartitionCopy:
     topic: Topic
     partition: Partition
     left_bytes: int
-    """For all of its new replicas, also those that are not assigned yet."""
+    """The bytes still to copy to all its new replicas, including those that have no node yet."""
     paused_on: list[int]
     """The nodes of new replicas that are not being copied to, for lack of disk space."""
     shortage: str
-    """If it needs another node and none has room: the figures of the node with the most. Otherwise empty."""
+    """If a new replica fits on no node: a text with the figures of the node that has most room. Otherwise empty."""
 
     @property
     def lacks_space(self) -> bool:
@@ -42,7 +42,10 @@ class CopyProgress:
 
 
 def paused_nodes(size_bytes: int, full: Collection[int], low: Collection[int]) -> set[int]:
-    """The nodes on which no replica of this size may be built now. `low` are those below their floor for copies."""
+    """The nodes on which no replica of this size may be built now.
+
+    `full` are the nodes whose disks are full, and `low` those with less free space than `copy_floor_bytes`.
+    """
     return {*full, *low} if size_bytes > SMALL_BYTES else set(full)
 
 

@@ -1,4 +1,4 @@
-"""How much is used of each limit on the number of things in the cluster."""
+"""Lists the cluster's limits on counts (of topics, users, ACLs and so on), each with its current use."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The one way for a handler to wait until this node's metadata is current."""
+"""Lets a request handler wait until this node's copy of the cluster metadata is up to date.
+
+The copy may lag behind the leader of `__cluster`. A *sync* asks that leader, and waits until the copy has caught up.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +29,18 @@ def no_leader(outcome: pb.Outcome.ValueType = pb.NOT_APPENDED) -> pb.Error:
 
 
 class CurrentMetadata:
-    """All callers share one request to the leader of `__cluster` at a time. Each has its own timeout."""
+    """Runs at most one sync at a time, which all waiting callers share. Each caller has its own timeout."""
 
     def __init__(self, cluster: MetadataGroup, tasks: TaskRunner) -> None:
         self.synced_at = -inf
-        """This node's metadata has every change that was committed before this time."""
+        """This node's metadata has every change that was committed before this time, on the monotonic clock."""
         self._cluster = cluster
         self._tasks = tasks
         self._clock = tasks.clock
         self._syncing = False
+        """Whether a sync is under way."""
         self._waiting: dict[Callable[[bool], None], None] = {}
+        """The callbacks that wait for that sync. Each is told whether it has succeeded."""
 
     async def current(self, timeout: float = CATCH_UP_SECONDS, *, since: float | None = None) -> None:
         """Wait for the changes that were committed before the time `since`, by default now. Raises Refused."""
@@ -45,11 +50,15 @@ class CurrentMetadata:
     async def try_current(self, timeout: float = CATCH_UP_SECONDS, *, since: float | None = None) -> bool:
         """Like `current`, but return False after the timeout. For a handler that can answer from old metadata."""
         began = self._clock.now()
-        while self.synced_at < (began if since is None else since):
-            if (seconds := began + timeout - self._clock.now()) <= 0:
+        deadline = began + timeout
+        if since is None:
+            since = began
+        while self.synced_at < since:
+            left_seconds = deadline - self._clock.now()
+            if left_seconds <= 0:
                 return False
-            if not await Callback[bool](partial(self._wait, seconds)):
-                await self._tasks.sleep(min(RETRY_SECONDS, began + timeout - self._clock.now()))
+            if not await Callback[bool](partial(self._wait, left_seconds)):
+                await self._tasks.sleep(min(RETRY_SECONDS, deadline - self._clock.now()))
         return True
 
     def is_current(self, received_at: float) -> bool:
@@ -74,7 +83,8 @@ class CurrentMetadata:
             self._sync()
 
     def _sync(self) -> None:
-        self._syncing, on_synced = True, partial(self._on_synced, self._clock.now())
+        self._syncing = True
+        on_synced = partial(self._on_synced, self._clock.now())
         scope = RequestOwner("a metadata sync", partial(on_synced, False))
         self._tasks.containment.run(scope, self._cluster.catch_up, on_synced, SYNC_SECONDS)
 

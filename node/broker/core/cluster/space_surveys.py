@@ -1,6 +1,7 @@
-"""The leader of `__cluster` asks all nodes for their free space and the sizes of their replicas.
+"""Gives the leader of `__cluster` the disk figures that it needs to plan and report moves of replicas.
 
-It asks before it decides a requested move, and again and again while partitions are moving. Otherwise nothing is sent.
+In a *survey*, it asks all nodes for their free space and the sizes of their replicas. It makes one before it decides a
+requested move, and repeats them while partitions are moving. Otherwise nothing is sent.
 """
 
 from __future__ import annotations
@@ -25,18 +26,24 @@ from quorumlog.node.util.tasks import Callback, TaskRunner
 from quorumlog.proto.peer_pb2 import Forwarded, SpaceReport
 
 CHECK_SECONDS: Final = 0.25
+"""How often the leader looks whether any partition is moving."""
 INTERVAL_SECONDS: Final = 1.0
+"""The least time between two repeated surveys."""
 INTERVAL_PER_GROUP_SECONDS: Final = 0.001
-"""Surveys are rarer in a cluster with many Raft groups, where each one costs more."""
+"""Added to that time for each Raft group, because a survey of a large cluster costs more."""
 REUSE_PER_GROUP_SECONDS: Final = 0.0001
-"""A request may use a survey of this age for each Raft group, because Kafka's tools send one for each partition."""
+"""`refresh` reuses a survey that is younger than this times the number of Raft groups. Kafka's tools send one request
+for each partition, and each would otherwise cause a survey.
+"""
 ANSWER_SECONDS: Final = 2.0
 """A node that takes longer to answer is judged by its previous report, if any."""
 RATE_SECONDS: Final = 60.0
-"""The time left is estimated from the progress of this long."""
+"""The rate of copying is measured over this period, to estimate the time left."""
 
 
-class _Mark(NamedTuple):
+class _ProgressSample(NamedTuple):
+    """How much was left to copy at a time, in seconds of the monotonic clock."""
+
     at: float
     left_bytes: int
 
@@ -66,6 +73,7 @@ class SpaceSurveys(Service):
         tasks: TaskRunner,
     ) -> None:
         self.latest = NO_SURVEY
+        """The result of the last survey."""
         self._node_id = node_id
         self._catalogue = catalogue
         self._cluster = cluster
@@ -82,10 +90,12 @@ class SpaceSurveys(Service):
         self._unanswered: set[int] = set()
         """The nodes that the running survey waits for. Empty if none is running."""
         self._waiting: list[Callable[[None], None]] = []
+        """The callers of `refresh` that wait for the running survey."""
         self._began_at = 0.0
+        """When the last survey began. This and the next two are seconds of the monotonic clock."""
         self._ended_at = -inf
         self._next_check = 0.0
-        self._marks: deque[_Mark] = deque()
+        self._samples: deque[_ProgressSample] = deque()
         """The bytes left to copy at the surveys of the last RATE_SECONDS, oldest first."""
         self._progress: CopyProgress | None = None
         """The last result of `progress`, which visits every partition and is needed by each status call."""
@@ -110,7 +120,7 @@ class SpaceSurveys(Service):
         """Wait for a new survey. Returns at once if one has just ended, or this node may make none."""
         is_new = self._clock.now() - self._ended_at < len(self.latest.sizes) * REUSE_PER_GROUP_SECONDS
         if self._is_enabled and self._cluster.takes_requests and not is_new:
-            await Callback[None](self._join)
+            await Callback[None](self._await_survey)
 
     def progress(self) -> CopyProgress | None:
         """What is left to copy. None unless this node leads `__cluster` and has a recent survey."""
@@ -125,11 +135,13 @@ class SpaceSurveys(Service):
         return self._progress
 
     def seconds_left(self) -> float | None:
-        """When all copies will be done at their recent rate. None if they make no progress, or one lacks space."""
-        if not self._marks or not self.is_current:
+        """How long all copies will still take at their recent rate. None if they make no progress, or one lacks
+        space.
+        """
+        if not self._samples or not self.is_current:
             return None
-        first = self._marks[0]
-        last = self._marks[-1]
+        first = self._samples[0]
+        last = self._samples[-1]
         copied_bytes = first.left_bytes - last.left_bytes
         return last.left_bytes * (last.at - first.at) / copied_bytes if copied_bytes > 0 else None
 
@@ -144,7 +156,7 @@ class SpaceSurveys(Service):
             if any(moving(self._catalogue)):
                 self._begin()
 
-    def _join(self, done: Callable[[None], None]) -> None:
+    def _await_survey(self, done: Callable[[None], None]) -> None:
         self._waiting.append(done)
         if not self._unanswered:
             self._begin()
@@ -161,7 +173,7 @@ class SpaceSurveys(Service):
         if isfinite(self._gate.disk_free_bytes):
             report.free_bytes = int(self._gate.disk_free_bytes)
         for group_id, replica in self._multi.replicas.items():
-            report.replica_bytes[group_id] = max(replica.log.size_bytes, 0)  # an estimate after damage
+            report.replica_bytes[group_id] = max(replica.log.size_bytes, 0)  # after damage, the size is an estimate
         self._mailbox.forward(sender, Forwarded(space_report=report))
 
     def _on_report(self, sender: int, answer: Forwarded) -> None:
@@ -174,7 +186,7 @@ class SpaceSurveys(Service):
     def _end(self) -> None:
         now = self._clock.now()
         if not self.is_current:
-            self._marks.clear()
+            self._samples.clear()
         live = self._catalogue.nodes.keys() - self._health.silent()
         self._reports = {node_id: report for node_id, report in self._reports.items() if node_id in live}
         self._unanswered = set()
@@ -186,13 +198,13 @@ class SpaceSurveys(Service):
             done(None)
         progress = self.progress()
         if progress is None or any(copy.lacks_space for copy in progress.copies.values()):
-            self._marks.clear()
+            self._samples.clear()
         else:
-            self._mark(_Mark(now, progress.left_bytes))
+            self._add_sample(_ProgressSample(now, progress.left_bytes))
 
-    def _mark(self, mark: _Mark) -> None:
-        if self._marks and mark.left_bytes > self._marks[0].left_bytes:  # more moves were added
-            self._marks.clear()
-        self._marks.append(mark)
-        while len(self._marks) > 1 and mark.at - self._marks[1].at > RATE_SECONDS:
-            self._marks.popleft()
+    def _add_sample(self, sample: _ProgressSample) -> None:
+        if self._samples and sample.left_bytes > self._samples[0].left_bytes:  # more moves were added
+            self._samples.clear()
+        self._samples.append(sample)
+        while len(self._samples) > 1 and sample.at - self._samples[1].at > RATE_SECONDS:
+            self._samples.popleft()

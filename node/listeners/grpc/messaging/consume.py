@@ -1,4 +1,4 @@
-"""The `Consume` call."""
+"""The gRPC handler of `Consume`: passes requests and responses between the call and a `ConsumeStream`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,9 @@ from quorumlog.node.net.grpc_errors import Context, fail
 from quorumlog.proto.messaging_pb2 import ConsumeRequest
 
 CANCEL_SECONDS: Final = 0.05
-"""gRPC reports a broken stream first as the end of its requests, and cancels the call just afterwards."""
+"""How long to wait after the last request. gRPC reports a broken stream first as a normal end of its requests, and
+cancels the call just afterwards.
+"""
 
 
 class ConsumeCall(ClientService):

@@ -1,4 +1,4 @@
-"""The `Publish` call."""
+"""The gRPC handler of `Publish`: passes the request on with the call's deadline and trace context."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.messaging_pb2 import PublishRequest, PublishResponse
 
 MARGIN_SHARE: Final = 0.1
+"""The node gives up early by this fraction of the call's time, so that the client gets UNAVAILABLE and its cause."""
 MARGIN_SECONDS_MAX: Final = 0.5
-"""The node gives up this much before the deadline, so that the client gets UNAVAILABLE and its cause."""
 
 
 class PublishCall(ClientService):
@@ -25,8 +25,10 @@ class PublishCall(ClientService):
         """Answer once every message is committed."""
 
         def ask(caller: RequestContext, request: PublishRequest, reply: Reply[pb.ProduceResult]) -> Cancel:
-            left = cast("float | None", context.time_remaining())
-            seconds = inf if left is None else left - min(left * MARGIN_SHARE, MARGIN_SECONDS_MAX)
+            left_seconds = cast("float | None", context.time_remaining())
+            seconds = inf
+            if left_seconds is not None:
+                seconds = left_seconds - min(left_seconds * MARGIN_SHARE, MARGIN_SECONDS_MAX)
             traceparent = metadata_value(context, "traceparent")
             return publish(
                 self.api, caller, request, lambda error: reply(pb.ProduceResult(error=error)), seconds, traceparent

@@ -7,4 +7,4 @@ from quorumlog.node.listeners.grpc.messaging.publish import PublishCall
 
 
 class MessagingService(PublishCall, ConsumeCall):
-    """Both calls."""
+    """Combines the handlers of `Publish` and `Consume` into the one servicer that gRPC needs."""

@@ -1,6 +1,6 @@
-"""Kafka's APIs for what quorumlog does not have. Each is listed, and answered with an error.
+"""Kafka APIs that a node advertises but always answers with an error: delegation tokens, and changes of brokers.
 
-Web consoles infer a broker's release from its list of APIs, and take one without these for Kafka 1.0.
+Web consoles infer a broker's release from its list of APIs. Without these, they would take a node for Kafka 1.0.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from quorumlog.node.listeners.kafka.errors import Code
 
 
 def _decline_tokens(call: Call) -> None:
-    """As a Kafka broker does that has no `delegation.token.secret.key`."""
+    """Answer like a Kafka broker that has no `delegation.token.secret.key`."""
     call.reply({"error_code": Code.DELEGATION_TOKEN_AUTH_DISABLED})
 
 

@@ -1,4 +1,4 @@
-"""The share sessions of a node.
+"""Keeps a node's share sessions: what each member of a Kafka share group fetches from it and has locked.
 
 As on Kafka, any connection of the member can use a session, and it ends with the connection that opened it.
 """
@@ -17,7 +17,7 @@ PER_CONNECTION_MAX: Final = 64
 
 
 class ShareMember(NamedTuple):
-    """Whom a session belongs to. With the principal, no user can settle or end another's."""
+    """The owner of a session. It includes the principal, so that no user can use or end another user's session."""
 
     principal: str | None
     group: str
