@@ -106,9 +106,7 @@ class Flights:
         """The offsets above the stored cursor that earlier connections have finished with."""
         self._done_earlier.update(zip(stored.done_bounds[::2], stored.done_bounds[1::2], strict=True))
         self._acked_offsets = set(stored.done) if is_level_12 else None
-        """At feature level 12: the acknowledged offsets, for `Progress.done`. None at later levels, which store
-        ranges.
-        """
+        """At feature level 12: the acknowledged offsets, for `Progress.done`. None at later levels."""
         self._last_id = 0
         """The last packet id given to a message without an offset. The search for a free id continues after it."""
 
@@ -125,9 +123,7 @@ class Flights:
 
     @property
     def is_overfull(self) -> bool:
-        """At feature level 12: whether more messages with QoS 2 are acknowledged out of order than a session can
-        list.
-        """
+        """At feature level 12: whether a session cannot list all that was acknowledged out of order with QoS 2."""
         return self._acked_offsets is not None and len(self._acked_offsets) > LISTED_MAX + self._window
 
     def is_done(self, offset: int) -> bool:
@@ -143,9 +139,7 @@ class Flights:
         return next((start for start, _ in self._done_earlier.within(offset, stop)), stop)
 
     def was_begun(self, offset: int) -> bool:
-        """Whether an earlier connection sent this message with QoS 2. If so it must be resent, even if it has
-        expired.
-        """
+        """Whether an earlier connection sent this message with QoS 2. Then it must be resent, even if expired."""
         return offset in self._inherited_ids and self.inherited[self._inherited_ids[offset]].qos == 2
 
     def free_id(self, delivery: MqttDelivery) -> int:

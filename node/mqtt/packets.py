@@ -27,9 +27,9 @@ from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_text, is_topic
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
 UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT = range(10, 15)
 PACKET_BYTES_MIN: Final = 1 << 20
-"""A node reads packets of this size however low its topic's limit is, and no larger ones before the login."""
+"""The size limit of packets before the login. Afterwards the settings apply, but never less than this."""
 PACKET_FILTERS_MAX: Final = 20_000
-"""A packet is decoded in one go, so this bounds how long the node does nothing else."""
+"""The most filters in one packet. A packet is decoded in one go, which blocks the event loop."""
 REASON_CHARACTERS_MAX: Final = 500
 PONG: Final = bytes((PINGRESP << 4, 0))
 
@@ -82,9 +82,14 @@ _MESSAGE_PROPERTIES: Final = (
 )
 _PUBLISH_PROPERTIES: Final = (*_MESSAGE_PROPERTIES, _P.TOPIC_ALIAS)
 _CONNECT_PROPERTIES: Final = (
-    *(_P.SESSION_EXPIRY, _P.RECEIVE_MAXIMUM, _P.MAXIMUM_PACKET_SIZE, _P.TOPIC_ALIAS_MAXIMUM),
-    *(_P.REQUEST_RESPONSE_INFORMATION, _P.REQUEST_PROBLEM_INFORMATION),
-    *(_P.AUTHENTICATION_METHOD, _P.AUTHENTICATION_DATA),
+    _P.SESSION_EXPIRY,
+    _P.RECEIVE_MAXIMUM,
+    _P.MAXIMUM_PACKET_SIZE,
+    _P.TOPIC_ALIAS_MAXIMUM,
+    _P.REQUEST_RESPONSE_INFORMATION,
+    _P.REQUEST_PROBLEM_INFORMATION,
+    _P.AUTHENTICATION_METHOD,
+    _P.AUTHENTICATION_DATA,
 )
 _V3_CONNACK_CODES: Final = {
     Reason.UNSUPPORTED_PROTOCOL_VERSION: 1,
@@ -98,8 +103,10 @@ _V3_CONNACK_CODES: Final = {
 _ONLY_IN_CONNACK: Final = (Reason.SERVER_UNAVAILABLE, Reason.BAD_USER_NAME_OR_PASSWORD)
 """Reasons that a DISCONNECT must not carry."""
 _NOT_IN_CONNACK: Final = (
-    *(Reason.SERVER_SHUTTING_DOWN, Reason.SESSION_TAKEN_OVER),
-    *(Reason.KEEP_ALIVE_TIMEOUT, Reason.ADMINISTRATIVE_ACTION),
+    Reason.SERVER_SHUTTING_DOWN,
+    Reason.SESSION_TAKEN_OVER,
+    Reason.KEEP_ALIVE_TIMEOUT,
+    Reason.ADMINISTRATIVE_ACTION,
 )
 
 

@@ -114,9 +114,7 @@ class Retained:
         """How many more were left out while `_left_out` was full. Only a new hub loads those."""
         self._payload_bytes_max = PAYLOADS_PER_MEMORY * size_bytes_max
         self._by_owner: dict[bytes, RetainedUsage] = {}
-        """By user. The empty name has the messages of release 0.6, of clients without a login, and of other
-        protocols.
-        """
+        """By user. The empty name stands for release 0.6, clients without a login, and other protocols."""
         self._oversized: dict[bytes, RetainedUsage] = {}
         """The entries of `_by_owner` that exceed USER_SHARE_MAX, through messages that cannot be refused."""
         self._messages = Trie[Kept]()
@@ -236,8 +234,9 @@ class Retained:
         return old is not None and payload_bytes <= max(SMALL_BYTES, payload_bytes_of(old))
 
     def has_room_for_will(self, owner: bytes, topic: bytes, payload_bytes: int) -> bool:
-        """Whether a will may be retained. Wills may exceed the budget, or a lost device's status would stay
-        "online".
+        """Whether a will may be retained.
+
+        Wills may exceed the budget. Otherwise a lost device's retained status would stay "online".
         """
         return self.fullness < WILLS_PER_MEMORY or self.has_room(owner, topic, payload_bytes, 0)
 

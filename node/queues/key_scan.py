@@ -81,8 +81,9 @@ class KeyMatches:
 
 
 class KeyScan:
-    """The shared scan, for one term of a partition's leader. `positions` are the offsets that its queues have
-    reached.
+    """The shared scan, for one term of a partition's leader.
+
+    `positions` are the offsets that the partition's queues have reached.
     """
 
     def __init__(self, log: QueueLog, positions: Iterable[int], now: float) -> None:

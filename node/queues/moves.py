@@ -191,8 +191,9 @@ class Reopenings:
         self._known.add(self._new[-1:])
 
     def write_changes(self, update: QueueUpdate) -> None:
-        """Add the new numbers to an update. It must also hold the reopened messages, or a new leader would lose
-        them.
+        """Add the new numbers to an update.
+
+        The same update must hold the reopened messages, or a new leader would never deliver them.
         """
         if self._new:
             update.reopened.extend(self._new)

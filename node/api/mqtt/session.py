@@ -281,8 +281,9 @@ class MqttSession:
                 client.end(denial)
 
     async def subscribe(self, packet: packets.Subscribe) -> None:
-        """Handle SUBSCRIBE. SUBACK waits until this node has read the log up to it, so retained messages are
-        current.
+        """Handle SUBSCRIBE.
+
+        SUBACK waits until this node has read the log to its end, so that the retained messages are the latest.
         """
         results: list[int | MqttError] = []
         for start in range(0, len(packet.filters), STEP_FILTERS):

@@ -1,4 +1,7 @@
-"""Warns of archives that have stalled. The coordinator of an archiver's group does so, since a dead archiver cannot."""
+"""Warns of archives that have stalled.
+
+A dead archiver cannot report itself, so the node that coordinates its consumer group judges it by its commits.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class ArchiveHealth(NamedTuple):
 
     group: str
     stalled_partitions: Counter[str]
-    """Their number, by topic. Empty while the archiver works."""
+    """By topic: how many of its partitions have stalled. Empty while the archiver works."""
 
 
 class ArchiveWarnings(Service):

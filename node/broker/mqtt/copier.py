@@ -41,8 +41,9 @@ class Copier:
         """How many writes it has begun. This is the lower part of a fencing number."""
 
     async def copy(self, leader: LeaderTerm, target: Topic, records: list[pb.Record]) -> None:
-        """Store the records in `target`. Calls must not overlap, since each cancels all earlier ones. Raises
-        Refused.
+        """Store the records in `target`. Raises Refused.
+
+        Calls must not overlap, because each cancels all earlier ones.
         """
         self._serial += 1
         number = leader.term << SERIAL_BITS | self._serial

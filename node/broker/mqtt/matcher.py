@@ -30,7 +30,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 
 CHECKPOINT_SECONDS: Final = 5.0
 RETAINED_SECONDS: Final = 0.5
-"""A checkpoint comes this soon after a retained message."""
+"""The time between checkpoints while a retained message waits to be copied."""
 UNSTORED_BYTES_MAX: Final = 8 << 20
 """A checkpoint comes at once when the matches and retained messages that wait for it take this much memory."""
 TRIM_SECONDS: Final = 30.0

@@ -67,8 +67,9 @@ class SharedSubscriber:
         """By when that batch must be acknowledged for the window to grow, in seconds of the monotonic clock."""
 
     def take(self) -> MqttDelivery | None:
-        """The next message, if any. Call its `on_done` once it is acknowledged, or it is redelivered. Raises
-        MqttError.
+        """The next message, if any. Raises MqttError.
+
+        Call its `on_done` once the client has acknowledged it. Otherwise it is delivered again.
         """
         window = self._window
         options = self.subscription.options
@@ -186,8 +187,9 @@ class SharedSubscriptions:
         return [one for one in share_queues if one.name not in used]
 
     async def delete_unused(self, keeper: Keeper) -> None:
-        """Delete the `unused` queues. Leadership is confirmed first, since a deposed leader misses new
-        subscriptions.
+        """Delete the `unused` queues.
+
+        Leadership is confirmed first, because a deposed leader would not know of new subscriptions.
         """
         for queue in self.unused(keeper):
             if await Callback[bool](keeper.leader.confirm) and queue in self.unused(keeper):

@@ -47,9 +47,7 @@ class TemporaryGroups:
             self._ends_at.pop(member.group, None)
 
     def ended(self, now: float) -> list[str]:
-        """The groups that must be deleted, or whose temporary queues must. Later calls repeat them until that is
-        done.
-        """
+        """The groups that have ended. Later calls return them again, until they or their temporary queues are gone."""
         if now < self._check_at:
             return []
         self._check_at = now + CHECK_SECONDS

@@ -33,9 +33,7 @@ class WebSocket:
 
     @property
     def is_own_origin(self) -> bool:
-        """Whether Origin names this port. It serves no pages, so the client is a library such as paho, not a
-        browser.
-        """
+        """Whether Origin names this port. It serves no pages, so only a library such as paho sends that."""
         return self.origin in (f"http://{self._host}", f"https://{self._host}")
 
     def receive(self, data: bytes) -> bytes:

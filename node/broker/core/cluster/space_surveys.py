@@ -135,9 +135,7 @@ class SpaceSurveys(Service):
         return self._progress
 
     def seconds_left(self) -> float | None:
-        """How long all copies will still take at their recent rate. None if they make no progress, or one lacks
-        space.
-        """
+        """The time that all copies still need at their recent rate. None without progress, or if one lacks space."""
         if not self._samples or not self.is_current:
             return None
         first = self._samples[0]
