@@ -1,4 +1,4 @@
-"""Recognizes acks and commits in what a client sends, so that a kill can follow one at once."""
+"""Recognizes acks and commits in a client's bytes, so that a fault can kill a worker just after it has sent one."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ _AMQP_BASIC_ACK = b"\x00\x3c\x00\x50"
 _MQTT_PUBACK = b"\x40"
 _MQTT_PUBREC = b"\x50"
 _MQTT_ACK_LENGTHS = (b"\x02", b"\x03", b"\x04")
-"""A packet id, and in MQTT 5 perhaps a reason code and empty properties."""
+"""An ack's remaining length: a packet id of 2 bytes, and in MQTT 5 perhaps a reason code and empty properties."""
 
 
 def is_ack(chunk: bytes) -> bool:
-    """Whether these bytes begin with a Kafka commit, or an ack of Kafka, AMQP or MQTT. Those of gRPC are not seen.
+    """Whether these bytes begin with a Kafka commit, or an ack of Kafka, AMQP or MQTT. gRPC's acks are not recognized.
 
-    It is a guess from the first bytes. A wrong one only changes the moment of a kill.
+    This is a guess from the first bytes. A wrong guess only changes the moment of a kill.
     """
     first_byte = chunk[:1]
     if first_byte == _AMQP_METHOD_FRAME:  # then a channel of 2 bytes, and a size of 4

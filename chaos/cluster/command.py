@@ -1,4 +1,4 @@
-"""A command of the user's, after `--` or `--worker`. Neither it nor its children outlive the run."""
+"""Runs a command that the user gave to `chaos run`, so that neither it nor its children outlive the run."""
 
 from __future__ import annotations
 
@@ -18,11 +18,12 @@ from quorumlog.aio.token_sources import VARIABLES
 from quorumlog.chaos.cluster import keeper
 from quorumlog.errors import InvalidRequest
 
-_OF_ANOTHER_CLUSTER = ("QUORUMLOG_CLIENT_TLS", USER_VARIABLE, PASSWORD_VARIABLE, FILE_VARIABLE, *VARIABLES.values())
+_VARIABLES_TO_DROP = ("QUORUMLOG_CLIENT_TLS", USER_VARIABLE, PASSWORD_VARIABLE, FILE_VARIABLE, *VARIABLES.values())
 """A run's cluster has neither TLS nor users, so the shell's settings for those would only make clients fail."""
 _UNBUFFERED = {"PYTHONUNBUFFERED": "1"}
 """Python would otherwise hold back what it prints to a pipe, and lose it when it is killed."""
-_LINE_BYTES = 16
+_EXIT_LINE_BYTES = 16
+"""Enough for the line in which keeper.py sends the exit code."""
 
 
 def check_command(words: Sequence[str]) -> None:
@@ -70,26 +71,27 @@ class Command:
     def __init__(
         self, words: Sequence[str], variables: Mapping[str, str], *, reads_stdin: bool, has_terminal: bool = False
     ) -> None:
-        inherited = {name: value for name, value in os.environ.items() if name not in _OF_ANOTHER_CLUSTER}
-        self._socket, theirs = socket.socketpair()
+        inherited = {name: value for name, value in os.environ.items() if name not in _VARIABLES_TO_DROP}
+        self._socket, keeper_socket = socket.socketpair()
+        """Carries signal numbers to the keeper process, and its start error and exit code back."""
         self._exit_code: int | None = None
         reading_end, writing_end = _open_terminal() if has_terminal else os.pipe()
         self.stdout = os.fdopen(reading_end, "rb")
-        with theirs, os.fdopen(writing_end, "wb") as their_stdout:
+        with keeper_socket, os.fdopen(writing_end, "wb") as child_stdout:
             self._keeper = subprocess.Popen(
-                [sys.executable, "-IS", keeper.__file__, str(theirs.fileno()), *words],
+                [sys.executable, "-IS", keeper.__file__, str(keeper_socket.fileno()), *words],
                 env={**_UNBUFFERED, **inherited, **variables},
                 stdin=None if reads_stdin else subprocess.DEVNULL,
-                stdout=their_stdout,
+                stdout=child_stdout,
                 stderr=subprocess.PIPE,
-                pass_fds=[theirs.fileno()],
+                pass_fds=[keeper_socket.fileno()],
                 start_new_session=True,
             )
         assert self._keeper.stderr is not None
         self.stderr = self._keeper.stderr
         with self._socket.makefile("rb", buffering=0) as lines:
             cause = lines.readline().decode().strip()
-        if cause:
+        if cause:  # the line is empty if the command has started
             self.end()
             self.stdout.close()
             self.stderr.close()
@@ -126,7 +128,7 @@ class Command:
     def _read_exit_code(self) -> None:
         if self._exit_code is None:
             try:
-                line = self._socket.recv(_LINE_BYTES, socket.MSG_DONTWAIT)
+                line = self._socket.recv(_EXIT_LINE_BYTES, socket.MSG_DONTWAIT)
             except BlockingIOError:
                 return
             except ConnectionResetError:

@@ -1,8 +1,11 @@
-"""A program that starts the user's command, and stays the ancestor of every process that it starts, even of a daemon.
+"""A small parent process for the user's command, through which a chaos run can signal all that the command starts.
 
-Its arguments are a socket's file descriptor and the command. It sends two lines: why the command could not start, which
-is empty if it did, and later the exit code. Each byte that it receives is a signal for all its descendants. When the
-socket closes, as it also does if the run is killed, it kills them. It ends when none is left.
+It stays the ancestor of all those processes, even of a daemon. Its arguments are the file descriptor of a socket to
+the run, and the command. On that socket:
+
+- It sends one line with the reason why the command could not start, or an empty line. Later it sends the exit code.
+- Each byte that it receives is the number of a signal to send to all its descendants.
+- When the socket closes, as it also does if the run is killed, it kills all descendants. It ends when none is left.
 
 It runs without site-packages, so it imports only the standard library.
 """
@@ -19,7 +22,7 @@ from collections import defaultdict
 
 _PR_SET_CHILD_SUBREAPER = 36
 """Orphans become children of this process, not of init."""
-_LOOK_SECONDS = 0.02
+_KILL_INTERVAL_SECONDS = 0.02
 
 
 def descendants(ancestor: int) -> list[int]:
@@ -27,7 +30,8 @@ def descendants(ancestor: int) -> list[int]:
     children = defaultdict[int, list[int]](list)
     for name in filter(str.isdigit, os.listdir("/proc")):
         with contextlib.suppress(OSError, ValueError), open(f"/proc/{name}/stat", "rb", buffering=0) as stat:
-            _, parent, *_ = stat.read().rpartition(b")")[2].split(maxsplit=2)
+            # The format is "pid (name) state parent ...", and the name may contain any character.
+            _state, parent, *_ = stat.read().rpartition(b")")[2].split(maxsplit=2)
             children[int(parent)].append(int(name))
     found = children.pop(ancestor, [])
     for pid in found:  # grows while it is read
@@ -36,7 +40,7 @@ def descendants(ancestor: int) -> list[int]:
 
 
 def _signal_descendants(number: int) -> bool:
-    """Return whether any got the signal. Those of another user, as after sudo, do not."""
+    """Return whether any descendant got the signal. A process of another user, as after sudo, does not."""
     found = False
     for pid in descendants(os.getpid()):
         with contextlib.suppress(OSError):
@@ -45,37 +49,40 @@ def _signal_descendants(number: int) -> bool:
     return found
 
 
-def _obey(run: socket.socket, reported: threading.Event) -> None:
+def _relay_signals(run: socket.socket, exit_reported: threading.Event) -> None:
+    """Pass on the run's signals. When its socket closes, kill all descendants and end this process."""
     with contextlib.suppress(OSError):
-        while order := run.recv(1):
-            _signal_descendants(order[0])
-    while _signal_descendants(signal.SIGKILL) or not reported.is_set():  # again, because one may have forked meanwhile
-        threading.Event().wait(_LOOK_SECONDS)
+        while received := run.recv(1):
+            _signal_descendants(received[0])
+    # Repeat the kill, because a process may have forked meanwhile.
+    while _signal_descendants(signal.SIGKILL) or not exit_reported.is_set():
+        threading.Event().wait(_KILL_INTERVAL_SECONDS)
     os._exit(0)
 
 
-def _tell(run: socket.socket, line: object) -> None:
+def _send_line(run: socket.socket, line: object) -> None:
     with contextlib.suppress(OSError):  # the run was killed
         run.sendall(f"{line}\n".encode())
 
 
-def _keep(run: socket.socket, words: list[str]) -> None:
+def _run_command(run: socket.socket, words: list[str]) -> None:
+    """Start the command, and reap children until none is left."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     try:
         command = subprocess.Popen(words, start_new_session=True)  # so a script's `kill 0` spares this process
     except OSError as error:
-        _tell(run, error.strerror)
+        _send_line(run, error.strerror)
         return
-    _tell(run, "")
-    reported = threading.Event()
-    threading.Thread(target=_obey, args=(run, reported), daemon=True).start()
+    _send_line(run, "")
+    exit_reported = threading.Event()
+    threading.Thread(target=_relay_signals, args=(run, exit_reported), daemon=True).start()
     with contextlib.suppress(ChildProcessError):
         while True:
             pid, status = os.wait()
-            if pid == command.pid and not reported.is_set():
-                _tell(run, os.waitstatus_to_exitcode(status))
-                reported.set()
+            if pid == command.pid and not exit_reported.is_set():
+                _send_line(run, os.waitstatus_to_exitcode(status))
+                exit_reported.set()
 
 
 if __name__ == "__main__":
-    _keep(socket.socket(fileno=int(sys.argv[1])), sys.argv[2:])
+    _run_command(socket.socket(fileno=int(sys.argv[1])), sys.argv[2:])

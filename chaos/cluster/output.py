@@ -19,8 +19,10 @@ from quorumlog.chaos.history.writer import Recorder
 from quorumlog.util.clock import monotonic
 
 _CHUNK_BYTES = 1 << 16
-_LAST_WORDS_SECONDS = 0.2
-"""How long `note_end` waits for the last output. It blocks the proxy meanwhile."""
+_STDOUT_FD = 1
+_STDERR_FD = 2
+_LAST_OUTPUT_SECONDS = 0.2
+"""How long `note_end` waits for an ended process's last output. This blocks the event loop, and so the proxy."""
 _DRAIN_SECONDS = 5.0
 """How long `close` waits for the last output. A process of another user may keep a pipe open for ever."""
 
@@ -29,19 +31,19 @@ class Output:
     """The output of the command and the workers. A thread reads each pipe, so a slow terminal delays no fault.
 
     Args:
-        folder: of the run.
+        folder: the run's folder, which gets the excerpt.
         seconds: how long the program is expected to run.
-        spare_stdout: pass the command's standard output on to standard error.
+        spare_stdout: keep our standard output free, by passing the command's on to standard error.
     """
 
     def __init__(self, folder: Path, seconds: float, *, spare_stdout: bool) -> None:
         self._seconds = seconds
-        self._stdout_target = 2 if spare_stdout else 1
+        self._stdout_target = _STDERR_FD if spare_stdout else _STDOUT_FD
         """The file descriptor that the command's standard output is passed on to."""
         self._recorder: Recorder | None = Recorder(folder, "output")
         """None once closed."""
         self._excerpts: dict[tuple[str, str], Excerpt] = {}
-        """By source and stream, so that a talkative one cannot crowd out another."""
+        """One for each source and stream, so that a process that prints much cannot crowd out another."""
         self._lock = threading.Lock()
         """Guards the recorder and the excerpts."""
         self._readers: dict[str, list[threading.Thread]] = {}
@@ -66,7 +68,7 @@ class Output:
 
     def note_end(self, source: str, text: str) -> None:
         """Like `note`, for a process that has ended. The note follows its last output."""
-        _join(self._readers[source], _LAST_WORDS_SECONDS)
+        _join(self._readers[source], _LAST_OUTPUT_SECONDS)
         self.note(source, text)
 
     def close(self) -> None:
@@ -80,14 +82,14 @@ class Output:
             self._recorder = None
 
     def _read(self, source: str, stream: str, pipe: IO[bytes]) -> None:
-        """The command's bytes are passed on unchanged. A worker's lines go to standard error, as plain text."""
-        target = self._stdout_target if stream == STDOUT else 2
+        """Read a pipe to its end. The command's bytes are passed on unchanged, a worker's lines as plain text."""
+        target = self._stdout_target if stream == STDOUT else _STDERR_FD
 
         def take(lines: list[bytes]) -> None:
             self._keep(source, stream, lines)
             if source != COMMAND:
                 texts = (line.removesuffix(b"\r").decode(errors="replace") for line in lines)
-                _write(2, "".join(f"{source}: {as_text(text)}\n" for text in texts).encode())
+                _write(_STDERR_FD, "".join(f"{source}: {as_text(text)}\n" for text in texts).encode())
 
         unfinished = b""
         with pipe:

@@ -25,6 +25,7 @@ BACKLOG_SECONDS = 1.0
 SILENCE_SECONDS = 2.5
 """A worker whose connections carry nothing for this long is not at work."""
 _NEEDS_A_SHELL = re.compile(r"[|&;<>()$`*?\[~#\n]|^\s*(\w+=|exec\s)")
+"""Finds shell syntax: a special character, a leading variable assignment, or `exec`."""
 
 
 def worker_words(line: str) -> tuple[str, ...]:
@@ -91,7 +92,7 @@ class Worker:
         self._acked = asyncio.Event()
         """Set whenever it sends an ack or a commit that `is_ack` recognizes."""
         self.has_acked = False
-        """Whether it has ever sent one."""
+        """Whether it has ever sent such an ack or commit."""
 
     @property
     def facts(self) -> dict[str, Any]:
@@ -103,7 +104,7 @@ class Worker:
         return [] if self.command is None else self.command.pids()
 
     def supervise(self) -> None:
-        """Note that it has ended by itself, and start it when that is due.
+        """Call regularly. Notices that the worker has exited, and starts it when its backoff is over.
 
         Raises:
             InvalidRequest: it cannot be started.
@@ -125,8 +126,10 @@ class Worker:
             self._traffic_at = 0.0
 
     def kill(self, pids: Sequence[int]) -> None:
-        """SIGKILL all its processes. `pids`, an earlier result of `pids()`, die first: looking them up takes longer
-        than a short job.
+        """SIGKILL all its processes.
+
+        `pids` is an earlier result of `pids()`. Those processes are killed first, because a new lookup would take
+        longer than a short job, and the kill would miss its moment.
         """
         for pid in pids:
             with contextlib.suppress(OSError):
@@ -174,7 +177,8 @@ class Worker:
     def has_worked(self, seconds: float, since: float) -> bool:
         """Whether it has been at work for `seconds` in a row, counted from `since` at the earliest.
 
-        Traffic alone is no proof: a group's member also has some while it waits for its killed predecessor to time out.
+        Traffic alone is no proof of work: a member of a consumer group also sends requests while it waits for the
+        session of its killed predecessor to time out.
         """
         has_traffic = self._traffic_at - max(self._traffic_began_at, since) >= seconds
         return has_traffic and not self._groups_stand_still(since)

@@ -21,11 +21,11 @@ FIRST_KILL_SECONDS = 8.0
 NEXT_KILL_SECONDS = 20.0
 """The same for the later kills. It is longer, because each kill makes a consumer group wait for a session to end."""
 TRAFFIC_SECONDS = 1.0
-"""How long a kill or a pause waits for the bytes that it is to follow."""
+"""How long a kill or a pause waits for the request or reply that triggers it."""
 ACK_SECONDS = 6.0
 """How long a kill waits for an ack. Kafka's clients commit every 5 seconds by default."""
 REQUESTS = (2, 4)
-"""If a worker's acks cannot be recognized, the kill follows at least and at most so many requests of any kind."""
+"""If a worker's acks cannot be recognized, a kill follows a random number of requests in this range instead."""
 WORKERS_MAX = 1000
 """A schedule draws a worker's index below this, and a run takes it modulo the number of its workers."""
 
@@ -43,7 +43,7 @@ class WorkerKill(Fault):
 
     @classmethod
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
-        """Draw the pace."""
+        """Choose how long a worker works between two kills."""
         return {"every_seconds": round(rng.uniform(1.2, 2.0), 2)}
 
     async def start(self) -> None:
@@ -54,16 +54,16 @@ class WorkerKill(Fault):
         await asyncio.gather(*map(self._kill_repeatedly, self.scene.workers))
 
     async def _kill_repeatedly(self, worker: Worker) -> None:
-        patience = FIRST_KILL_SECONDS
-        for until_moment in cycle((self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)):
-            await wait(patience, partial(worker.has_worked, self.parameters["every_seconds"], monotonic()))
+        patience_seconds = FIRST_KILL_SECONDS
+        for wait_for_moment in cycle((self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)):
+            await wait(patience_seconds, partial(worker.has_worked, self.parameters["every_seconds"], monotonic()))
             command = worker.command
             pids = worker.pids()
-            await until_moment(worker)
-            if pids and worker.command is command:
+            await wait_for_moment(worker)
+            if pids and worker.command is command:  # it has not been restarted meanwhile
                 worker.kill(pids)
-                self.bit["kills"] = self.bit.get("kills", 0) + 1
-                patience = NEXT_KILL_SECONDS
+                self.bit["kills"] = self.bit.get("kills", 0) + 1  # `bit` is a fault's observed effect
+                patience_seconds = NEXT_KILL_SECONDS
 
     async def _after_an_ack(self, worker: Worker) -> None:
         await worker.gather_backlog()
@@ -86,10 +86,11 @@ class WorkerPause(Fault):
     kind = "worker_pause"
     needs_worker = True
     _worker: Worker | None = None
+    """The worker that is paused now."""
 
     @classmethod
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
-        """Draw the worker."""
+        """Choose the worker to pause."""
         return {"worker": rng.randrange(WORKERS_MAX)}
 
     async def start(self) -> None:
@@ -103,7 +104,7 @@ class WorkerPause(Fault):
         pids = worker.pids()
 
         def stopped() -> list[int]:
-            return [pid for pid in pids if process_state(pid) == "T"]
+            return [pid for pid in pids if process_state(pid) == "T"]  # Linux's letter for a stopped process
 
         await wait(STOPPED_SECONDS, lambda: bool(stopped()))
         if stopped():

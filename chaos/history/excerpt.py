@@ -10,13 +10,13 @@ from quorumlog.chaos.history.events import OutputLine
 
 LINE_BYTES_MAX = 1000
 FIRST_LINES = 500
-"""So many lines are kept however quickly they come."""
+"""This many lines are kept however quickly they come."""
 SPREAD_LINES = 2000
-"""So many more are kept, spread evenly over the run."""
+"""This many more lines are kept, spread evenly over the run."""
 UNUSUAL_LINES = 500
-"""So many more are kept because no earlier line had their wording, such as one error among many reports of progress."""
+"""This many more lines are kept because their wording is new, such as one error among many reports of progress."""
 LAST_LINES = 200
-"""So many are kept from the end, where a program says why it failed."""
+"""This many lines are kept from the end, where a program says why it failed."""
 _HEX_DIGITS = b"0123456789abcdef"
 """Lines that differ only in these, as in counters, times and ids, have the same wording."""
 
@@ -30,8 +30,8 @@ class Excerpt:
     """The lines to keep of one stream. Each line is either returned once, or counted in the `skipped` of a later one.
 
     Args:
-        source: who prints.
-        stream: where it prints.
+        source: the name of the process: the command, or a worker.
+        stream: standard output, standard error, or the run's notes about the process.
         seconds: how long the program is expected to run.
     """
 
@@ -70,6 +70,7 @@ class Excerpt:
         return kept
 
     def _admit(self, printed: _Printed) -> bool:
+        """Decide whether to keep a line, and count it against its allowance."""
         wording = printed.text.translate(None, _HEX_DIGITS)
         if wording not in self._wordings and len(self._wordings) < UNUSUAL_LINES:
             self._wordings.add(wording)

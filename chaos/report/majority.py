@@ -1,8 +1,9 @@
-"""When the faults of a run left no majority of its nodes running and connected."""
+"""Finds the periods in which the faults of a run left no majority of the nodes running and connected."""
 
 from __future__ import annotations
 
 from itertools import pairwise
+from typing import NamedTuple
 
 from quorumlog.chaos.checkers.stalls import SECOND
 from quorumlog.chaos.checkers.validity import majority_left
@@ -10,27 +11,51 @@ from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.history.events import History
 
 RESTART_SECONDS = 1
-"""A node that ended counts as down for at least this long. Only the samples around a command say when it is back."""
+"""A node that exited counts as down for at least this long. Only runs of a user's command sample when it is back."""
+
+
+class _Outage(NamedTuple):
+    """A period in which some nodes or links were unusable. Times are the history's nanoseconds."""
+
+    begin: int
+    end: int
+    targets: list[str]
 
 
 def without_majority(history: History) -> list[tuple[int, int]]:
-    """Return the beginning and end of each such time, in the history's nanoseconds."""
-    if not isinstance(nodes := history.run.get("nodes"), int):
+    """Return the beginning and end of each period without a majority, in the history's nanoseconds."""
+    nodes = history.run.get("nodes")
+    if not isinstance(nodes, int):
         return []
-    cuts = [
-        (fault.invoked, fault.completed, list(map(str, fault.targets)))
+    outages = _outages(history)
+    moments = {outage.begin for outage in outages} | {outage.end for outage in outages}
+    periods: list[tuple[int, int]] = []
+    for begin, end in pairwise(sorted(moments)):
+        unusable = {target for outage in outages if outage.begin <= begin < outage.end for target in outage.targets}
+        if majority_left(nodes, unusable):
+            continue
+        if periods and periods[-1][1] == begin:  # extend the previous period
+            periods[-1] = (periods[-1][0], end)
+        else:
+            periods.append((begin, end))
+    return periods
+
+
+def _outages(history: History) -> list[_Outage]:
+    """One outage for each fault that cuts nodes or links off, and one for each exit of a node."""
+    outages = [
+        _Outage(fault.invoked, fault.completed, list(map(str, fault.targets)))
         for fault in history.faults
         if fault.kind in FAULTS and FAULTS[fault.kind].cuts_off
     ]
-    for end in history.run.get("exits") or ():
-        at = int(end["at_seconds"] * SECOND)
-        # The run itself stops all nodes at its end.
-        if not end["expected"] or any(fault.invoked <= at <= fault.completed for fault in history.faults):
-            answers = (one.at for one in history.samples if one.at > at and end["node"] not in one.silent)
-            back = next(answers, history.samples[-1].at if history.samples else at)
-            cuts.append((at, max(back, at + RESTART_SECONDS * SECOND), [f"node {end['node']}"]))
-    found: list[tuple[int, int]] = []
-    for begin, until in pairwise(sorted({moment for cut in cuts for moment in cut[:2]})):
-        if not majority_left(nodes, {target for one, two, targets in cuts if one <= begin < two for target in targets}):
-            found.append((found.pop()[0] if found and found[-1][1] == begin else begin, until))
-    return found
+    for node_exit in history.run.get("exits") or ():
+        exited_at = int(node_exit["at_seconds"] * SECOND)
+        during_fault = any(fault.invoked <= exited_at <= fault.completed for fault in history.faults)
+        if node_exit["expected"] and not during_fault:  # the run itself stops all nodes at its end
+            continue
+        node = node_exit["node"]
+        answered_at = (sample.at for sample in history.samples if sample.at > exited_at and node not in sample.silent)
+        last_sample_at = history.samples[-1].at if history.samples else exited_at
+        back_at = max(next(answered_at, last_sample_at), exited_at + RESTART_SECONDS * SECOND)
+        outages.append(_Outage(exited_at, back_at, [f"node {node}"]))
+    return outages

@@ -1,4 +1,4 @@
-"""The program's output and the faults, in the order in which they happened."""
+"""Merges the output of the user's program with the faults of a chaos run, by time, for the run's report."""
 
 from __future__ import annotations
 
@@ -31,22 +31,22 @@ class Entry:
 
 def transcript(history: History) -> list[Entry]:
     """Return the beginning and end of each fault, and each line that was kept, by time."""
-    began = history.run.get("began_ns", 0)
-    entries = [entry for fault in history.faults for entry in _of_fault(fault, began)]
-    entries += [entry for line in history.output for entry in _of_line(line, began)]
+    began_ns = history.run.get("began_ns", 0)
+    entries = [entry for fault in history.faults for entry in _fault_entries(fault, began_ns)]
+    entries += [entry for line in history.output for entry in _line_entries(line, began_ns)]
     return sorted(entries, key=lambda entry: entry.seconds)
 
 
-def _of_fault(fault: Nemesis, began: int) -> Iterator[Entry]:
+def _fault_entries(fault: Nemesis, began_ns: int) -> Iterator[Entry]:
     targets = printable(", ".join("the program's topics" if one == ANY_TOPIC else str(one) for one in fault.targets))
     remark = "" if fault.met else " (it did not meet the program)"
-    yield Entry((fault.invoked - began) / SECOND, FAULT, FAULT, f"{fault.kind} begins: {targets}{remark}")
+    yield Entry((fault.invoked - began_ns) / SECOND, FAULT, FAULT, f"{fault.kind} begins: {targets}{remark}")
     if fault.completed != NEVER:
-        yield Entry((fault.completed - began) / SECOND, FAULT, FAULT, f"{fault.kind} ends")
+        yield Entry((fault.completed - began_ns) / SECOND, FAULT, FAULT, f"{fault.kind} ends")
 
 
-def _of_line(line: OutputLine, began: int) -> Iterator[Entry]:
-    seconds = (line.at - began) / SECOND
+def _line_entries(line: OutputLine, began_ns: int) -> Iterator[Entry]:
+    seconds = (line.at - began_ns) / SECOND
     if line.skipped:
         yield Entry(seconds, line.source, NOTE, f"{line.skipped} line{'s' * (line.skipped > 1)} left out")
     yield Entry(seconds, line.source, line.stream, as_text(line.text))

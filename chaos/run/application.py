@@ -1,4 +1,4 @@
-"""The user's application in a run: its command and its workers are started, watched and ended."""
+"""Starts, supervises and stops the user's application in a chaos run: one command, and any number of workers."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from quorumlog.chaos.run.sampler import Sampler
 from quorumlog.errors import InvalidRequest
 
 FINISH_SECONDS = 120.0
-"""How long the command may go on in a healed cluster."""
+"""How long the command may go on after the last fault is over."""
 STOP_SECONDS = 10.0
-"""Between the signal that asks the processes to stop, and SIGKILL."""
+"""The time between the signal that asks the processes to stop, and SIGKILL."""
 
 
 class Application:
@@ -58,8 +58,9 @@ class Application:
 
     @contextlib.asynccontextmanager
     async def running(self, scene: Scene, folder: Path, seconds: float) -> AsyncIterator[Contact]:
-        """Start the workers and the command, for `seconds` of faults. After the block wait for the command, or after
-        an exception interrupt it.
+        """Start the workers and the command. The caller injects faults inside the block, for about `seconds`.
+
+        When the block ends, wait for the command, and then stop all processes. After an exception, stop them at once.
 
         Raises:
             InvalidRequest: one of them cannot be started.
@@ -71,17 +72,17 @@ class Application:
             self._say("the command starts with " + " ".join(f"{name}={value}" for name, value in variables.items()))
             contact = Contact(scene, lambda: sampler.leaders)
             with contextlib.closing(Output(folder, seconds, spare_stdout=self._spare_stdout)) as output:
-                stopping = signal.SIGTERM
+                stop_signal = signal.SIGTERM
                 try:
                     self._start(scene, variables, output, sampler)
                     async with self._supervising(scene.workers, output):
                         yield contact
                         await self._until_ended()
                 except asyncio.CancelledError:
-                    stopping = signal.SIGINT  # Ctrl-C does not reach another session
+                    stop_signal = signal.SIGINT  # they are in sessions of their own, which Ctrl-C does not reach
                     raise
                 finally:
-                    await self._stop(scene.workers, stopping)
+                    await self._stop(scene.workers, stop_signal)
 
     def _start(self, scene: Scene, variables: Mapping[str, str], output: Output, sampler: Sampler) -> None:
         for number, words in enumerate(self._worker_words, 1):
@@ -133,7 +134,7 @@ class Application:
 
 
 def _variables(scene: Scene, folder: Path) -> dict[str, str]:
-    """What the program is told in its environment. Creates its scratch folder."""
+    """Return the environment variables that tell the program where the cluster is. Creates its scratch folder."""
     scratch = folder / "scratch"
     scratch.mkdir()
     return {

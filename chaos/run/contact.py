@@ -1,4 +1,8 @@
-"""Which nodes the user's program uses: faults are aimed at those, and count only if they met the program."""
+"""Tracks which nodes the user's program uses, to aim faults at them and to tell whether a fault affected it.
+
+A fault *meets* the program if it takes effect on something that the program uses. Only such faults count as tested.
+A *way* is one direction of a link, as a pair of node numbers; CLIENTS stands for the clients' end.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ class Contact:
         self._scene = scene
         self._leaders = leaders
         self._diallers = Diallers()
+        """Finds the process that has opened a connection."""
         self._traffic_at: dict[int, float] = {}
         """By node, when the program last exchanged bytes with it, in seconds of the monotonic clock."""
         self._sees_traffic = isinstance(scene.network, Proxy)
@@ -42,7 +47,9 @@ class Contact:
     def aim(self, parameters: Parameters) -> Parameters:
         """Return a fault's parameters, changed so that it strikes a node that the program uses."""
         used = self._used_since(monotonic() - RECENT_SECONDS) or self._leaders()
-        return aimed_at(parameters, self._scene.rng.choice(sorted(used)), unless_in=used) if used else parameters
+        if not used:
+            return parameters
+        return aimed_at(parameters, self._scene.rng.choice(sorted(used)), unless_in=used)
 
     def leading(self) -> frozenset[int]:
         """The nodes that now lead a partition with records of the program. Empty until it has written some."""
@@ -53,7 +60,7 @@ class Contact:
 
         `began` is when the fault began, and `leading` the leaders of the program's partitions at that time.
         """
-        if not fault.bit or fault.needs_workload:
+        if not fault.bit or fault.needs_workload:  # it had no effect, or struck one of the run's own clients
             return False
         if fault.needs_worker:
             return True
@@ -62,8 +69,8 @@ class Contact:
             return any(node in self._used_since(began) for way in ways for node in way)
         if not self.is_active_since(began - RECENT_SECONDS):
             return False
-        struck = _nodes_around(ways) or _nodes_named(fault.targets)
-        if not struck:  # an operator has moved partitions
+        struck = _central_nodes(ways) or _nodes_named(fault.targets)
+        if not struck:  # the fault names no node: it has moved partitions, as an operator would
             return bool(leading)
         return not struck.isdisjoint({*leading, *self._used_since(began - RECENT_SECONDS)})
 
@@ -71,11 +78,14 @@ class Contact:
         return {node for node, at in self._traffic_at.items() if at >= moment}
 
     def _tap(self, node: int, own_port: int, remote_port: int) -> Tap | None:
-        """Find out whose a new connection is. One that is neither the run's own nor a worker's is the command's."""
-        ours = {os.getpid(), *(client.pid for client in self._scene.clients.values() if client.pid is not None)}
+        """Return the callback for the traffic of a new client connection, or None if the run itself has opened it.
+
+        A connection that belongs neither to the run nor to a worker is taken to be the command's.
+        """
+        own_pids = {os.getpid(), *(client.pid for client in self._scene.clients.values() if client.pid is not None)}
         workers = {pid: worker for worker in self._scene.workers for pid in worker.pids()}
-        pid = self._diallers.find(own_port, remote_port, [*workers, *ours])
-        if pid in ours:
+        pid = self._diallers.find(own_port, remote_port, [*workers, *own_pids])
+        if pid in own_pids:
             return None
         self._traffic_at[node] = monotonic()
         return partial(self._note_traffic, node, None if pid is None else workers[pid])
@@ -87,21 +97,22 @@ class Contact:
 
 
 def aimed_at(parameters: Parameters, node: int, *, unless_in: Collection[int]) -> Parameters:
-    """Return the parameters with `node` in the place of the one node that they single out. They stay as they are if
-    that one is in `unless_in`, or if there is none.
+    """Return a fault's parameters, changed to strike `node` instead of the single node that they name.
+
+    They stay as they are if they already strike a node in `unless_in`, or if they strike no single node.
     """
-    around = {parameters["node"]} if "node" in parameters else _nodes_around(parameters.get("ways", ()))
-    if len(around) != 1 or not around.isdisjoint(unless_in):
+    struck = {parameters["node"]} if "node" in parameters else _central_nodes(parameters.get("ways", ()))
+    if len(struck) != 1 or not struck.isdisjoint(unless_in):
         return parameters
     if "node" in parameters:
         return {**parameters, "node": node}
-    (drawn,) = around
+    (drawn,) = struck
     swap = {drawn: node, node: drawn}
     return {**parameters, "ways": [[swap.get(end, end) for end in way] for way in parameters["ways"]]}
 
 
-def _nodes_around(ways: Collection[Collection[int]]) -> set[int]:
-    """The node that all these links have in common. If there is none, all their nodes."""
+def _central_nodes(ways: Collection[Collection[int]]) -> set[int]:
+    """The nodes that all these links have in common, such as an isolated node. If there is none, all their nodes."""
     nodes = {end for way in ways for end in way} - {CLIENTS}
     return {node for node in nodes if all(node in way for way in ways)} or nodes
 

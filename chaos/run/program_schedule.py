@@ -1,4 +1,8 @@
-"""Draws the faults around a user's program. They differ from a workload's in outlasting ordinary timeouts."""
+"""Plans the random faults of a chaos run that tests a user's program.
+
+Unlike the plan for our own workloads, it has a *long cut*: all replies to clients are lost for so long that ordinary
+timeouts pass. Around that come *short faults*, and kills and a pause of the user's workers.
+"""
 
 from __future__ import annotations
 
@@ -17,25 +21,27 @@ ROUND_SECONDS = 57.0
 CUT_SECONDS = (5.0, 40.0)
 """The shortest and the longest time for which the long cut loses all replies."""
 CUT_SHARE = (0.3, 0.6)
-"""How much of its round the long cut takes."""
+"""The least and the greatest fraction of its round that the long cut takes."""
 CUT_SHARE_WITH_WORKERS = (0.29, 0.4)
+"""The same, if the round also needs time to kill workers."""
 KILLS_SHARE = 0.45
-"""How much of the rest of a round the workers are killed in."""
+"""The fraction of a round, without its long cut, during which workers are killed."""
 LOST_REQUESTS_SECONDS = 2.0
+"""How long all requests are lost, before the long cut."""
 RECONNECT_SECONDS = 2.0
 """The time that a program gets to connect again, after its last kill or after all connections were reset."""
 SLOT_SECONDS_MIN = 2.5
 """The least time for one of the short faults and the recovery from it. A round leaves out those that do not fit."""
 SLOT_SHARE = (0.45, 0.65)
-"""How much of its slot a short fault lasts."""
+"""The least and the greatest fraction of its slot that a short fault lasts. The rest is for recovery."""
 MILD = ("client_delay", "transfer")
-"""The short faults that let work go on. Only these come while workers are killed, which must be at work then."""
+"""The short faults that let work go on. Only these overlap with worker kills, because a kill must hit a busy worker."""
 HARSH = ("isolate", "kill", "lost_replies", "pause")
 """The other short faults."""
 
 
 def draw_rounds(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: float) -> list[Planned]:
-    """Draw the default faults. Those of nodes and links come one at a time; those of workers come beside them.
+    """Draw the default faults. Faults of nodes and links come one at a time; faults of workers overlap with them.
 
     Raises:
         ScheduleInvalid: there is no time for any fault, or a kind needs more nodes.
@@ -69,15 +75,15 @@ def draw_named(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds
             cut_ends_at = one.at_seconds + lasts
         elif one.at_seconds >= cut_ends_at + RECONNECT_SECONDS:
             plan.append(one)
-    # A fault that may destroy data must keep its node, so that a majority stays intact.
+    # A fault that may destroy data is never aimed at another node, so that a majority stays intact.
     return [replace(one, aimed=FAULTS[one.fault].spares_disks) for one in plan]
 
 
 class _Round:
     """Lays out the faults between `begin` and `end`, which are seconds after the beginning of the run.
 
-    The workers are killed first, and connections are broken afterwards: a restart would repair a worker that has not
-    connected again. The cuts come as early as that allows, so that a program that ends soon still meets them.
+    The workers are killed first, and connections are broken afterwards: a later restart would hide that a worker had
+    failed to reconnect. The cuts come as early as that allows, so that a program that ends soon still meets them.
     """
 
     def __init__(self, rng: random.Random, layout: Layout, kinds: Sequence[str], begin: float, end: float) -> None:
@@ -85,7 +91,7 @@ class _Round:
         self._layout = layout
         self._kinds = kinds
         self._now = begin
-        """Where the next fault of nodes or links may begin."""
+        """The earliest time for the next fault of nodes or links."""
         self._end = end
         self._plan: list[Planned] = []
 
@@ -114,6 +120,7 @@ class _Round:
             self._plan.append(Planned(round(at_seconds, 3), kind, parameters, round(seconds, 3), aimed=True))
 
     def _cut(self, kind: str, seconds: float) -> None:
+        """Plan a cut between the clients and all nodes, and leave time to reconnect after it."""
         seconds = min(seconds, self._end - self._now)
         if seconds > 0:
             self._plan.append(_cut_on_all_nodes(self._rng, self._layout, kind, self._now, seconds))

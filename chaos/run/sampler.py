@@ -1,4 +1,7 @@
-"""Records what the nodes know of the user's application, which writes no history of its own."""
+"""Records each second what the nodes report of the user's application: records written, lags and leaders.
+
+The run's own workloads record each operation, but a user's application does not. The report uses these samples instead.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ PERIOD_SECONDS = 1.0
 
 
 class Sampler:
-    """Samples topics, consumer groups and queues during its block. Topics that exist before it are the workloads'.
+    """An async context manager that samples topics, consumer groups and queues in the background.
 
     It asks the nodes directly, so faults of the clients' connections do not affect it.
     """
@@ -35,6 +38,7 @@ class Sampler:
         addresses = [node.client_address for node in scene.supervisor.nodes]
         self._cluster = Cluster(addresses, "chaos", random.Random(0))
         self.ours: set[str] = set()
+        """The topics of the run's own workloads: those that existed before sampling began. They are not sampled."""
         self.leaders: set[int] = set()
         """The nodes that led a partition with records of the application, at the last sample."""
         self._ends: dict[tuple[str, int], int] = {}
@@ -44,7 +48,7 @@ class Sampler:
         self._sampled_at = 0.0
         """When the last sample was taken, in seconds of the monotonic clock."""
         self._committed_after = 0.0
-        """When the last sample was taken that a group's commit is known to have followed."""
+        """The latest commit of a group came after this time, which is that of the sample before it was seen."""
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -91,14 +95,15 @@ class Sampler:
         await asyncio.gather(*(ask(node.number, node.client_address) for node in self._scene.supervisor.nodes))
         return sample_of(found, at)
 
-    def _is_theirs(self, topic: str) -> bool:
+    def _is_user_topic(self, topic: str) -> bool:
         return topic not in self.ours and not is_internal(topic)
 
     def _record(self, sample: Sample) -> None:
         leaders = {}
         self.leaders = set()
         for group_id, partition in sample.partitions.items():
-            if self._is_theirs((log := partition.latest).topic):
+            log = partition.latest
+            if self._is_user_topic(log.topic):
                 self._ends[log.topic, group_id] = max(self._ends.get((log.topic, group_id), 0), log.high_watermark)
                 if partition.leader is not None:
                     leaders[f"{log.topic}/{log.partition}"] = partition.leader
@@ -114,7 +119,7 @@ class Sampler:
 
     def _note_commits(self, sample: Sample) -> None:
         for name, group in sample.groups.items():
-            if group.members and any(self._is_theirs(place.topic) for place in group.lags):
+            if group.members and any(self._is_user_topic(place.topic) for place in group.lags):
                 offsets = sum(group.offsets.values())
                 if offsets > self._offsets.get(name, 0):
                     self._committed_after = self._sampled_at
@@ -122,14 +127,17 @@ class Sampler:
         self._sampled_at = sample.at
 
     def _lags(self, sample: Sample) -> dict[str, int]:
-        """A queue with a partition that no leader reported is left out, because it would seem to have caught up."""
+        """Return the waiting messages by consumer group and queue.
+
+        A queue is left out if one of its partitions has no leader to report it, because its lag would seem too low.
+        """
         lags = {
             f"group {name}": group.lag
             for name, group in sample.groups.items()
-            if any(self._is_theirs(place.topic) for place in group.lags)
+            if any(self._is_user_topic(place.topic) for place in group.lags)
         }
         partitions = Counter(one.latest.topic for one in sample.partitions.values())
         for name, stats in stats_by_queue(sample.found.answers.values()).items():
-            if self._is_theirs(name) and len(stats) >= partitions[name]:
+            if self._is_user_topic(name) and len(stats) >= partitions[name]:
                 lags[f"queue {stats[0].own_name or name}"] = sum(one.ready + one.leased for one in stats)
         return lags

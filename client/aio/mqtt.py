@@ -13,6 +13,8 @@ from quorumlog.util import durations
 from quorumlog.util.durations import Duration, Timeout
 
 _PAGE_ROWS_MAX = 1000
+_OFFLINE_SECONDS_MAX = 2**40
+"""A longer `offline_for` is cut to this, so that its milliseconds fit the request's field."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,6 +176,8 @@ class Mqtt:
             request.after = page.next
 
     async def _ask(self, method: str, request: Any, timeout: Timeout) -> Any:
+        """Call the RPC `method` on any node."""
+
         async def call(connection: Connection, seconds: float) -> Any:
             return await getattr(MqttAdminServiceStub(connection.calls), method)(request, timeout=seconds)
 
@@ -204,7 +208,8 @@ def _session_selector(
         if online:
             raise ValueError("online=True and offline_for exclude each other")
         selector.online = False
-        selector.offline_ms = round(1000 * min(durations.seconds("offline_for", offline_for), 2**40))
+        offline_seconds = min(durations.seconds("offline_for", offline_for), _OFFLINE_SECONDS_MAX)
+        selector.offline_ms = round(1000 * offline_seconds)
     return selector
 
 

@@ -1,7 +1,8 @@
-"""Makes room for a backup's MQTT topics in a cluster whose devices have come first, and so have created their own.
+"""Lets a restore replace the MQTT topics that a new cluster has already created.
 
-The topics in the way are sealed, so that nothing more is acknowledged in them. Their records, if any, are copied to
-other topics. Then each is replaced in one step, which leaves devices no moment to create it again.
+The first device that connects creates `mqtt` and `mqtt.retained`, often before the operator restores a backup. These
+topics are then *in the way*. They are sealed, so that nothing more is acknowledged in them. Their records, if any, are
+copied to other topics (`--keep-mqtt-as`). Then each is replaced in one step, so that no device can create it again.
 """
 
 from collections.abc import Callable, Container
@@ -21,20 +22,23 @@ from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 from quorumlog.records import Record
 
 FEATURE_LEVEL: Final = 13
+"""The lowest level at which a cluster can seal and replace a topic."""
 SHARE_PREFIX: Final = "mqtt.share."
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _KEPT_CONFIGS: Final = {"retention.ms": "-1"}
-_FREE_NAME: Final = "give --keep-mqtt-as a free name"
+_FREE_NAME_HINT: Final = "give --keep-mqtt-as a free name"
 
 
 class Keeping(NamedTuple):
     """Where to keep the records of the topics in the way."""
 
     name: str
-    """The topic for those of `mqtt`. Those of `mqtt.retained` go to this name with `.retained`."""
+    """The topic for the records of `mqtt`. Those of `mqtt.retained` go to this name with the suffix `.retained`."""
     connect: Callable[[], AbstractAsyncContextManager[Client]]
+    """Opens a client of the cluster, to copy the records with."""
 
     def name_for(self, topic: str) -> str:
+        """The name of the copy of `mqtt` or `mqtt.retained`."""
         return self.name + topic.removeprefix(MQTT_MESSAGES)
 
 
@@ -44,10 +48,10 @@ def is_share_queue(queue: pb.Queue) -> bool:
 
 
 def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals: Container[bytes]) -> list[TopicState]:
-    """The cluster's MQTT topics that the backup's may replace, `mqtt` first. Raises BackupError if one has a queue.
+    """The cluster's MQTT topics that the restore may replace, `mqtt` first. Raises BackupError if one has a queue.
 
-    `originals` are the ids of the topics that were backed up. Such a topic was never lost, so it is an ordinary
-    conflict, as a mirror and another restore are.
+    `saved` is the backup's metadata, and `target` the cluster's. `originals` are the ids of the topics that were backed
+    up. Such a topic was never lost, so it is not replaced; nor is a mirror, or a topic that is being restored.
     """
     if target.feature_level < FEATURE_LEVEL:
         return []
@@ -67,17 +71,17 @@ def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals
 
 
 def has_original_retained(target: ClusterSnapshot, originals: Container[bytes]) -> bool:
-    """Whether the cluster still has the `mqtt.retained` that was backed up. That is newer than the backup's `mqtt`."""
+    """Whether the cluster still has the very `mqtt.retained` that was backed up, and so newer data than the backup."""
     is_there = any(topic.name == MQTT_RETAINED and topic.topic_id in originals for topic in target.topics)
     return is_there and target.feature_level >= FEATURE_LEVEL
 
 
 def check_names(saved: ClusterSnapshot, keeping: Keeping) -> None:
-    """Raise BackupError if the restore needs one of the names for the kept records itself."""
+    """Raise BackupError if the backup has a topic with the name that a copy would get."""
     kept_names = {keeping.name_for(name) for name in (MQTT_MESSAGES, MQTT_RETAINED)}
     for topic in saved.topics:
         if topic.name in kept_names:
-            raise BackupError(f"the backup has a topic {topic.name!r} too; nothing was changed", hint=_FREE_NAME)
+            raise BackupError(f"the backup has a topic {topic.name!r} too; nothing was changed", hint=_FREE_NAME_HINT)
 
 
 def without(target: ClusterSnapshot, topics: list[TopicState]) -> ClusterSnapshot:
@@ -113,7 +117,7 @@ async def clear(remote: Remote, topics: list[TopicState], keeping: Keeping | Non
 
 
 async def _seal(remote: Remote, partition: Partition, seal: bp.SealLog) -> bool:
-    """Returns whether the partition has records."""
+    """Seal a partition, or with `validate_only` check that it could be sealed. Returns whether it has records."""
     try:
         response = await remote.import_log(partition, bp.ImportLogRequest(group_id=partition.group_id, seal=seal))
     except QuorumlogError as error:
@@ -131,20 +135,22 @@ async def _count_kept(client: Client, name: str, kept_name: str) -> int:
     except UnknownTopic:
         return 0
     if configs.get("retention.ms") != _KEPT_CONFIGS["retention.ms"]:
-        raise BackupError(f"topic {kept_name!r} exists, and its retention would delete the records", hint=_FREE_NAME)
+        raise BackupError(
+            f"topic {kept_name!r} exists, and its retention would delete the records", hint=_FREE_NAME_HINT
+        )
     count = 0
     async with client.consumer(name, stop="latest") as source, client.consumer(kept_name, stop="latest") as kept:
         originals = aiter(source)
         async for record in kept:
             original = await anext(originals, None)
             if original is None or _content(original) != _content(record):
-                raise BackupError(f"topic {kept_name!r} has other records", hint=_FREE_NAME)
+                raise BackupError(f"topic {kept_name!r} has other records", hint=_FREE_NAME_HINT)
             count += 1
     return count
 
 
 async def _keep(client: Client, topic: TopicState, kept_name: str) -> int:
-    """Copy the records that an interrupted run has left. Returns how many the topic has."""
+    """Copy a topic's records, continuing after those that an interrupted run has copied. Returns the total."""
     copied = await _count_kept(client, topic.name, kept_name)
     limit = {name: value for name, value in topic.configs.items() if name == "max.message.bytes"}
     await client.topics.create(kept_name, partitions=1, configs=_KEPT_CONFIGS | limit, if_not_exists=True)
@@ -157,7 +163,7 @@ async def _keep(client: Client, topic: TopicState, kept_name: str) -> int:
                 await producer.send(
                     kept_name, record.value, key=record.key, headers=record.headers, partition=0, timestamp=at
                 )
-    # The original is about to be deleted, so go by what the copy holds.
+    # The original is about to be deleted, so read the copy back and compare.
     if await _count_kept(client, topic.name, kept_name) != count:
         raise BackupError(f"topic {kept_name!r} lacks records of {topic.name!r}", hint="run the command again")
     return count

@@ -1,4 +1,4 @@
-"""Chooses the old data files that a run of `backup create` reads again, so that a month of runs covers all of them."""
+"""Spreads the verification of a backup folder over a month: each `backup create` reads a share of the old files."""
 
 import json
 from collections.abc import Mapping
@@ -7,7 +7,7 @@ from typing import Self
 
 ROTATION_DAYS = 30
 SHARE_BYTES_MIN = 2 << 20
-"""Reading this much costs next to nothing, so a small folder is verified whole in every run."""
+"""The least that a run verifies. It costs next to nothing, and covers a small folder completely in every run."""
 DAY_MS = 86_400_000
 
 
@@ -24,7 +24,7 @@ class Rotation:
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Anything but a valid record gives an empty one."""
+        """Parse the result of `encode`. Invalid data gives a new rotation, in which every file is due."""
         try:
             rotation = cls(**json.loads(data))
             numbers: list[object] = [rotation.day, rotation.run_at_ms, *rotation.verified_on.values()]
@@ -58,7 +58,7 @@ class Rotation:
         return due
 
     def record(self, problems: Mapping[str, str]) -> None:
-        """Note the files that this run has read. Each has its problem, which is empty if it is intact."""
+        """Note the files that this run has read. `problems` says for each what is wrong, and is empty if nothing."""
         for name, problem in problems.items():
             if problem:
                 self.verified_on.pop(name, None)

@@ -10,19 +10,19 @@ from quorumlog.util.clock import wall_ms
 
 
 async def verify_old_files(folder: Folder, on_progress: OnProgress, *, everything: bool = False) -> Rotation:
-    """Read the files that are due. The folder remembers the damaged ones, and the run then copies those again."""
+    """Read the files that are due, or `everything`. `folder` remembers the damaged ones, which the run copies again."""
     sizes = {name: size for name, size in (await asyncio.to_thread(folder.sizes)).items() if is_data_file(name)}
     rotation = await asyncio.to_thread(folder.load_rotation)
     due = rotation.advance(sizes, wall_ms())
-    due.update(name for name, size in sizes.items() if size != size_of(name))
-    damaged = await _damaged(folder, due, on_progress)
-    # A disk that has just lost one file may have lost more.
+    due.update(name for name, size in sizes.items() if size != size_of(name))  # a file's name states its true size
+    damaged = await _read_and_find_damaged(folder, due, on_progress)
+    # If a file that was intact before is damaged now, the disk may have lost more, so read all the others too.
     if everything or not damaged.isdisjoint(rotation.verified_on):
-        await _damaged(folder, sizes.keys() - due, on_progress)
+        await _read_and_find_damaged(folder, sizes.keys() - due, on_progress)
     return rotation
 
 
-async def _damaged(folder: Folder, names: Collection[str], on_progress: OnProgress) -> set[str]:
+async def _read_and_find_damaged(folder: Folder, names: Collection[str], on_progress: OnProgress) -> set[str]:
     """Read these files, and return those that are unusable."""
     total_bytes = max(1, sum(map(size_of, names)))
     read_bytes = 0
@@ -45,9 +45,9 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
     """
     sizes = folder.sizes()
     while True:
-        old = folder.numbers()
-        needed: set[str] = set()
-        files: set[str] = set()
+        old = folder.numbers()  # the loop below takes out the backups that stay, the newest first
+        needed: set[str] = set()  # the data files of the backups that stay
+        files: set[str] = set()  # after the loop, those of the oldest backup that stays
         warnings = []
         intact = 0
         while old and intact != keep:
@@ -55,12 +55,13 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
             files = folder.load(number).files  # raises if unreadable: any file may belong to it
             needed |= files
             suspects = [name for name in files if folder.is_damaged(name) or sizes.get(name) != size_of(name)]
-            if problem := folder.first_problem(suspects):
+            problem = folder.first_problem(suspects)
+            if problem:
                 uncounted = ", and does not count toward --keep" if keep else ""
                 warnings.append(f"backup {number} is damaged{uncounted}: {problem}")
             else:
                 intact += 1
-        if _can_stand_in(folder, files, old):
+        if _is_safe_to_delete(folder, files, old):
             break  # otherwise count again, now that more damage is known
     for number in sorted(set(old).intersection(in_use)):
         old.remove(number)
@@ -70,10 +71,10 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
     return warnings
 
 
-def _can_stand_in(folder: Folder, kept_files: set[str], old: Iterable[int]) -> bool:
-    """Whether the backup with `kept_files` is intact if any of the `old` ones is, so that deleting those is safe.
+def _is_safe_to_delete(folder: Folder, kept_files: set[str], old: Iterable[int]) -> bool:
+    """Whether the `old` backups can be deleted without losing one that is in better shape than the kept backup.
 
-    Only the files that an old backup lacks are read: damage to a shared file spoils both backups alike.
+    This reads the files of the kept backup that an old one does not share. Damage to a shared file spoils both alike.
     """
     unshared: set[str] = set()
     for number in old:

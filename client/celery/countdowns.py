@@ -12,18 +12,21 @@ _log = logging.getLogger("quorumlog")
 
 
 def check_countdown(body: Any, headers: dict[str, Any], **_: object) -> None:
-    """Receives the signal `before_task_publish`."""
-    if not headers.get("eta") or not isinstance(body, tuple):
+    """Receives Celery's signal `before_task_publish`. The argument `body` is the task message's body."""
+    if not headers.get("eta") or not isinstance(body, tuple):  # only in Celery's protocol 2 is it a tuple
         return
-    for chord in bodies_ahead(body[2]):
-        if (tag := tag_of(chord)) and tag["expires"]:
-            seconds = datetime.fromisoformat(headers["eta"]).timestamp() - wall_ms() / 1000
-            if seconds > tag["expires"]:
+    links = body[2]  # after the task's args and kwargs: its callbacks, chain and chord
+    for chord in bodies_ahead(links):
+        tag = tag_of(chord)
+        if tag and tag["expires"]:
+            countdown_seconds = datetime.fromisoformat(headers["eta"]).timestamp() - wall_ms() / 1000
+            if countdown_seconds > tag["expires"]:
                 _warn_once(tag["run"], headers["task"], tag["expires"])
 
 
 @lru_cache(maxsize=64)
 def _warn_once(run: str, task: str, expires_seconds: float) -> None:
+    """The cache suppresses repeats. `run` names the chord."""
     _log.warning(
         "the countdown of task %s in chord %s exceeds result_expires (%g s). If workers stop meanwhile, the results of "
         "its other tasks can expire, and the chord fails: raise result_expires",

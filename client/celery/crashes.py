@@ -19,11 +19,11 @@ CRASHES_MAX = 5
 """A task fails when so many pool processes have died while they ran it."""
 _REMEMBERED_TASKS_MAX = 10_000
 _STATE = "CRASHED"
-"""The state of the entry in the result backend whose result is a task's count."""
+"""A task's crash count is stored in the result backend, as the result of a made-up task with this state."""
 
 _log = logging.getLogger("quorumlog")
 _seen_here: OrderedDict[str, int] = OrderedDict()
-"""The counts that this worker knows, the oldest first. They stand in when the result backend has none."""
+"""This worker's own crash counts by attempt, the oldest first. They are used when the result backend has none."""
 
 
 def limit_crashes(task: Any) -> None:
@@ -70,7 +70,10 @@ def _has_crashed(request: Any, exc_info: Any) -> bool:
 
 
 def _count_crash(backend: Any, attempt: str) -> int:
-    """Return the number of crashes with this one. After the last, a task that is sent again starts from 0."""
+    """Count a crash of `attempt` (a task's id and retry number), and return the total.
+
+    At CRASHES_MAX the count is reset, so that a task which is sent again starts from 0.
+    """
     entry_id = str(uuid5(NAMESPACE_OID, f"crashes of {attempt}"))  # some backends limit the length of an id
     crashes = _seen_here.pop(attempt, 0) + 1
     if not isinstance(backend, DisabledBackend | RPCBackend):
@@ -79,7 +82,7 @@ def _count_crash(backend: Any, attempt: str) -> int:
             if stored["status"] == _STATE:
                 crashes = stored["result"] + 1
             backend.store_result(entry_id, crashes % CRASHES_MAX, _STATE)
-        except Exception as error:  # noqa: BLE001 - each backend has its own, and the task must be settled anyway
+        except Exception as error:  # noqa: BLE001 - backends raise different types, and the task must be settled
             _log.warning("cannot share the count of a task's crashes with other workers: %s", error)
     if crashes < CRASHES_MAX:
         _seen_here[attempt] = crashes

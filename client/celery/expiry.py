@@ -1,6 +1,7 @@
-"""Leaves a task's `expires` to the workers, as with Redis.
+"""Keeps an expired task in the queue until a worker marks it as revoked, as happens with Redis as the broker.
 
-Celery also gives such a message a time to live. The broker would drop it, and no worker would mark the task as revoked.
+Over AMQP, Celery turns a task's `expires` into a time to live of its message. The broker would then drop the message,
+and the task would stay pending for ever.
 """
 
 from collections.abc import Callable
@@ -10,7 +11,8 @@ from typing import Any
 
 def keep_expired_tasks(amqp: Any) -> None:
     """Make an app's `amqp` send tasks without the time to live that `expires` implies."""
-    create_sender = amqp._create_task_sender  # Celery calls it for the first task, because it reads the settings
+    # Wrap the factory, not the sender: creating the sender reads the settings, so Celery defers it to the first task.
+    create_sender = amqp._create_task_sender
     amqp._create_task_sender = lambda: partial(_send, create_sender())
 
 

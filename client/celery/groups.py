@@ -1,4 +1,7 @@
-"""Makes `get()` of a chord begin with one lookup for each 1,000 members, where Celery makes one for each member."""
+"""Speeds up `get()` on a large chord or group.
+
+Celery first checks each member for a failure, with one lookup each. Here one lookup reads up to 1,000 members ahead.
+"""
 
 from typing import Any
 
@@ -12,7 +15,9 @@ class _ReadsTogether:
 
     def maybe_throw(self, *args: Any, **options: Any) -> None:
         check = super().maybe_throw  # type: ignore[misc]
-        if (unread := unread_members([self])) and isinstance(backend := unread[0].backend, Backend):
+        unread = unread_members([self])
+        backend = unread[0].backend if unread else None
+        if isinstance(backend, Backend):
             with backend.reading_ahead(unread):
                 check(*args, **options)
         else:
@@ -20,5 +25,6 @@ class _ReadsTogether:
 
 
 def read_together(app: Celery) -> None:
+    """Make the app's `GroupResult` read its members' results in batches."""
     if not issubclass(app.GroupResult, _ReadsTogether):
         app.GroupResult = type("GroupResult", (_ReadsTogether, app.GroupResult), {})

@@ -1,8 +1,9 @@
 """Keeps a slow chord's records from expiring, and fails a chord that will never end.
 
 The result topic deletes records after `result_expires`. So each process watches the unfinished chords whose members it
-has received or run, and writes their records again in time. A chord that ends within a third of `result_expires` is
-never written again. The processes agree through three more records of the chord:
+has received or run, and *renews* their records, by writing them again before they expire. A chord that ends within a
+third of `result_expires` is never renewed. chords.py explains a chord's header, parts and `#sent`. The processes
+coordinate through three more keys of the chord:
 
     #renewal  When its records were last written again, and when it fails.
     #held     When a worker last had a member that was waiting or running.
@@ -28,7 +29,7 @@ from quorumlog.records import Record
 from quorumlog.util.clock import wall_ms
 
 PATIENCE_EXPIRIES = 30
-"""A chord fails when no worker has had one of its members for so many times `result_expires`."""
+"""A chord fails when no worker has held one of its members for this many times `result_expires`."""
 _RENEWAL = b"#renewal"
 _HELD = b"#held"
 _SCAN = b"#scan"
@@ -48,9 +49,9 @@ class _Renewal(NamedTuple):
 
     at_ms: int
     records: int
-    """How many the chord had."""
+    """How many records the chord had."""
     progressed_ms: int
-    """When that number was last seen to change, or a worker last had a member."""
+    """When `records` was last seen to change, or a worker last held a member."""
     patience_ms: int
     """How long after `progressed_ms` the chord fails."""
 
@@ -60,28 +61,29 @@ class _Watched:
     """A chord that had not ended when this process last looked."""
 
     member: Member
-    """One that this process has received or run. If one of them has the header, it is that one."""
+    """A member that this process has received or run; preferably the one whose message has the chord's header."""
     seen_ms: int
     """When this process began to watch."""
     renewed_ms: int
-    """As far as this process knows, none of its records is older."""
+    """When the chord was last renewed, or else sent, as far as this process knows."""
     looked_ms: int
-    """When this process last asked whether it has ended."""
+    """When this process last checked whether the chord has ended."""
     held_ms: int
     """When this process last wrote `#held`, or else when the chord was sent."""
     received: WeakSet[ReceivedTask] = field(default_factory=WeakSet)
     """The members that this process has received. Weak, as those of a lost connection are never acknowledged."""
     failed_ms: int | None = None
-    """When this process failed it. It then renews `#sent`, so that late members do not fail it again."""
+    """When this process failed the chord. It then renews `#sent`, so that late members do not fail the chord again."""
 
 
 class ChordKeeper:
-    """One for each process and result topic. Its thread runs only while it watches a chord."""
+    """Watches the unfinished chords of one process and result topic. Its thread runs only while there are any."""
 
     def __init__(self, store: Store, expires_seconds: float) -> None:
         self._store = store
         self._expires_ms = int(expires_seconds * 1000)
         self._interval_ms = self._expires_ms // 3
+        """A chord is due for renewal this long after the last one."""
         self._watched: dict[bytes, _Watched] = {}
         """By the prefix of the chord's keys."""
         self._has_thread = False
@@ -109,7 +111,8 @@ class ChordKeeper:
         self._stopped.set()
 
     def _run(self) -> None:
-        while not self._stopped.wait(min(self._expires_ms / 10_000, _TICK_SECONDS_MAX)):
+        tick_seconds = min(self._expires_ms / 10_000, _TICK_SECONDS_MAX)  # a tenth of result_expires
+        while not self._stopped.wait(tick_seconds):
             self.tend()
             with self._lock:
                 if not self._watched:
@@ -119,14 +122,14 @@ class ChordKeeper:
     def tend(self) -> None:
         """Forget the chords that have ended, and renew or fail the others when that is due. Errors are only logged."""
         try:
-            self._look()
+            self._forget_ended()
             self._report_held()
             self._renew_if_due()
         except Exception as error:  # noqa: BLE001 - the next tick tries again
             if not self._stopped.is_set():
                 _log.warning("cannot keep the results of unfinished chords from expiring: %s", error)
 
-    def _all(self) -> list[_Watched]:
+    def _watched_chords(self) -> list[_Watched]:
         with self._lock:
             return list(self._watched.values())
 
@@ -138,15 +141,15 @@ class ChordKeeper:
         with self._lock:
             return any(not one.acknowledged for one in chord.received)
 
-    def _look(self) -> None:
-        """Ask about each chord at doubling intervals, and before renewing it."""
+    def _is_check_due(self, chord: _Watched, now_ms: int) -> bool:
+        """Whether to check that a chord has ended: whenever the time of watching has doubled, and before a renewal."""
+        has_doubled = now_ms - chord.looked_ms >= chord.looked_ms - chord.seen_ms
+        return chord.failed_ms is None and (has_doubled or now_ms - chord.renewed_ms >= self._interval_ms)
+
+    def _forget_ended(self) -> None:
+        """Forget the chords that have ended, and learn of the renewals that other processes have made."""
         now_ms = wall_ms()
-        chords = [
-            one
-            for one in self._all()
-            if one.failed_ms is None
-            and (now_ms - one.looked_ms >= one.looked_ms - one.seen_ms or now_ms - one.renewed_ms >= self._interval_ms)
-        ]
+        chords = [chord for chord in self._watched_chords() if self._is_check_due(chord, now_ms)]
         if not chords:
             return
         sent = self._store.read([one.member.prefix + SENT.encode() for one in chords])
@@ -159,9 +162,12 @@ class ChordKeeper:
                 chord.renewed_ms = max(chord.renewed_ms, _renewal_of(renewal).at_ms)
 
     def _report_held(self) -> None:
-        """Tell the other processes of slow members. It comes before their first renewal, which needs the header."""
+        """Write `#held` for each chord of which this process holds a slow member.
+
+        The header is stored too, because a renewal needs it to find the parts.
+        """
         now_ms = wall_ms()
-        for chord in self._all():
+        for chord in self._watched_chords():
             if now_ms - chord.held_ms >= self._interval_ms // 2 and self._holds_member(chord):
                 chord.member.store_header()
                 self._store.write(chord.member.prefix + _HELD, str(now_ms))
@@ -169,27 +175,30 @@ class ChordKeeper:
 
     def _renew_if_due(self) -> None:
         now_ms = wall_ms()
-        chords = self._all()
+        chords = self._watched_chords()
         if all(now_ms - one.renewed_ms < self._interval_ms for one in chords):
             return
-        unnamed = []
+        to_scan = []  # chords whose keys are not known, so that only a scan of the topic finds their records
         for chord in chords:
             if now_ms - chord.renewed_ms < self._interval_ms // 2:  # those that will soon be due can share a scan
                 continue
             (sent,) = self._store.read([chord.member.prefix + SENT.encode()])
             if sent is not None or chord.failed_ms is not None:
-                self._keep_ending(chord, sent)
+                self._renew_sent_or_forget(chord, sent)
             elif (records := chord.member.look_up_records()) is not None:
                 self._renew(chord, records)
             elif self._takes_turn_to_scan(chord):
-                unnamed.append(chord)
-        if unnamed:
-            found = self._scan(unnamed)
-            for chord in unnamed:
+                to_scan.append(chord)
+        if to_scan:
+            found = self._scan(to_scan)
+            for chord in to_scan:
                 self._renew(chord, list(found[chord.member.prefix].values()))
 
-    def _keep_ending(self, chord: _Watched, sent: Record | None) -> None:
-        """Keep `#sent` while a member may still end, which would otherwise take the chord for lost, and fail it."""
+    def _renew_sent_or_forget(self, chord: _Watched, sent: Record | None) -> None:
+        """Renew the `#sent` of an ended chord while a member may still finish. Otherwise forget the chord.
+
+        Without `#sent`, a late member would take the chord for lost, and fail it.
+        """
         now_ms = wall_ms()
         has_failed_lately = chord.failed_ms and now_ms < chord.failed_ms + PATIENCE_EXPIRIES * self._expires_ms
         if sent is not None and (has_failed_lately or self._holds_member(chord)):
@@ -199,7 +208,7 @@ class ChordKeeper:
             self._forget(chord)
 
     def _takes_turn_to_scan(self, chord: _Watched) -> bool:
-        """All processes that watch a chord find it due at once, and one scan is enough."""
+        """Whether this process should scan for the chord. All that watch it find it due at once, and one is enough."""
         key = chord.member.prefix + _SCAN
         (begun,) = self._store.read([key])
         if wall_ms() - _time_of(begun) < self._interval_ms // 2:
@@ -232,7 +241,8 @@ class ChordKeeper:
         previous = self._first_renewal(chord, now_ms) if stored is None else _renewal_of(stored)
         progressed_ms = max(previous.progressed_ms, _time_of(held)) if len(records) == previous.records else now_ms
         renewal = _Renewal(now_ms, len(records), progressed_ms, previous.patience_ms)
-        offset = self._store.write(prefix + _RENEWAL, json.dumps(renewal))  # first, so that other processes wait
+        # Write this first, so that other processes do not start a renewal of their own.
+        offset = self._store.write(prefix + _RENEWAL, json.dumps(renewal))
         if now_ms - progressed_ms < renewal.patience_ms:
             through_outages("renew a chord", partial(self._store.renew, records), Retriable)
         elif chord.member.give_up(self._cause(now_ms - progressed_ms), offset):
@@ -242,7 +252,7 @@ class ChordKeeper:
         chord.renewed_ms = now_ms
 
     def _first_renewal(self, chord: _Watched, now_ms: int) -> _Renewal:
-        """Return what stands in for a renewal that is not stored."""
+        """Return the values to start from when the chord has no `#renewal`. Warns if its parts may have expired."""
         patience_ms = PATIENCE_EXPIRIES * self._expires_ms
         unwatched_ms = now_ms - chord.renewed_ms
         if unwatched_ms > self._expires_ms:
@@ -253,7 +263,7 @@ class ChordKeeper:
                 self._expires_ms / 1000,
             )
             patience_ms = min(patience_ms, 2 * unwatched_ms)
-        return _Renewal(chord.renewed_ms, 0, now_ms, patience_ms)
+        return _Renewal(at_ms=chord.renewed_ms, records=0, progressed_ms=now_ms, patience_ms=patience_ms)
 
     def _cause(self, idle_ms: int) -> str:
         return (

@@ -1,6 +1,9 @@
 """Sends a chord's body whose arguments are too large for a message.
 
-To kombu this is a compression: the data goes to the result topic in pieces, and the message holds only their key.
+The arguments go to the result topic in pieces, and the message holds only a reference to them. This is registered with
+kombu as a compression method: `_store` "compresses" the data to a reference, and `_load` reverses that.
+
+A reference is b"<number of pieces> <key>", or b"0 <data>" for data that is small enough to stay in the message.
 """
 
 from collections.abc import Iterator
@@ -24,12 +27,14 @@ _INLINE_BYTES_MAX = 12 << 20
 _PIECE_BYTES = 512 << 10
 
 _sender: ContextVar[Any] = ContextVar("sender", default=current_app)
+"""The app whose backend `_store` writes to. kombu passes a compression method nothing but the data."""
 
 
 @contextmanager
 def options_for(backend: Any, results: list[Any]) -> Iterator[dict[str, str]]:
     """Yield the options of `apply_async` for a body with these results."""
-    size_bytes = len(serialization.dumps(results, backend.serializer)[2])
+    _content_type, _encoding, serialized = serialization.dumps(results, backend.serializer)
+    size_bytes = len(serialized)
     token = _sender.set(backend.app)
     try:
         yield {"compression": _CONTENT_TYPE} if size_bytes > _INLINE_BYTES_MAX else {}
@@ -38,9 +43,10 @@ def options_for(backend: Any, results: list[Any]) -> Iterator[dict[str, str]]:
 
 
 def _store(data: bytes) -> bytes:
-    if len(data) <= _PIECE_BYTES:  # a body that is a chord passes its options on to further tasks
+    if len(data) <= _PIECE_BYTES:  # a body that is itself a chord passes the compression on to its small members
         return b"0 " + data
-    backend, starts = _sender.get().backend, range(0, len(data), _PIECE_BYTES)
+    backend = _sender.get().backend
+    starts = range(0, len(data), _PIECE_BYTES)
     key: bytes = backend.get_key_for_chord(uuid4().hex)
     for number, start in enumerate(starts):
         write = partial(backend.store.write, b"%b/%d" % (key, number), data[start : start + _PIECE_BYTES])

@@ -1,4 +1,4 @@
-"""The settings with which Celery loses no task."""
+"""`configure`, which gives a Celery app the settings and hooks with which it loses no task."""
 
 import logging
 from functools import partial
@@ -26,11 +26,13 @@ _SETTINGS = {
     "broker_connection_max_retries": None,
     "broker_channel_error_retry": True,
 }
+"""Plain settings. Each applies unless the app sets it."""
 _OPTIONS: dict[str, dict[str, Any]] = {
     "broker_transport_options": {"confirm_publish": True},
     # Celery takes None to mean 3. And kombu does not retry the OperationalError of a producer's first connection.
     "task_publish_retry_policy": {"max_retries": 100_000, "retry_errors": (OperationalError,), "errback": _log_retry},
 }
+"""Settings that are dicts. These entries are merged with the app's own."""
 
 
 def configure(app: Celery) -> None:
@@ -52,7 +54,8 @@ def configure(app: Celery) -> None:
                     "the app's tasks are already in use: call configure(app) right after Celery()"
                 )
         _apply(app)
-    # Reading the settings now would load Django's too early. The app may replace a dict until it first sends a task.
+    # Apply the settings on these signals, because reading them now would load Django's settings too early.
+    # They are applied more than once, because the app may replace a dict until it first sends a task.
     app.on_after_configure.connect(_apply)
     app.on_after_finalize.connect(_apply)
     app.amqp_cls = partial(_create_amqp, app.amqp_cls)
@@ -64,7 +67,7 @@ def configure(app: Celery) -> None:
 
 
 def _create_amqp(amqp_cls: object, app: Celery) -> object:
-    """`send_task` does not finalize the app, so no signal comes before its first connection."""
+    """Create the app's `amqp`, and apply the settings first: `send_task` gets here without either signal."""
     _apply(app)
     amqp = instantiate(amqp_cls, app=app)
     keep_expired_tasks(amqp)
@@ -72,6 +75,7 @@ def _create_amqp(amqp_cls: object, app: Celery) -> object:
 
 
 def _apply(sender: Celery, **_: object) -> None:
+    """Fill in `_SETTINGS` and `_OPTIONS` where the app `sender` has not set them. Safe to repeat."""
     conf = sender.conf
     for name, value in _SETTINGS.items():
         if not _is_set(conf, name):
@@ -80,16 +84,16 @@ def _apply(sender: Celery, **_: object) -> None:
         present = conf[name] or {}
         merged = options | present if _is_set(conf, name) else present | options
         conf[name] = merged
-        for spelling in _spellings(conf, name):  # one with the app's namespace comes first
+        for spelling in _spellings(conf, name):  # Celery prefers a name with the app's namespace, so set that too
             if any(spelling in layer for layer in conf.maps[:-1]):
                 conf[spelling] = merged
 
 
 def _is_set(conf: Any, name: str) -> bool:
-    """Whether the app has set it, in any spelling. The last layer has Celery's defaults."""
+    """Whether the app has set `name`, in any spelling. The last of `conf.maps` has Celery's defaults."""
     return any(spelling in layer for layer in conf.maps[:-1] for spelling in _spellings(conf, name))
 
 
 def _spellings(conf: Any, name: str) -> list[str]:
-    """With the app's namespace, and as the old upper-case name."""
+    """The names under which an app can set `name`, such as with its namespace, or as the old upper-case name."""
     return [*conf._to_keys(name), *(convert(name) for convert in conf._keys or ())]

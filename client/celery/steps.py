@@ -1,4 +1,4 @@
-"""The bootsteps that `configure` adds to a worker."""
+"""The bootsteps (Celery's hooks into a worker's start) that `configure` adds."""
 
 from typing import Any
 
@@ -12,7 +12,7 @@ from quorumlog.celery.backend import Backend
 from quorumlog.celery.crashes import limit_crashes
 
 _HOLD_MS = 10 * 365 * 86_400_000
-"""A worker holds a task unacknowledged during its countdown, and while it runs."""
+"""A consumer timeout of ten years: a worker holds a task unacknowledged during its countdown, and while it runs."""
 
 
 class PoolCheck(bootsteps.Step):
@@ -36,17 +36,22 @@ class ConsumerStep(bootsteps.StartStopStep):
         for task in consumer.app.tasks.values():
             limit_crashes(task)
         if isinstance(consumer.pool, solo.TaskPool):
-            consumer.amqheartbeat = 0  # it sends none during a task, so a long one would repeat for ever
+            # The solo pool sends no heartbeat during a task. A long task would lose its connection, and run again.
+            consumer.amqheartbeat = 0
 
     def start(self, consumer: Any) -> None:
-        """Under gevent, a failed ack makes kombu connect again in silence, without the consumer."""
+        """Make the consumer notice when its connection is lost, so that Celery restarts it.
+
+        Under gevent, a failed ack makes kombu reconnect silently, and the new connection has no consumer.
+        """
         connection = consumer.connection
         if consumer.hub or connection.transport.driver_type != "amqp":
             return
-        first, drain = connection.connection, connection.drain_events
+        original = connection.connection
+        drain = connection.drain_events
 
         def drain_events(**options: object) -> object:
-            if not first.connected:
+            if not original.connected:
                 raise RecoverableConnectionError("the consumer's connection was lost")
             return drain(**options)
 
@@ -54,7 +59,7 @@ class ConsumerStep(bootsteps.StartStopStep):
 
 
 class _LongHolding:
-    """A mixin for kombu's consumer. It also covers queues that are added to a running worker."""
+    """A mixin for kombu's consumer that sets the long timeout, also on queues that are added to a running worker."""
 
     queues: list[Any]
 

@@ -1,4 +1,4 @@
-"""Plans `cluster reassign --third-replica`."""
+"""Plans `cluster reassign --third-replica`: chooses a node for the third replica of each partition that has two."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -16,8 +16,8 @@ def third_replicas(
 ) -> Placements:
     """Return the replicas with a third one added, for each partition whose replication factor is two.
 
-    As at a topic's creation, it prefers another host, then another rack, then the node with the fewest replicas of the
-    topic, and then of all topics. It passes over a node that lacks the disk space.
+    Like the placement of a new topic, this prefers another host, then another rack, then the node with the fewest
+    replicas of the topic, and then of all topics. It passes over a node that lacks the disk space.
 
     Args:
         topics: all topics.
@@ -29,7 +29,7 @@ def third_replicas(
         CommandFailed: no node can take a partition's third replica.
         InvalidRequest: the cluster refuses each node that could.
     """
-    placements = _plan(topics, status, only, lambda _: None)
+    placements = _plan(topics, status, only, check=lambda _: None)
     try:
         if placements:
             check(placements)
@@ -43,19 +43,25 @@ def _plan(
 ) -> Placements:
     nodes = {node.node_id: node for node in status.nodes}
     usable = [node for node in status.nodes if _takes_replicas(node)]
+    # The cluster is already adding a replica to these partitions.
     filled_by_cluster = {(one.topic, one.partition) for one in status.moving if one.replicas_wanted > 2}
-    totals = Counter(node_id for topic in topics for part in topic.partitions for node_id in part.replicas)
+    total_counts = Counter(node_id for topic in topics for part in topic.partitions for node_id in part.replicas)
     placements: Placements = {}
     for topic in topics:
         if only not in (None, topic.name):
             continue
-        of_topic = Counter(node_id for part in topic.partitions for node_id in part.replicas)
+        topic_counts = Counter(node_id for part in topic.partitions for node_id in part.replicas)
         for part in topic.partitions:
             if len(part.replicas) != 2 or (topic.name, part.partition) in filled_by_cluster:
                 continue
             holders = [nodes[node_id] for node_id in part.replicas if node_id in nodes]
+            # For each node that could take the replica, a sort key: the lowest is the best.
             ranks = {
-                node.node_id: (*_crowding(node, holders), of_topic[node.node_id], totals[node.node_id])
+                node.node_id: (
+                    *_shared_host_and_rack(node, holders),
+                    topic_counts[node.node_id],
+                    total_counts[node.node_id],
+                )
                 for node in usable
                 if node.node_id not in part.replicas
             }
@@ -68,8 +74,8 @@ def _plan(
             choices = [(*part.replicas, node_id) for node_id in sorted(ranks, key=ranks.__getitem__)]
             _add_first_accepted(placements, place, choices, check)
             chosen = placements[place][-1]
-            of_topic[chosen] += 1
-            totals[chosen] += 1
+            topic_counts[chosen] += 1
+            total_counts[chosen] += 1
     return placements
 
 
@@ -94,8 +100,8 @@ def _takes_replicas(node: NodeStatus) -> bool:
     return node.state == "member" and not node.draining and not is_full
 
 
-def _crowding(node: NodeStatus, holders: Sequence[NodeStatus]) -> tuple[int, int]:
-    """Count the holders on the node's host, and in its rack."""
+def _shared_host_and_rack(node: NodeStatus, holders: Sequence[NodeStatus]) -> tuple[int, int]:
+    """Count the `holders` of a partition's replicas that are on the node's host, and those in its rack."""
     on_host = sum(bool(node.host) and one.host == node.host for one in holders)
     in_rack = sum(bool(node.rack) and one.rack == node.rack for one in holders)
     return on_host, in_rack

@@ -1,4 +1,4 @@
-"""Nodes that advertise the same address, as behind one load balancer. Clients then cannot choose a leader."""
+"""Finds nodes that advertise the same address, as behind one load balancer. Clients then cannot reach a given node."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -12,15 +12,20 @@ _ADVERTISED: Final = ("client_external", "kafka", "kafka_external")
 
 
 def address_findings(answers: Iterable[pb.StatusResponse]) -> Iterator[Diagnosis]:
-    """A node that is down does not count, because its replacement may have taken its address."""
-    users = defaultdict[str, dict[int, str]](dict)
-    for node in (node for answer in answers if answer.state != "removed" for node in answer.nodes if node.up):
-        # The external port gives a node's external address as its `address`, so that comes last.
+    """Yield a finding for each address that several nodes advertise.
+
+    A node that is down does not count, because its replacement may have taken its address.
+    """
+    # By address, and then by node id: the name of the setting in which that node advertises it.
+    advertisers = defaultdict[str, dict[int, str]](dict)
+    live_nodes = (node for answer in answers if answer.state != "removed" for node in answer.nodes if node.up)
+    for node in live_nodes:
+        # "client" comes last: in an answer from the external port, `node.address` is really the external address.
         listeners = [(name, node.endpoints.get(name, "")) for name in _ADVERTISED]
         for listener, address in (*listeners, ("client", node.address)):
             if address:
-                users[address.lower()].setdefault(node.node_id, f"{listener}_advertised")
-    for address, settings in sorted(users.items()):
+                advertisers[address.lower()].setdefault(node.node_id, f"{listener}_advertised")
+    for address, settings in sorted(advertisers.items()):
         if len(settings) > 1:
             yield diagnosis(
                 "PROBLEM",

@@ -1,4 +1,4 @@
-"""MQTT's sessions and retained messages, as the command line and the console take and show them."""
+"""The input and output formats of MQTT's users and retained messages, shared by the command line and the console."""
 
 from base64 import b64encode
 from dataclasses import asdict
@@ -17,7 +17,7 @@ def parse_user(name: str) -> str:
 
 
 def retained_json(message: RetainedMessage) -> dict[str, Any]:
-    """Return a message with its payload as text, or else in `payload_base64`."""
+    """Return a message as a JSON object. A payload that is not text goes into `payload_base64` instead of `payload`."""
     shown = asdict(message) | {"payload_base64": None}
     if message.payload is not None:
         shown["payload"] = as_text(message.payload)

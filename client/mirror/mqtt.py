@@ -1,4 +1,9 @@
-"""Tells the standby how much of the log `mqtt` it need not search for retained messages after a promotion."""
+"""Tells a mirror's standby cluster where to resume copying retained MQTT messages after it is promoted.
+
+A cluster copies retained messages from the log `mqtt` to `mqtt.retained`. A *checkpoint* says that this is done for all
+of `mqtt` below `offset`, and that those copies are below `retained_end`. Without one, a promoted standby would have to
+search the whole log.
+"""
 
 import contextlib
 from collections.abc import Mapping
@@ -17,9 +22,13 @@ class RetainedCheckpoints:
     def __init__(self, source: Source) -> None:
         self._source = source
         self._pending: RetainedCheckpoint | None = None
+        """The checkpoint that waits for the standby to catch up."""
 
     async def fill(self, reports: Mapping[str, MirrorReport], there: Mapping[str, SourceTopic]) -> None:
-        """Put the latest checkpoint that the standby may use into the report on `mqtt`."""
+        """Put the pending checkpoint into the report on `mqtt`, if the standby has copied all that it covers.
+
+        `reports` go to the standby, and `there` has the source cluster's topics. Both are keyed by topic name.
+        """
         if MQTT_MESSAGES not in there or MQTT_RETAINED not in there:
             return
         if self._pending is None:
@@ -35,6 +44,7 @@ class RetainedCheckpoints:
         offset = await self._source.retained_offset(messages_leader)
         if not offset:
             return None
-        # In this order, the end includes all copies that were made before the offset.
-        ends = await self._source.ends(retained_leader, [TopicPartition(MQTT_RETAINED, 0)])
-        return RetainedCheckpoint(offset=offset, retained_end=ends[TopicPartition(MQTT_RETAINED, 0)]) if ends else None
+        # Read the end after the offset, so that it includes the copies of all messages below the offset.
+        retained = TopicPartition(MQTT_RETAINED, 0)
+        ends = await self._source.ends(retained_leader, [retained])
+        return RetainedCheckpoint(offset=offset, retained_end=ends[retained]) if ends else None

@@ -1,4 +1,4 @@
-"""Reads Avro with fastavro, and its logical types as the specification says.
+"""Decodes Avro with fastavro, but converts logical types (dates, decimals, UUIDs) itself, as the specification says.
 
 fastavro's own conversions refuse an invalid logical type, which must be ignored. They also raise for a time that
 `datetime` cannot hold, round decimals, and count a month as 30 days.
@@ -18,7 +18,8 @@ import fastavro
 
 from quorumlog.util.plain_values import DAY_NS, TimeCount
 
-# fastavro has one table of conversions for the whole process. With names of our own, other users see no change.
+# fastavro has one table of conversions for the whole process. We register ours under prefixed names, and rename the
+# logical types in our schemas to match, so that other users of fastavro see no change.
 _PREFIX = "quorumlog-"
 
 
@@ -69,32 +70,45 @@ _CONVERSIONS: dict[tuple[str, str], Callable[..., object]] = {
     ("fixed", "uuid"): _uuid,
     ("fixed", "duration"): _duration,
 }
+"""By underlying type and logical type. fastavro calls each with the value, the writer's schema and the reader's."""
 _FIXED_SIZES = {"uuid": 16, "duration": 12}
+"""The size in bytes that a `fixed` must have for each logical type."""
 
 fastavro.read.LOGICAL_READERS.update({f"{kind}-{_PREFIX}{name}": read for (kind, name), read in _CONVERSIONS.items()})
 
 
 def logical_type(schema: Mapping[str, Any]) -> str | None:
     """Return a schema's logical type, or None if it is invalid or not converted. Then the underlying type counts."""
-    kind, name = schema["type"], schema.get("logicalType")
+    kind = schema["type"]
+    name = schema.get("logicalType")
     if not (isinstance(kind, str) and isinstance(name, str) and (kind, name) in _CONVERSIONS):
         return None
-    if name != "decimal":
-        return name if kind != "fixed" or schema["size"] == _FIXED_SIZES[name] else None
-    precision, scale = schema.get("precision"), schema.get("scale", 0)
-    if not (type(precision) is type(scale) is int and precision > 0 and 0 <= scale <= precision):
+    if name == "decimal":
+        return name if _is_valid_decimal(schema) else None
+    if kind == "fixed" and schema["size"] != _FIXED_SIZES[name]:
         return None
-    return name if kind == "bytes" or precision <= log10(2) * (8 * schema["size"] - 1) else None
+    return name
+
+
+def _is_valid_decimal(schema: Mapping[str, Any]) -> bool:
+    precision = schema.get("precision")
+    scale = schema.get("scale", 0)
+    if not (type(precision) is int and type(scale) is int and precision > 0 and 0 <= scale <= precision):
+        return False
+    if schema["type"] == "bytes":
+        return True
+    value_bits: int = 8 * schema["size"] - 1  # a `fixed` must have room for the digits, beside the sign
+    return precision <= log10(2) * value_bits
 
 
 class AvroReader:
-    """Reads the values of one schema. Each of its `references` comes after those that it uses itself."""
+    """Reads the values of one schema. `references` are the schemas that it names, each after those that it needs."""
 
     def __init__(self, schema: Any, references: list[Any]) -> None:
         named: dict[str, Any] = {}
         for reference in references:
             fastavro.parse_schema(_prepared(reference), named)
-        # Only a record keeps the named types that it was parsed with.
+        # Wrap the schema in a record: fastavro keeps the referenced types only in a parsed record.
         fields = [{"name": "value", "type": _prepared(schema)}]
         self._parsed = fastavro.parse_schema({"type": "record", "name": "_quorumlog", "fields": fields}, named)
         self._is_bytes = (schema["type"] if isinstance(schema, dict) else schema) == "bytes"
@@ -109,7 +123,10 @@ class AvroReader:
 
 
 def _prepared(schema: Any) -> Any:
-    """Rename the valid logical types. Drop the others, and defaults, which fastavro would check but never use."""
+    """Return the schema for fastavro: valid logical types get `_PREFIX`, and invalid ones are dropped.
+
+    Defaults are dropped too, because fastavro would check them but never use them.
+    """
     if isinstance(schema, list):
         return [_prepared(one) for one in schema]
     if not isinstance(schema, dict):
@@ -119,4 +136,7 @@ def _prepared(schema: Any) -> Any:
         for word, value in schema.items()
         if word not in ("logicalType", "default")
     }
-    return prepared | ({"logicalType": _PREFIX + name} if (name := logical_type(schema)) else {})
+    name = logical_type(schema)
+    if name:
+        prepared["logicalType"] = _PREFIX + name
+    return prepared

@@ -13,11 +13,11 @@ from quorumlog.testing.proxy import CLIENTS, Way
 
 
 class FaultyNetwork:
-    """The proxy before all ports of a cluster, until `close`. Faults may overlap.
+    """A TCP proxy in front of all ports of a local cluster, which runs until `close`. Faults may overlap.
 
     Args:
-        nodes: their ids, from 1 on.
-        running: returns the ids by pid.
+        nodes: the node ids, from 1 on.
+        running: returns the id of each running node, by the id of its process.
     """
 
     def __init__(self, nodes: Sequence[int], running: Callable[[], Mapping[int, int]]) -> None:
@@ -25,6 +25,7 @@ class FaultyNetwork:
             raise InvalidRequest("network_faults needs Linux", hint="the proxy tells nodes apart through /proc")
         self._nodes = nodes
         self.isolated: list[int] = []
+        """The nodes that are isolated now, once for each `isolate` block."""
         self._stack = AsyncExitStack()
         self._loop = asyncio.SelectorEventLoop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="quorumlog-proxy", daemon=True)
@@ -72,7 +73,7 @@ class FaultyNetwork:
             way.delay_seconds += seconds
 
         def speed_up(way: Way) -> None:
-            way.delay_seconds = round(way.delay_seconds - seconds, 9)
+            way.delay_seconds = round(way.delay_seconds - seconds, 9)  # rounded, so that it returns to exactly 0
             way.hurry()
 
         pairs = [pair for node in self._nodes for pair in ((node, CLIENTS), (CLIENTS, node))]
@@ -87,6 +88,8 @@ class FaultyNetwork:
     def _changed(
         self, pairs: Sequence[tuple[int, int]], begin: Callable[[Way], None], end: Callable[[Way], None]
     ) -> Iterator[None]:
+        """Apply `begin` to the `Way` of each pair (from, to) before the block, and `end` after it."""
+
         def change_all(change: Callable[[Way], None]) -> None:
             for pair in pairs:
                 change(self._proxy.way(*pair))

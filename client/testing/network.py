@@ -1,4 +1,4 @@
-"""The addresses of local nodes that are reached through the proxy, for `LocalCluster` and for chaos runs."""
+"""Reserves ports for local nodes and puts a fault proxy in front of them, for `LocalCluster` and for chaos runs."""
 
 import contextlib
 import random
@@ -9,9 +9,15 @@ from typing import NamedTuple
 from quorumlog.testing.diallers import Diallers
 from quorumlog.testing.proxy import Proxy
 
+_PORTS_PER_NODE = 5
+
 
 class Place(NamedTuple):
-    """Where a node is: its addresses, what it tells clients and peers, and the command that runs it there."""
+    """The addresses of one node.
+
+    The node listens on each `*_address`. Others connect to `*_advertised` and `*_for_clients`, which lead through the
+    proxy if there is one.
+    """
 
     client_address: str
     peer_address: str
@@ -22,6 +28,7 @@ class Place(NamedTuple):
     amqp_address: str
     amqp_for_clients: str
     within: tuple[str, ...] = ()
+    """The words to put before the node's command, to run it in a network namespace."""
     mqtt_address: str = ""
     mqtt_for_clients: str = ""
 
@@ -35,24 +42,32 @@ class Place(NamedTuple):
 async def proxied(
     count: int, running: Callable[[], Mapping[int, int]], rng: random.Random
 ) -> AsyncIterator[tuple[Proxy, list[Place]]]:
-    """Reserve loopback ports for `count` nodes, with a proxy before each. `running` gives the nodes' numbers by pid."""
+    """Reserve loopback ports for `count` nodes, with a proxy in front of each port. Yields the proxy and the addresses.
+
+    `running` returns the number of each running node, by the id of its process.
+    """
     diallers = Diallers()
 
     def who(own_port: int, remote_port: int) -> int | None:
+        """The number of the node that has opened a connection, or None for a client."""
         numbers = running()
         pid = diallers.find(own_port, remote_port, numbers)
         return None if pid is None else numbers[pid]
 
-    first, claims = _claim_ports(5 * count, random.Random())  # unseeded: free ports do not depend on the seed
+    # The generator is unseeded, because which ports are free does not depend on the run's seed.
+    first, claims = _claim_ports(_PORTS_PER_NODE * count, random.Random())
     async with claims, Proxy(who, rng) as proxy:
         places = []
         for number in range(1, count + 1):
             client = first + number - 1
+            kafka = client + count
             peer = client + 2 * count
+            amqp = client + 3 * count
+            mqtt = client + 4 * count
             for_clients = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
-            for_kafka = await proxy.listen(number, ("127.0.0.1", client + count), for_clients=True)
-            for_amqp = await proxy.listen(number, ("127.0.0.1", peer + count), for_clients=True)
-            for_mqtt = await proxy.listen(number, ("127.0.0.1", peer + 2 * count), for_clients=True)
+            for_kafka = await proxy.listen(number, ("127.0.0.1", kafka), for_clients=True)
+            for_amqp = await proxy.listen(number, ("127.0.0.1", amqp), for_clients=True)
+            for_mqtt = await proxy.listen(number, ("127.0.0.1", mqtt), for_clients=True)
             for_peers = await proxy.listen(number, ("127.0.0.1", peer))
             places.append(
                 Place(
@@ -60,11 +75,11 @@ async def proxied(
                     peer_address=f"127.0.0.1:{peer}",
                     client_advertised=f"127.0.0.1:{for_clients}",
                     peer_advertised=f"127.0.0.1:{for_peers}",
-                    kafka_address=f"127.0.0.1:{client + count}",
+                    kafka_address=f"127.0.0.1:{kafka}",
                     kafka_advertised=f"127.0.0.1:{for_kafka}",
-                    amqp_address=f"127.0.0.1:{peer + count}",
+                    amqp_address=f"127.0.0.1:{amqp}",
                     amqp_for_clients=f"127.0.0.1:{for_amqp}",
-                    mqtt_address=f"127.0.0.1:{peer + 2 * count}",
+                    mqtt_address=f"127.0.0.1:{mqtt}",
                     mqtt_for_clients=f"127.0.0.1:{for_mqtt}",
                 )
             )
@@ -72,9 +87,10 @@ async def proxied(
 
 
 def _claim_ports(count: int, rng: random.Random) -> tuple[int, contextlib.AsyncExitStack]:
-    """Reserve `count` consecutive ports with UDP sockets, as `quorumlog dev` does. Returns the first, and the sockets.
+    """Reserve `count` consecutive ports. Returns the first port, and a stack that releases them all.
 
-    They are below the ephemeral range, so a killed node's ports are still free when it restarts.
+    As in `quorumlog dev`, a UDP socket marks the TCP port of the same number as taken, and leaves it free for the node.
+    The ports are below the ephemeral range, so a killed node's ports are still free when it restarts.
     """
     while True:
         first = rng.randrange(12_000, 32_000)
@@ -83,5 +99,6 @@ def _claim_ports(count: int, rng: random.Random) -> tuple[int, contextlib.AsyncE
                 claims.enter_context(socket.socket(type=socket.SOCK_DGRAM)).bind(("127.0.0.1", port))
                 with socket.socket() as probe:
                     probe.bind(("127.0.0.1", port))
-            (held := contextlib.AsyncExitStack()).enter_context(claims.pop_all())
+            held = contextlib.AsyncExitStack()
+            held.enter_context(claims.pop_all())
             return first, held

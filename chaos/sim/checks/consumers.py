@@ -1,4 +1,7 @@
-"""The invariants that the docstrings of `Subscription`, `Window` and `StreamCursor` state."""
+"""The simulator's check of the invariants that the docstrings of `Subscription`, `Window` and `StreamCursor` state.
+
+It reads private fields of those classes, which explain each field.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clients of `Publish` and `Consume` behind a load balancer: each call goes to any node."""
+"""A simulated workload for the RPCs `Publish` and `Consume`. As behind a load balancer, each call goes to any node."""
 
 from __future__ import annotations
 
@@ -36,12 +36,16 @@ REPEAT_SECONDS: Final = 100.0
 
 
 class _Listener:
-    """The node's end of a stream. Its last response is its status: an error, which is empty for OK."""
+    """Stands in for the gRPC listener at the node's end of a stream.
+
+    Its last response is the stream's status: an `Error`, which is empty for OK.
+    """
 
     def __init__(self, world: World, node: SimNode, api: ClientApi, send: Callable[[object], None], _: object) -> None:
         self._world = world
         self._node = node
         self._broker = node.broker
+        """The broker that has the stream. After a restart the node has another one."""
         self._send = send
         self._stream = ConsumeStream(api, CALLER, "simulator", partial(world.after, 0, self._wake))
         self.on_request = self._stream.on_request
@@ -63,10 +67,11 @@ class _Client:
     """The client's end of a stream."""
 
     first: mp.ConsumeRequest
+    """The request that opened the stream, with its options."""
     heard_at: float
     """The time of the latest response."""
     inbox: deque[mp.Delivery] = field(default_factory=deque)
-    """What it has not settled."""
+    """The deliveries that it has not settled yet."""
     acked: list[tuple[int, int]] = field(default_factory=list)
     """The partition and offset of each message that it has acked."""
     stops: bool = False
@@ -76,9 +81,9 @@ class _Client:
 
 
 class MessagingLoad(Workload):
-    """Nothing is lost or stored twice, and a message is delivered only after the previous one of its key was acked.
+    """Checks that no message is lost or stored twice, and that each comes only after its key's previous one is acked.
 
-    Clients crash, fall silent and stop. What a stream has acked before it ends with OK never comes again.
+    Consumers crash, fall silent and stop. A message that was acked on a stream that ends with OK must never come again.
     """
 
     def __init__(self, world: World, metadata: CommittedMetadata, replicas: int) -> None:
@@ -87,13 +92,17 @@ class MessagingLoad(Workload):
         self._previous: dict[bytes, bytes | None] = {}
         """For each value that was sent, the one before it with its key."""
         self._latest: dict[bytes, bytes] = {}
+        """By key, the value that was sent last."""
         self._places: dict[bytes, set[tuple[int, int]]] = {}
+        """By value, the partition and offset of each copy that was delivered."""
         self._sent_at: dict[bytes, float] = {}
-        """For the values whose request has not succeeded within REPEAT_SECONDS."""
+        """By value, when it was first sent. The entry is removed if its request succeeds within REPEAT_SECONDS."""
         self._acked: set[bytes] = set()
+        """The values that a consumer has acked."""
         self._committed: set[tuple[int, int]] = set()
         """The partition and offset of each message that was acked on a stream that has ended with OK."""
         self._is_drained = False
+        """Whether the cluster has reported that the group has no unsettled message."""
         for publisher in b"a", b"b":
             self.spawn_writer(partial(self._publish, publisher))
         for _ in range(3):
@@ -102,12 +111,16 @@ class MessagingLoad(Workload):
         self.spawn(self._finish())
 
     async def _publish(self, publisher: bytes) -> None:
-        request, began = mp.PublishRequest(topic=TOPIC, request_id=str(len(self._previous))), self.world.clock.now()
+        """Send one request of a few messages, and repeat it with the same request id until it succeeds."""
+        request = mp.PublishRequest(topic=TOPIC, request_id=str(len(self._previous)))
+        began = self.world.clock.now()
         for _ in range(self.rng.randint(1, 3)):
             key = b"%b%d" % (publisher, self.rng.randrange(4))
             value = b"payment %d" % len(self._previous)
             request.messages.add(key=key, value=value)
-            self._previous[value], self._latest[key], self._sent_at[value] = self._latest.get(key), value, began
+            self._previous[value] = self._latest.get(key)
+            self._latest[key] = value
+            self._sent_at[value] = began
 
         def send(api: ClientApi, reply: Callable[[pb.Error], None]) -> None:
             publish(api, CALLER, request, lambda error: reply(error or pb.Error()), 3.0)
@@ -115,12 +128,13 @@ class MessagingLoad(Workload):
         while (error := await self.ask(self.any_node(), send)) is None or error.code:
             self.require(error is None or error.retriable, f"Publish is refused: {error}")
             await self.pause(0.4)
-        for message in request.messages if self.world.clock.now() < began + REPEAT_SECONDS else ():
-            del self._sent_at[message.value]
+        if self.world.clock.now() < began + REPEAT_SECONDS:
+            for message in request.messages:
+                del self._sent_at[message.value]
         await self.pause(1.0)
 
     async def _shorten_waits(self) -> None:
-        """The default lease and backoff would outlast a run."""
+        """Shorten the lease and the backoff of the group's queue, because the defaults would outlast a run."""
         request = pb.AlterQueueRequest(name=QUEUE, fields=["lease_ms", "backoff_max_ms"])
         request.policy.lease_ms = round(1000 * LEASE_SECONDS)
         request.policy.backoff_max_ms = BACKOFF_MS_MAX
@@ -132,6 +146,7 @@ class MessagingLoad(Workload):
             await self.pause(1.0)
 
     async def _consume(self) -> None:
+        """Consume on one stream until it ends, or until the client crashes."""
         node = self.any_node()
         if node.broker is None:
             return
@@ -155,7 +170,10 @@ class MessagingLoad(Workload):
                 stream.write(mp.ConsumeRequest(stop=True))
             if client.inbox:
                 self._settle(client, stream)
-            await self.pause(2.0 if self.misbehaves(0.01) else 0.02 if client.inbox else 0.2)
+            if self.misbehaves(0.01):
+                await self.pause(2.0)  # may outlast the lease
+            else:
+                await self.pause(0.02 if client.inbox else 0.2)
         if client.has_ended:
             stream.lose()
         else:
@@ -166,7 +184,7 @@ class MessagingLoad(Workload):
         return stream.open and hears_node and not (client.has_ended or self.stopped)
 
     def _crashes_on(self, delivery: mp.Delivery) -> bool:
-        """Some messages crash every handler for a while, and so become suspects."""
+        """Whether the client crashes now. Some messages crash every client at first, so that the node isolates them."""
         is_bad = delivery.message.value.endswith(BAD_ENDING) and delivery.attempt <= BAD_ATTEMPTS
         return self.misbehaves(1.0 if is_bad else 0.02)
 
@@ -181,7 +199,8 @@ class MessagingLoad(Workload):
                 self._committed.update(client.acked)
                 self.world.count("stream_stops")
             return
-        self.require(not (response.ack_id if client.first.lists else response.deliveries), "a response is misshapen")
+        wrong_form = response.ack_id if client.first.lists else response.deliveries
+        self.require(not wrong_form, "a response is misshapen")
         # A single delivery has the same field numbers as one in a list.
         deliveries = [mp.Delivery.FromString(response.SerializeToString())] if response.ack_id else response.deliveries
         for delivery in deliveries:
@@ -204,7 +223,7 @@ class MessagingLoad(Workload):
         self.require(len(places) == 1 or is_late, f"{value!r} is stored twice: {sorted(places)}")
 
     def _settle(self, client: _Client, stream: Stream) -> None:
-        """Handle one message, or with lists all that have come."""
+        """Ack or retry one message. A client that asked for `lists` settles its whole inbox in one request."""
         request = mp.ConsumeRequest()
         for _ in range(len(client.inbox) if client.first.lists else 1):
             if (request.ack or request.retry) and self._crashes_on(client.inbox[0]):
@@ -225,7 +244,7 @@ class MessagingLoad(Workload):
         await self.repeat(self._read_lag, lambda: self._is_drained)
 
     async def _read_lag(self) -> None:
-        """A second copy of a message would still be waiting."""
+        """Ask whether the group has settled everything. If a message was stored twice, its copy is still waiting."""
         request = pb.DescribeGroupRequest(group=GROUP)
         described = await self.ask(self.any_node(), lambda api, reply: api.describe_group(CALLER, request, reply))
         backlogs = [] if described is None else described.backlogs

@@ -1,4 +1,7 @@
-"""Lists of records by size and time, shared by the blocking and the asyncio consumer."""
+"""Collects records into a list until it is full or its time is up, for a program that consumes in batches.
+
+The blocking and the asyncio consumer share it. A *chunk* is the fetched records of one partition; a list may span many.
+"""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -12,6 +15,7 @@ from quorumlog.records import Record
 from quorumlog.util.durations import Duration, seconds
 
 WAIT_SECONDS = 1.0
+"""The default of `ListLimits.seconds`."""
 
 Records = list[Record[Any, Any]]
 
@@ -24,10 +28,11 @@ class ListLimits(NamedTuple):
 
 
 def list_limits(prefix: str, size: int | None, wait: Duration | None) -> ListLimits | None:
-    """Check the program's arguments, whose names begin with `prefix`. None if it gave neither."""
+    """Check the program's arguments `{prefix}size` and `{prefix}wait`. Returns None if it gave neither."""
     if size is None and wait is None:
         return None
-    if (count := LIST_RECORDS if size is None else whole_number(f"{prefix}size", size)) < 1:
+    count = LIST_RECORDS if size is None else whole_number(f"{prefix}size", size)
+    if count < 1:
         raise InvalidRequest(f"{prefix}size={size} is out of range", hint="give at least 1")
     return ListLimits(count, WAIT_SECONDS if wait is None else seconds(f"{prefix}wait", wait))
 
@@ -40,26 +45,33 @@ class Gathering(Withholding):
         self._limits = limits
         self._in_group = in_group
         self._parts: list[tuple[Source, Records]] = []
+        """The records collected so far, in order, each run of them with its partition."""
         self._count = 0
+        """How many records `_parts` has."""
         self.deadline = Deadline(None)
+        """When the list is complete even if it is not full. Unlimited until the first record."""
 
     @property
     def defers_end(self) -> bool:
         return self._count > 0
 
     def fill(self, take: Callable[[int], Records]) -> bool:
-        """Add what `take` has ready. Return whether the list is complete; otherwise another chunk is needed."""
+        """Add the records that are ready. Return whether the list is complete; otherwise another chunk is needed.
+
+        `take(n)` returns up to n decoded records of the current chunk.
+        """
         while self._count < self._limits.size:
             try:
                 records = take(self._limits.size - self._count)
             except Exception:
-                # The next read meets the bad record again. A program that seeks past it must not skip the good ones.
+                # A record cannot be decoded. Deliver the good ones first, or a seek past the bad one would skip them.
+                # The next read meets the bad record again, and raises.
                 if self._count:
                     return True
                 raise
             if not records:
                 self._release_empty()
-                return self.deadline.passed  # a steady flow never lets the wait for a chunk time out
+                return self.deadline.passed  # checked here, as under a steady flow no wait for a chunk times out
             assert self._current is not None
             if not self._count:
                 self.deadline = Deadline(self._limits.seconds)
@@ -69,7 +81,7 @@ class Gathering(Withholding):
         return True
 
     def _release_empty(self) -> None:
-        """Let a partition be committed that had only transaction markers or skipped records."""
+        """Allow commits again for each partition that gave only transaction markers or skipped records."""
         for reading in [reading for reading, source in self._sources.items() if not source.rows]:
             del self._sources[reading]
             reading.commit_limit = None
@@ -77,12 +89,13 @@ class Gathering(Withholding):
     def finish(self) -> tuple[Records, list[tuple[Cursor, Reading]]]:
         """Return the list and its sources, which now count as being processed. Call it on the event loop.
 
-        The records of a partition that the group has taken, or that the program has moved, are left out.
+        The records of a partition that a rebalance has revoked, or in which the program has sought, are left out.
         """
         self._release_empty()
         for reading, source in list(self._sources.items()):
             cursor = source.cursor
-            if (self._in_group and not cursor.active) or (cursor.reading is not reading and cursor.reading.sought):
+            was_revoked = self._in_group and not cursor.active
+            if was_revoked or (cursor.reading is not reading and cursor.reading.sought):
                 self._drop(reading)
         for reading, source in self._sources.items():
             reading.last_processed = source.last_delivered

@@ -1,6 +1,7 @@
-"""Detects that MySQL has committed a handler's inbox entry by itself, as it does before TRUNCATE or CREATE TABLE.
+"""Detects that MySQL has committed a handler's transaction by itself, as it does before TRUNCATE or CREATE TABLE.
 
-No state of the transaction tells that from the handler's own commit, but the session's statement counters do.
+That also commits the inbox entry which marks the message as handled, although the handler may still fail. The state of
+the transaction looks the same as after the handler's own COMMIT, but the session's statement counters differ.
 """
 
 import re
@@ -8,14 +9,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, Self
 
 COUNTERS = "SHOW SESSION STATUS WHERE Value <> '0' AND LEFT(Variable_name, 4) = 'Com_'"
+"""The query for how many statements of each kind the session has run."""
 _COMMITTING = re.compile(
     r"Com_(?!\w*temporary)((create|alter|drop|rename)_\w+|truncate|begin|lock_tables|analyze|check|optimize|repair"
     r"|flush|grant\w*|revoke\w*)"
 )
+"""Matches the counters of the statements that commit implicitly."""
 
 
 class Commits(NamedTuple):
-    """How many statements of a session have committed: COMMIT itself, and the others."""
+    """How many commits a session has made: with COMMIT (`explicit`), and through other statements (`implicit`)."""
 
     explicit: int
     implicit: int

@@ -1,4 +1,4 @@
-"""`quorumlog mqtt`."""
+"""`quorumlog mqtt`: lists and ends MQTT sessions, and lists and clears retained messages."""
 
 import argparse
 from collections.abc import Callable
@@ -25,18 +25,22 @@ YEAR_9999: Final = 253_370_764_800
 
 def mqtt(parser: argparse.ArgumentParser) -> None:
     """List and end MQTT sessions, and list and clear retained messages."""
-    verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    sessions = _add(verbs, "sessions", "list sessions, online and offline", _list_sessions)
-    end = _add(verbs, "end", "end sessions: close their connections, send their wills, drop their backlogs", _end)
+    subcommands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    sessions = _add_subcommand(subcommands, "sessions", "list sessions, online and offline", _list_sessions)
+    end = _add_subcommand(
+        subcommands, "end", "end sessions: close their connections, send their wills, drop their backlogs", _end
+    )
     for one in sessions, end:
         _add_session_conditions(one)
     end.add_argument("--all", action="store_true", help="end every session; needed if no condition is given")
 
     what = "list and clear retained messages"
-    retained = verbs.add_parser("retained", help=what, description=f"{what.capitalize()}.")
-    retained_verbs = retained.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    listing = _add(retained_verbs, "list", "list retained messages", _list_retained)
-    clear = _add(retained_verbs, "clear", "clear retained messages; subscribers get an empty message for each", _clear)
+    retained = subcommands.add_parser("retained", help=what, description=f"{what.capitalize()}.")
+    retained_subcommands = retained.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    listing = _add_subcommand(retained_subcommands, "list", "list retained messages", _list_retained)
+    clear = _add_subcommand(
+        retained_subcommands, "clear", "clear retained messages; subscribers get an empty message for each", _clear
+    )
     for one in listing, clear:
         one.add_argument("filter", nargs="?", type=_not_empty, help="a topic, or a filter such as 'devices/7/#'")
         _add_user(one, f"only those that this user has published; {ANONYMOUS} for those without a known user")
@@ -48,13 +52,13 @@ def mqtt(parser: argparse.ArgumentParser) -> None:
         one.add_argument("-d", "--dry-run", action="store_true", help="only count them")
 
 
-def _add(
-    verbs: Any, name: str, what: str, run: Callable[[Client, argparse.Namespace], None]
+def _add_subcommand(
+    subcommands: Any, name: str, what: str, run: Callable[[Client, argparse.Namespace], None]
 ) -> argparse.ArgumentParser:
-    verb: argparse.ArgumentParser = verbs.add_parser(name, help=what, description=f"{what.capitalize()}.")
-    add_common(verb)
-    verb.set_defaults(run=with_client(run))
-    return verb
+    subcommand: argparse.ArgumentParser = subcommands.add_parser(name, help=what, description=f"{what.capitalize()}.")
+    add_common(subcommand)
+    subcommand.set_defaults(run=with_client(run))
+    return subcommand
 
 
 def _add_user(parser: argparse.ArgumentParser, what: str) -> None:
@@ -110,8 +114,8 @@ def _session_row(session: MqttSession) -> list[Cell]:
     elif session.offline_since is None:
         expires = f"{session.expiry_seconds} s after it leaves"
     else:
-        expires = _time(session.offline_since + session.expiry_seconds)
-    offline_since = _time(session.offline_since)
+        expires = _iso_time(session.offline_since + session.expiry_seconds)
+    offline_since = _iso_time(session.offline_since)
     return [
         session.user or ANONYMOUS,
         session.client_id,
@@ -123,7 +127,7 @@ def _session_row(session: MqttSession) -> list[Cell]:
     ]
 
 
-def _time(unix_seconds: float | None) -> str:
+def _iso_time(unix_seconds: float | None) -> str:
     if unix_seconds is None:
         return ""
     return datetime.fromtimestamp(min(unix_seconds, YEAR_9999), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
@@ -152,7 +156,7 @@ def _list_retained(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _retained_row(message: RetainedMessage) -> list[Cell]:
-    expires = _time(message.expires)
+    expires = _iso_time(message.expires)
     return [message.topic, message.user, message.qos, size(message.size_bytes), expires, shortened(message.payload)]
 
 

@@ -1,4 +1,8 @@
-"""Decides which partition a consumer delivers next, so that no backlog keeps the other partitions waiting."""
+"""Decides which partition a consumer delivers next, so that no backlog keeps the other partitions waiting.
+
+A `Cursor` is the consumer's state of one partition. A `Chunk` is its fetched records, as the program iterates them.
+A *turn* is the time for which the program gets records of one chunk.
+"""
 
 import math
 from collections import deque
@@ -7,21 +11,22 @@ from operator import attrgetter
 
 from quorumlog.core.consumer.cursor import Chunk, Cursor
 
-# Turns are sized so that all partitions have one within a second. The lower limit keeps the cost of changing small.
+# Turns are sized so that each partition has one within a second. The lower limit keeps the cost of switching small.
 ROUND_SECONDS = 1.0
 TURN_SECONDS_MIN = 0.02
 TURN_SECONDS_MAX = 0.1
-# What is left after a crowded turn is fetched again. So that turn is long enough for a fast reader to leave nothing.
+# The records left after a crowded turn must be fetched again, so that turn is long enough for a fast reader to finish.
 CROWDED_TURN_SECONDS = 0.3
 # Fetches stay rationed for this long after the last turn that ran out of time.
 RATION_SECONDS = 10.0
 
 
 class Turns:
-    """The partitions of one consumer take turns, in rotation. What a turn leaves over is parked until the next.
+    """The partitions of one consumer take turns. A chunk that is unfinished after its turn is *parked* until the next.
 
-    A slow program takes hours over full buffers, and meanwhile the other partitions could not be fetched. So if the
-    prefetch budget is `crowded`, the leftover is dropped instead, and each partition gets a `ration` of the budget.
+    Parked chunks count against `prefetch_bytes`. With a slow program they could fill that budget for hours, and other
+    partitions could not be fetched. So if the budget is `crowded`, the unfinished chunk is dropped instead, and for a
+    while each partition may fetch only an equal share of the budget, its `ration`.
     """
 
     def __init__(self, new_chunk: Callable[[Cursor], Chunk], prefetch_bytes: int, clock: Callable[[], float]) -> None:
@@ -31,12 +36,16 @@ class Turns:
         self._prefetch_bytes = prefetch_bytes
         self._clock = clock
         self._order: deque[Cursor] = deque()
+        """The partitions, beginning with the next to get a turn."""
         self._current: Chunk | None = None
+        """The chunk that has its turn now."""
         self._began_crowded = False
+        """The value of `crowded` when the current turn began."""
         self._rationed_until = -math.inf
+        """When rationing ends, in seconds of `clock`."""
 
     def add(self, cursor: Cursor) -> None:
-        """Put a partition last."""
+        """Add a partition at the end of the rotation."""
         self._order.append(cursor)
 
     def remove(self, cursor: Cursor) -> None:
@@ -51,11 +60,14 @@ class Turns:
         """Return how many bytes a partition may fetch at once; None if fetches are not rationed."""
         if now > self._rationed_until or not self._order:
             return None
-        # A partition may hold a parked chunk, a buffer, and the budget of a fetch in flight.
+        # A partition may hold a parked chunk, a buffer and a fetch in flight, so each gets a quarter of its share.
         return max(1, self._prefetch_bytes // (4 * len(self._order)))
 
     def take(self) -> Chunk | None:
-        """See `FetchCore.take`."""
+        """End the current turn, and return the next partition's chunk, or None if no partition has records.
+
+        Raises the error of a partition that has one, when its turn comes.
+        """
         if self._current is not None:
             self._end_turn(self._current)
             self._current = None
@@ -88,7 +100,9 @@ class Turns:
         return min(TURN_SECONDS_MAX, max(TURN_SECONDS_MIN, ROUND_SECONDS / len(self._order)))
 
     def _end_turn(self, chunk: Chunk) -> None:
-        cursor, now = chunk.cursor, self._clock()
+        """Park what is left of the chunk. If its partition has a backlog, let the others go first."""
+        cursor = chunk.cursor
+        now = self._clock()
         cursor.backlogged = now > chunk.turn_ends and cursor.next_offset() < cursor.high_watermark
         if chunk.unfinished and cursor.parked is None:
             size_bytes = chunk.size_bytes
@@ -96,7 +110,7 @@ class Turns:
             cursor.buffered_bytes += size_bytes
         if not cursor.backlogged:
             return
-        # The quiet partitions come next, so that they wait for one backlog's turn and not for those of all.
+        # Partitions without a backlog move to the front, so that they wait for one full turn at most.
         self._order = deque(sorted(self._order, key=attrgetter("backlogged")))
         if self._began_crowded and self.crowded and cursor.parked is not None:
             self._make_room(cursor, now)
@@ -104,7 +118,7 @@ class Turns:
             self._rationed_until = now + RATION_SECONDS
 
     def _make_room(self, slow: Cursor, now: float) -> None:
-        """Drop the records of `slow`. When rationing begins, also drop those of all that hold more than a ration."""
+        """Drop the fetched records of `slow`. When rationing begins, do so for each partition above its ration too."""
         begins = now > self._rationed_until
         self._rationed_until = now + RATION_SECONDS
         ration = self.ration(now) or 0

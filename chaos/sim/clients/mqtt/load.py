@@ -1,4 +1,7 @@
-"""Devices with persistent sessions, which lose their connections and return to any node."""
+"""A simulated MQTT workload: devices with persistent sessions lose their connections, and reconnect to any node.
+
+In this file, `first` is a packet's first byte. Its upper four bits are the packet's type.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,14 @@ from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
 from quorumlog.node.mqtt.packets import CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK
 
 ANSWER_SECONDS: Final = 8.0
+"""A device gives up its connection after waiting this long for a packet."""
 WINDOW: Final = 4
+"""The most publishes that a meter has in flight."""
 SETTINGS: Final = tuple(b"settings/%d" % number for number in (3, 0, 5, 1, 4, 2))
 """The topics of retained messages that never change."""
 SETTINGS_READERS: Final = 6
 _UNAVAILABLE: Final = 3
+"""CONNACK's return code for "server unavailable"."""
 
 
 @dataclass(eq=False)
@@ -33,28 +39,34 @@ class _Meter:
     name: bytes
     qos: int
     count: int = 0
+    """How many readings it has published, and so the number of the next."""
     open: dict[int, int | None] = field(default_factory=dict)
-    """By packet id: the number of the reading, or None after PUBREC."""
+    """Its publishes in flight, by packet id: the number of the reading, or None after PUBREC."""
     has_session: bool = False
+    """Whether a node has accepted it before, so that its session must be present."""
 
 
 @dataclass(eq=False)
 class _Reader:
-    """Subscribes once."""
+    """Subscribes once, and relies on its session from then on."""
 
     name: bytes
     qos: int
     has_session: bool = False
+    """Whether a node has accepted it before, so that its session must be present."""
     is_subscribed: bool = False
     unreleased: set[int] = field(default_factory=set)
+    """The packet ids of the QoS 2 messages for which it awaits PUBREL."""
     counts: Counter[bytes] = field(default_factory=Counter)
     """How many different readings it has, by topic."""
     states: dict[bytes, bytes] = field(default_factory=dict)
+    """The payload that it has last received, by topic of a retained message."""
 
 
 class MqttLoad(Workload):
-    """Each reader gets every reading in order, and exactly once where both sides use QoS 2. No session is lost, and
-    once a meter is gone for good, its retained state is its will.
+    """Checks that each reader gets every reading in order, and exactly once where both sides use QoS 2.
+
+    No session may be lost. Once a meter is gone for good, its will must be the retained message of its state topic.
 
     Meters reboot in the middle of an exchange, and a reader leaves some messages unacknowledged.
     """
@@ -66,6 +78,7 @@ class MqttLoad(Workload):
         self._meters = {one.name: one for one in (_Meter(b"meters/a", 1), _Meter(b"meters/b", 2))}
         self._readers = _Reader(b"billing", 2), _Reader(b"charts", 1)
         self._running = len(self._meters)
+        """How many meters have not finished yet."""
         for reader in self._readers:
             self.spawn_reader(partial(self._read, reader))
         for meter in self._meters.values():
@@ -82,8 +95,9 @@ class MqttLoad(Workload):
         login = (self.user.encode(), PASSWORD) if self.login else ()
         socket.write(sent.connect(name, None, clean=clean, will=will, login=login))
         first, body = await next_packet(socket)
+        # The body of CONNACK is the flag "session present", and then the return code.
         self.require(first == CONNACK << 4 and body[1] in (0, _UNAVAILABLE), f"{name!r} is answered {body!r}")
-        if body[1]:
+        if body[1] == _UNAVAILABLE:
             raise Disconnected
         return bool(body[0])
 
@@ -99,26 +113,32 @@ class MqttLoad(Workload):
         self._running -= 1
 
     async def _publish(self, meter: _Meter) -> None:
+        """One connection of a meter: repeat what was in flight, and then publish new readings."""
         with Socket(self.any_node(), "mqtt") as socket:
             await self._resume(socket, meter, sent.Will(b"states/" + meter.name, b"offline", retain=True))
-            socket.write(sent.publish(b"states/" + meter.name, b"online", 0, 0, None, flags=1))
+            socket.write(sent.publish(b"states/" + meter.name, b"online", 0, 0, None, sent.RETAIN))
             for packet_id, number in meter.open.items():
-                again = (
-                    None if number is None else sent.publish(meter.name, b"%d" % number, meter.qos, packet_id, None, 8)
-                )
-                socket.write(again or sent.ack(PUBREL, packet_id))
+                if number is None:
+                    socket.write(sent.ack(PUBREL, packet_id))
+                else:
+                    socket.write(sent.publish(meter.name, b"%d" % number, meter.qos, packet_id, None, sent.DUP))
             while (self.active or meter.open) and not self.misbehaves(0.03):
                 if self.active and len(meter.open) < WINDOW and (not meter.open or self.rng.random() < 0.5):
                     await self.pause(0.2)
-                    packet_id = min({*range(1, WINDOW + 1)} - meter.open.keys())  # ids come again at once
-                    meter.open[packet_id], meter.count = meter.count, meter.count + 1
-                    socket.write(sent.publish(meter.name, b"%d" % (meter.count - 1), meter.qos, packet_id, None))
+                    packet_id = min({*range(1, WINDOW + 1)} - meter.open.keys())  # reuses ids as early as possible
+                    number = meter.count
+                    meter.count += 1
+                    meter.open[packet_id] = number
+                    socket.write(sent.publish(meter.name, b"%d" % number, meter.qos, packet_id, None))
                 else:
                     self._on_answer(socket, meter, *await next_packet(socket))
 
     def _on_answer(self, socket: Socket, meter: _Meter, first: int, body: bytes) -> None:
         packet_id = int.from_bytes(body)
-        expected = PUBCOMP if meter.open.get(packet_id, 0) is None else PUBREC if meter.qos == 2 else PUBACK
+        if packet_id in meter.open and meter.open[packet_id] is None:
+            expected = PUBCOMP
+        else:
+            expected = PUBREC if meter.qos == 2 else PUBACK
         self.require(packet_id in meter.open and first >> 4 == expected, f"{meter.name!r} gets {first:#x} {body!r}")
         if expected == PUBREC:
             meter.open[packet_id] = None
@@ -149,7 +169,8 @@ class MqttLoad(Workload):
             self.require(body[2] == reader.qos, f"a subscription is answered {body!r}")
             reader.is_subscribed = True
         elif first >> 4 == PUBREL:
-            reader.unreleased.discard(packet_id := int.from_bytes(body))
+            packet_id = int.from_bytes(body)
+            reader.unreleased.discard(packet_id)
             socket.write(sent.ack(PUBCOMP, packet_id))
         else:
             message = sent.received(first, body, has_properties=False)
@@ -167,7 +188,8 @@ class MqttLoad(Workload):
         what = f"{reader.name!r} gets reading {number} of {meter.name!r} with QoS {message.qos}, and expects {expected}"
         self.require(number < meter.count and message.qos == min(meter.qos, reader.qos), what)
         self.require(number == expected or (number < expected and message.qos == 1), what)
-        reader.counts[message.topic] += number == expected
+        if number == expected:
+            reader.counts[message.topic] += 1
         self.world.count("mqtt_deliveries")
 
     async def _read_settings(self) -> None:
@@ -182,14 +204,15 @@ class MqttLoad(Workload):
         with Socket(self.any_node(), "mqtt") as socket:
             await self._resume(socket, _Meter(b"installer", 2))
             for packet_id, topic in enumerate(SETTINGS, 1):
-                if topic not in stored:  # the session knows a repeat, because no PUBREL follows
-                    socket.write(sent.publish(topic, b"1", 2, packet_id, None, flags=1))
-                    self.require((await next_packet(socket))[0] == PUBREC << 4, f"{topic!r} is not stored")
+                if topic not in stored:  # no PUBREL is sent, so the session recognizes a repeat by its packet id
+                    socket.write(sent.publish(topic, b"1", 2, packet_id, None, sent.RETAIN))
+                    first, _ = await next_packet(socket)
+                    self.require(first == PUBREC << 4, f"{topic!r} is not stored")
                     stored.add(topic)
 
     async def _take_settings(self, device: _Reader) -> None:
         with Socket(self.any_node(), "mqtt") as socket:
-            # Without SUBACK it starts anew, because a second SUBSCRIBE would rightly bring all messages again.
+            # Until it has a SUBACK, it takes a new client id: a second SUBSCRIBE would rightly bring duplicates.
             if not device.is_subscribed:
                 device.name = b"panel-%x" % self.rng.getrandbits(32)
                 device.has_session = False
@@ -217,20 +240,26 @@ class MqttLoad(Workload):
         with Socket(self.any_node(), "mqtt") as socket:
             will = sent.Will(b"meters/a", FORBIDDEN.encode()) if self.rng.random() < 0.3 else None
             socket.write(sent.connect(self._readers[0].name, None, will=will, login=(OUTSIDER.encode(), PASSWORD)))
-            if (await next_packet(socket))[1][1]:
+            _, connack = await next_packet(socket)
+            if connack[1]:  # the return code: it is refused
                 return
             self.require(will is None, "a user without permission has left a will")
             socket.write(sent.subscribe(b"#", 1, None) + sent.publish(b"meters/a", FORBIDDEN.encode(), 1, 1, None))
-            self.require(await next_packet(socket) == (SUBACK << 4, b"\0\1\x80"), "a user without permission reads")
+            refusal = (SUBACK << 4, b"\0\1\x80")  # packet id 1, and the code for a failure
+            self.require(await next_packet(socket) == refusal, "a user without permission reads")
             self.world.count("requests_denied")
             self.require(not await next_packet(socket), "a user without permission is served")
 
     async def _finish(self) -> None:
+        """Wait until the readers have all readings, and then until each meter's will is retained."""
         meters = self._meters.values()
-        while self._running or any(one.counts[its.name] < its.count for one in self._readers for its in meters):
+        while self._running or any(
+            reader.counts[meter.name] < meter.count for reader in self._readers for meter in meters
+        ):
             await self.sleep(0.25)
-        watcher, gone = _Reader(b"dashboard", 0), {b"states/" + name: b"offline" for name in self._meters}
-        await self.repeat(partial(self._read_states, watcher), lambda: watcher.states == gone)
+        watcher = _Reader(b"dashboard", 0)
+        all_offline = {b"states/" + name: b"offline" for name in self._meters}
+        await self.repeat(partial(self._read_states, watcher), lambda: watcher.states == all_offline)
 
     async def _read_states(self, watcher: _Reader) -> None:
         with Socket(self.any_node(), "mqtt") as socket:
