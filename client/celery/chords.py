@@ -1,10 +1,14 @@
-"""Chords without polling or a counter, which would count a redelivered task twice.
+"""Runs Celery's chords on the result topic, without polling, and without a counter, which would count a repeat twice.
 
-Each member stores a part under its own key, and then looks for a missing one. A lookup sees all earlier writes, so at
-least the last writer finds them all. Whoever does writes a claim, and the first claim in the log sends the body.
-A member that finds a later part than its own leaves the search to that one's writer.
+A chord is a group of tasks, its *members*, and a *body*: a task that gets their results when all have ended. The
+*header* is the list of the members' ids.
 
-Sending a chord needs no result topic. Each member's message holds the body, and a tag in the body's options:
+A member that ends stores its result, its *part*, under a key of its own, and then looks for a missing part. A lookup
+sees all earlier writes, so at least the last writer finds them all. A member that finds a part which is later in the
+log than its own leaves the search to that part's writer. A member that finds all parts writes a *claim*. The writer of
+the first claim in the log sends the body, and then writes `#sent`.
+
+Sending a chord needs no result topic. Each member's message holds the body, and a *tag* in the body's options:
 
     run      Prefix of the chord's keys.
     expires  The sender's result_expires.
@@ -45,12 +49,14 @@ from quorumlog.records import Record
 from quorumlog.util.clock import wall_ms
 
 _TAG = "quorumlog_chord"
+# The keys of a chord besides its parts. Each follows the chord's prefix.
 _HEADER = "#header"
 _GROWN = "#grown"
 """Says that the chord has parts from `add_to_chord`, which its header does not name."""
 _CLAIM = "#claim"
 SENT = "#sent"
 _FIRST_PROBE = 8
+"""How many parts the first lookup of a search reads. Each further lookup reads four times as many."""
 _INLINE_BYTES_MAX = 512
 """A larger result gets a key of its own, so that looking for parts does not read it."""
 
@@ -65,7 +71,7 @@ _log = logging.getLogger("quorumlog")
 
 
 def tag_of(body: Any) -> _Tag | None:
-    """Return None without a body, and for a chord that polls."""
+    """Return the tag of a chord's body. None if there is no body, or if the chord uses Celery's polling instead."""
     return body.get("options", {}).get(_TAG) if isinstance(body, dict) else None
 
 
@@ -83,12 +89,12 @@ def start(backend: Any, header: ResultSet, body: Signature) -> None:
     tree = _ids(header)
     run = _name_run(backend.app.current_worker_task, next(_leaves(tree), ""))
     body.options[_TAG] = {"run": run, "expires": backend.expires, "sent_ms": wall_ms()}
-    unfinished = (one for one in _sending.get() if one[0]() is not None)
+    unfinished = ((reference, ids) for reference, ids in _sending.get() if reference() is not None)
     _sending.set((*unfinished, (weakref.ref(body), json.dumps(tree, separators=(",", ":")))))
 
 
 def _name_run(sender: Any, first_id: str) -> str:
-    """Return a name of the chord's own, which is the same when a redelivered task sends the chord again."""
+    """Return a unique name for the chord, which is the same if its `sender`, a task, is redelivered and repeats it."""
     if not sender:
         return f"{first_id}/{uuid4().hex}"
     request = sender.request
@@ -101,7 +107,7 @@ def _name_run(sender: Any, first_id: str) -> str:
 
 
 def before_last_member() -> None:
-    """Add the header to the tag. A nested group can cause this early, and then more messages carry it."""
+    """Add the header to the tag, for the last message. A nested group can cause this early, which does no harm."""
     if sending := _sending.get():
         _sending.set(sending[:-1])
         reference, header = sending[-1]
@@ -110,8 +116,13 @@ def before_last_member() -> None:
 
 
 def add_member(request: Any, tag: _Tag) -> None:
-    """Name the task that `add_to_chord` has just given `request.chord`. The caller goes on with a copy of that."""
-    shared, added = request.chord, tag.get("added", 0)
+    """Give a new member from `add_to_chord` a name, and count it in the tag of the running task that has added it.
+
+    Celery has given the new member the very dict `request.chord`. So the running task gets a copy, and the original
+    gets the new member's tag.
+    """
+    shared = request.chord
+    added = tag.get("added", 0)
     request.chord = {**shared, "options": shared["options"] | {_TAG: tag | {"added": added + 1}}}
     name = f"{tag.get('name', request.id)}+{added}"
     common = {key: tag[key] for key in ("run", "expires", "sent_ms") if key in tag}
@@ -119,7 +130,7 @@ def add_member(request: Any, tag: _Tag) -> None:
 
 
 def with_added(body: dict[str, Any], added: int) -> dict[str, Any]:
-    """Return a member's copy of the body as it was after the member had added so many others."""
+    """Return a copy of the body whose tag says that its member has added `added` others."""
     return {**body, "options": body["options"] | {_TAG: body["options"][_TAG] | {"added": added}}}
 
 
@@ -135,7 +146,10 @@ def fail_unsent(backend: Any, signature: Signature, error: BaseException, called
 
 
 class _Part(NamedTuple):
+    """What a member stores when it ends."""
+
     added: int
+    """How many members it has added with `add_to_chord`."""
     outcome: bytes
     """The encoded task id, state, result and called errbacks. Empty if they have their own key."""
 
@@ -146,10 +160,12 @@ class _Part(NamedTuple):
 
 
 class _Claim(NamedTuple):
+    """A member's bid to send the body. The first one in the log wins."""
+
     since: int
-    """The offset of the claimant's part. It found no claim after writing that, so the first one comes later."""
+    """The offset of the claimant's part. It saw no claim after writing that, so the first claim has a later offset."""
     name: str
-    """With `since`, it tells two runs of one member apart."""
+    """The claimant's name. With `since`, it tells two runs of one member apart."""
 
     @classmethod
     def of(cls, record: Record) -> "_Claim":
@@ -157,7 +173,7 @@ class _Claim(NamedTuple):
 
 
 class Member:
-    """A task of a chord's header."""
+    """One member of a chord, in the worker that has received or run it."""
 
     def __init__(self, backend: Any, body: dict[str, Any], tag: _Tag, task_id: str) -> None:
         self._backend = backend
@@ -172,18 +188,22 @@ class Member:
         """When the chord was sent, by its sender's clock."""
         self._store: Store = backend.store
         self._name: str = tag.get("name", task_id)
+        """The key of its part, after the prefix."""
         self.prefix: bytes = backend.get_key_for_chord(self.run, "/")
         """Begins all keys of the chord."""
         self._called: list[Any] = []
-        """The errbacks that the failed member has called."""
+        """The errbacks that a failed member has called already, so that the chord's failure does not repeat them."""
 
     def finish(self, state: str, result: object, *, repeated: bool, called: Sequence[Any] = ()) -> None:
         """Store the part, and send the body if none is missing. `repeated` says that the part may exist already."""
         result = self._backend.encode_result(result, state)
         outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
         offset = self._write_part(outcome, repeated)
-        last = inf if repeated else offset  # a repeated member may have claimed the body, and nobody else sends it
-        if (header := self._header()) is None or (parts := self._all_parts(header.shuffled, last)) is None:
+        # A repeated member searches even past later parts: if its first run claimed the body, nobody else sends it.
+        last_offset = inf if repeated else offset
+        header = self._header()
+        parts = None if header is None else self._all_parts(header.shuffled, last_offset)
+        if header is None or parts is None:
             if self._backend.keeper is not None:
                 self._backend.keeper.watch(self)
         elif self._is_sender(offset, repeated):
@@ -225,24 +245,32 @@ class Member:
         return True
 
     def _is_sender(self, since: int, repeated: bool) -> bool:
+        """Claim the body, and return whether this member must send it. `since` is the offset of its latest write."""
         claimed, sent = self._read([_CLAIM, SENT])
         if sent is not None:
             return False
         if claimed is not None:  # only the sender's own redelivery takes over from it
             return repeated and self._first_claim(_Claim.of(claimed)).name == self._name
         own = _Claim(since, self._name)
-        if self._write(_CLAIM, json.dumps(own).encode()) == since + 1 or (first := self._first_claim(own)) == own:
+        if self._write(_CLAIM, json.dumps(own).encode()) == since + 1:  # nothing was written in between
             return True
-        self._write(_CLAIM, json.dumps(first).encode())  # compaction keeps only the last one
+        first = self._first_claim(own)
+        if first == own:
+            return True
+        self._write(_CLAIM, json.dumps(first).encode())  # repeat the winner, as compaction keeps only the last claim
         return False
 
     def _first_claim(self, known: _Claim) -> _Claim:
+        """Return the chord's first claim in the log, searching from where the `known` claim's writer saw none."""
         find = partial(self._store.first_after, self.prefix + _CLAIM.encode(), known.since)
         record = through_outages("read a chord", find, Retriable)
         return known if record is None else _Claim.of(record)
 
     def _write_part(self, outcome: bytes, repeated: bool) -> int:
-        """Return the offset. A repeated member writes its first part again, which names the members that it added."""
+        """Store this member's part, and return its offset.
+
+        A repeated member writes its existing part again, because that counts the members which its first run added.
+        """
         if repeated and (existing := self._read([self._name])[0]) and existing.value:
             return self._write(self._name, existing.value)
         self.store_header()
@@ -257,12 +285,13 @@ class Member:
         return _header_reader(self._store, self.prefix + _HEADER.encode()).read()
 
     def _all_parts(self, names: list[str], last_offset: float) -> dict[str, _Part] | None:
-        """Return None at the first missing or later part.
+        """Return the parts of all members, or None at the first that is missing or was written after `last_offset`.
 
-        In random order, n members read about n log n keys together, however many of them end at once.
+        `names` is in random order. Then n members read about n log n keys together, however many of them end at once.
         """
         parts: dict[str, _Part] = {}
-        unread, size = names.copy(), _FIRST_PROBE
+        unread = names.copy()
+        size = _FIRST_PROBE
         while unread:
             batch = unread[-size:]
             del unread[-size:]
@@ -273,7 +302,7 @@ class Member:
             added = [one for name in batch for one in _added_by(name, parts[name])]
             rng = random.Random(self.prefix)
             rng.shuffle(added)
-            unread += added  # next, because they were sent later
+            unread += added  # read these next: they were sent later, so they are the likeliest to be missing
             size = min(4 * size, KEYS_MAX)
         return parts
 
@@ -282,6 +311,7 @@ class Member:
         return maybe_signature({**self._body, "options": options}, app=self._backend.app)
 
     def _end_chord(self, tree: _Tree, parts: dict[str, _Part]) -> None:
+        """Send the body with the members' results. If a member or the sending has failed, fail the chord."""
         body = self._untagged_body()
         try:
             results = self._join(tree, parts, self._outcomes(parts))
@@ -309,10 +339,15 @@ class Member:
         return outcomes
 
     def _join(self, tree: _Tree, parts: dict[str, _Part], outcomes: dict[str, bytes]) -> list[Any]:
-        """Return the results in the header's order. An added member follows its caller. Raises ChordError."""
-        results, left = [], tree[::-1]
+        """Return the results in the header's order. An added member follows the one that added it.
+
+        Raises ChordError if a member has failed.
+        """
+        results = []
+        left = tree[::-1]  # a stack
         while left:
-            if isinstance(one := left.pop(), list):
+            one = left.pop()
+            if isinstance(one, list):
                 results.append(self._join(one, parts, outcomes))
                 continue
             task_id, state, result, called = self._backend.decode(outcomes[one])
@@ -336,15 +371,20 @@ class Member:
 class _Header(NamedTuple):
     tree: _Tree
     shuffled: list[str]
+    """The ids in `tree`, in a random order that is the same in every process."""
 
 
 class _HeaderReader:
-    """Lets a process's threads share lookups. One for each would flood the node, which starts calls one by one."""
+    """Reads a chord's header once for all threads of a process. A lookup for each thread would flood the node."""
 
     def __init__(self, store: Store, key: bytes) -> None:
-        self._store, self._key = store, key
+        self._store = store
+        self._key = key
         self._lock = threading.Lock()
-        self._begun = self._answered = 0
+        self._begun = 0
+        """How many lookups have begun."""
+        self._answered = 0
+        """The number of the latest lookup that was answered."""
         self._header: _Header | None = None
 
     def read(self) -> _Header | None:
@@ -355,7 +395,8 @@ class _HeaderReader:
                 self._begun += 1
                 (record,) = through_outages("read a chord", lambda: self._store.read([self._key]), Retriable)
                 if record is not None and record.value is not None:
-                    names = list(_leaves(tree := json.loads(record.value)))
+                    tree = json.loads(record.value)
+                    names = list(_leaves(tree))
                     rng = random.Random(self._key)
                     rng.shuffle(names)
                     self._header = _Header(tree, names)
@@ -367,6 +408,7 @@ _header_reader = lru_cache(maxsize=16)(_HeaderReader)
 
 
 def _added_by(name: str, part: _Part) -> list[str]:
+    """The names of the members that the member `name` has added."""
     return [f"{name}+{number}" for number in range(part.added)]
 
 

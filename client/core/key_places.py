@@ -1,7 +1,7 @@
-"""Which partitions a lookup must ask for a key, and whose answer counts.
+"""Decides which partitions a lookup by key must ask, and whose answer counts.
 
-A key is where the default partitioner puts it, unless another partitioner wrote it or partitions were added since.
-Each answer says whether its partition holds such misplaced keys.
+A key is in the partition that it hashes to, unless another partitioner wrote it or partitions were added since. Then it
+is *misplaced*. Each answer says whether its partition holds any misplaced keys.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,25 +12,26 @@ from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.records import Record
 
 PROBES_PER_SECOND = 10
-"""Limits how often lookups that find their keys ask the other partitions whether they hold keys that
-hash to another partition.
-"""
+"""Limits how many partitions a client asks each second only to learn whether they hold misplaced keys."""
 
 
 class Latest(NamedTuple):
-    """What one partition has for a key. No record, but a time, means that it was deleted there."""
+    """What one partition has for a key. If the key was deleted there, `record` is None, but `appended_ms` is set."""
 
     record: Record[Any, Any] | None
     appended_ms: int = 0
 
 
 Rows = dict[bytes, Latest]
+"""One partition's answer, by key."""
 Answers = dict[int, Rows]
+"""By partition."""
 Found = dict[bytes, Record[Any, Any] | None]
+"""The result of a lookup, by key. None for a key that is missing or deleted."""
 
 
 class KeyPlaces:
-    """What a client knows of one topic, while it has this many partitions."""
+    """What a client knows of a topic's misplaced keys. It is valid for this topic id and number of partitions."""
 
     def __init__(self, topic_id: bytes, partitions: int) -> None:
         self.topic_id = topic_id
@@ -38,9 +39,10 @@ class KeyPlaces:
         self.with_misplaced_keys: set[int] = set()
         """The partitions that hold keys which hash to another partition."""
         self._checked_at = -inf
+        """When all partitions were last asked, in seconds of the monotonic clock."""
 
     def checked(self, now: float) -> None:
-        """All partitions have been asked."""
+        """Note that all partitions were asked at `now`."""
         self._checked_at = now
 
     @property
@@ -49,11 +51,11 @@ class KeyPlaces:
         return self._checked_at > -inf
 
     def is_due(self, now: float) -> bool:
-        """Whether they should be asked again."""
+        """Whether all partitions should be asked again."""
         return now >= self._checked_at + max(1.0, self.partitions / PROBES_PER_SECOND)
 
     def keys_by_partition(self, keys: Collection[bytes], misplaced: Iterable[int]) -> dict[int, list[bytes]]:
-        """The keys that each partition may hold. Those in `misplaced` may hold all."""
+        """The keys to ask each partition for. The partitions in `misplaced` are asked for all keys."""
         own: dict[int, list[bytes]] = {}
         for key in keys:
             own.setdefault(partition_for_key(key, self.partitions), []).append(key)

@@ -1,6 +1,7 @@
-"""A restore seals MQTT's topics before it replaces them, so that no write is acknowledged and then deleted.
+"""Seals the MQTT topics that a restore is about to replace. A sealed topic refuses all writes.
 
-The seal is an entry in the partition's own log, so that each later leader knows it too.
+Otherwise a write could be acknowledged, and then be deleted with the topic. The seal is an entry in the partition's own
+log, so that each later leader knows it too. client/backup/mqtt.py drives the restore.
 """
 
 from __future__ import annotations
@@ -14,22 +15,22 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.backup_pb2 import SealLog
 from quorumlog.proto.errors import make_error
 
-_FINISH: Final = "wait for quorumlog backup restore; if it was interrupted, run it again"
+_FINISH_RESTORE_HINT: Final = "wait for quorumlog backup restore; if it was interrupted, run it again"
 
 
 def is_sealed(replica: Replica) -> bool:
-    """As of the applied entries."""
+    """Whether the replica has applied a seal."""
     return replica.partition is not None and replica.partition.is_sealed
 
 
 def being_replaced(name: str) -> pb.Error:
-    """The answer to a write after the seal."""
+    """The error for a write to the sealed topic `name`."""
     message = f"topic {name!r} is being replaced by a restore"
-    return make_error(pb.NOT_YET_AVAILABLE, message, hint=_FINISH, outcome=pb.NOT_APPENDED)
+    return make_error(pb.NOT_YET_AVAILABLE, message, hint=_FINISH_RESTORE_HINT, outcome=pb.NOT_APPENDED)
 
 
 def refuse_seal(topic: Topic, replica: Replica, request: SealLog) -> pb.Error | None:
-    """Why the leader cannot seal its log. Records that are not committed yet count too."""
+    """Return the reason why the leader cannot seal its log, or None. Uncommitted records count as records."""
     assert replica.partition is not None
     if not is_marked(topic) or topic.restoring or topic.mirrored:
         return make_error(pb.INVALID_REQUEST, f"a restore cannot replace topic {topic.name!r}", hint="delete it first")

@@ -10,11 +10,15 @@ from quorumlog.proto.findings import finding
 
 
 def loopback_findings(config: NodeConfig, resolved: Mapping[str, Sequence[str]]) -> Iterator[pb.Finding]:
-    """Warn of each name that has only loopback addresses, as Debian and Ubuntu arrange for a machine's own name."""
-    settings: dict[str, list[str]] = {}
+    """Warn of each host name in a listen address that resolves only to loopback.
+
+    Debian and Ubuntu set up a machine's own name like that. `resolved` has the IP addresses of each host name.
+    """
+    settings: dict[str, list[str]] = {}  # by host name, the settings that use it
     for name in FIELDS:
         if name.endswith("_address") and (address := getattr(config, name)):
-            settings.setdefault(split_address(address, name)[0], []).append(name)
+            host, _ = split_address(address, name)
+            settings.setdefault(host, []).append(name)
     for host, names in settings.items():
         ips = resolved.get(host, ())
         if ips and all(map(is_loopback, ips)) and "localhost" not in host.lower().split("."):

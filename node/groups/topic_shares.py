@@ -1,9 +1,10 @@
-"""Splits each topic evenly among members that subscribe to the same topics, moving as few partitions as possible.
+"""Assigns partitions to the members of a consumer group who all subscribe to the same topics.
 
-Each member gets a topic's partition count divided by the number of members. The only choice is who gets the remaining
-partitions, the *extras*: at most one of each topic per member, and about equally many in total. An extra saves a move
-if its member already has that many partitions of the topic. This is a minimum-cost flow, solved by successive shortest
-paths (Ahuja, Magnanti, Orlin, "Network Flows", chapter 9).
+Each topic is split evenly, and as few partitions as possible change their owner. Each member gets a topic's *base*: its
+partition count divided by the number of members, rounded down. The only choice is who gets the remaining partitions,
+the *extras*: at most one of each topic per member, and about equally many in total. An extra saves a move if its member
+had more than the base of that topic before. This is a minimum-cost flow, solved by successive shortest paths (Ahuja,
+Magnanti, Orlin, "Network Flows", chapter 9).
 """
 
 from __future__ import annotations
@@ -19,26 +20,29 @@ from quorumlog.node.groups.topics import TopicPartition
 def share_topics(
     members: Sequence[str], partitions: Sequence[TopicPartition], owners: Mapping[TopicPartition, str]
 ) -> dict[str, tuple[TopicPartition, ...]]:
-    """Return each member's part of the sorted `partitions`. `owners` has their previous owners, who may be others."""
-    places = {member_id: place for place, member_id in enumerate(members)}
-    topics: dict[bytes, list[tuple[TopicPartition, int | None]]] = {}
+    """Return each member's part of the sorted `partitions`. `owners` has their previous owners, who may have left."""
+    # From here on, a member is its index in `members`.
+    index_of = {member_id: index for index, member_id in enumerate(members)}
+    topics: dict[bytes, list[tuple[TopicPartition, int | None]]] = {}  # each partition with its previous owner
     for partition in partitions:
-        owner = places[owners[partition]] if owners.get(partition) in places else None
+        owner = index_of[owners[partition]] if owners.get(partition) in index_of else None
         topics.setdefault(partition.topic_id, []).append((partition, owner))
 
     extras = _Extras(len(members))
-    nodes = []
+    topic_vertices = []
     for owned in topics.values():
         base, remainder = divmod(len(owned), len(members))
-        had = Counter(owner for _, owner in owned)
-        nodes.append(extras.add_topic(remainder, {one for one in had if one is not None and had[one] > base}))
+        counts_before = Counter(owner for _, owner in owned)
+        keepers = {member for member, count in counts_before.items() if member is not None and count > base}
+        topic_vertices.append(extras.add_topic(remainder, keepers))
     extras.balance()
 
     shares: list[list[TopicPartition]] = [[] for _ in members]
-    for node, owned in zip(nodes, topics.values(), strict=True):
+    for vertex, owned in zip(topic_vertices, topics.values(), strict=True):
         base = len(owned) // len(members)
+        # How many partitions of this topic each member has yet to get: the base, and one more with an extra.
         missing = Counter(dict.fromkeys(range(len(members)), base) if base else {})
-        missing.update(sorted(extras.links[node]))
+        missing.update(sorted(extras.links[vertex]))
         moving = []
         for partition, owner in owned:
             if owner is not None and missing[owner]:
@@ -52,25 +56,28 @@ def share_topics(
 
 
 class _Extras:
-    """A graph whose first nodes are the members, and whose other nodes are topics. Each link is an extra.
+    """Who has which extras, as a graph. Its vertices are numbers: first the members, and then the topics.
 
-    A step from a member to a topic gives an extra up, and a step from a topic to a member takes it. The cost of a path
-    is the number of partitions that it makes move.
+    A link between a member and a topic means that the member has an extra of that topic. A path alternates between
+    members and topics: a step from a member to a topic gives an extra up, and a step from a topic to a member takes it.
+    So a path passes one extra from its first member to its last. Its cost is the number of additional moves.
     """
 
     def __init__(self, member_count: int) -> None:
         self._members = range(member_count)
         self.links: list[set[int]] = [set() for _ in self._members]
+        """By vertex: a member's topics, or a topic's members."""
         self._keepers: dict[int, set[int]] = {}
         """For each topic, the members for which an extra saves a move."""
 
     def add_topic(self, extras: int, keepers: set[int]) -> int:
-        """Give a topic's extras to those for which they cost least, and return its node."""
+        """Add a topic, and return its vertex. Its extras go to `keepers` first, and then to those with the fewest."""
         topic = len(self.links)
         links = self.links
         self._keepers[topic] = keepers
         candidates = keepers if len(keepers) >= extras else self._members
-        links.append(set(nsmallest(extras, candidates, key=lambda one: (one not in keepers, len(links[one]), one))))
+        chosen = nsmallest(extras, candidates, key=lambda member: (member not in keepers, len(links[member]), member))
+        links.append(set(chosen))
         for member in links[topic]:
             links[member].add(topic)
         return topic
@@ -78,32 +85,36 @@ class _Extras:
     def balance(self) -> None:
         """Pass extras on until the members' totals are within one of each other."""
         fewest, remainder = divmod(sum(len(self.links[member]) for member in self._members), len(self._members))
-        for level in (fewest + 1, fewest) if remainder else (fewest,):
+        # First nobody keeps more than the average rounded up, and then nobody has less than the average rounded down.
+        for target in (fewest + 1, fewest) if remainder else (fewest,):
             while True:
-                givers = [member for member in self._members if len(self.links[member]) > level]
-                takers = [member for member in self._members if len(self.links[member]) < level]
+                givers = [member for member in self._members if len(self.links[member]) > target]
+                takers = [member for member in self._members if len(self.links[member]) < target]
                 if not givers or not takers:
                     break
-                self._pass_on(givers, takers, level)
+                self._pass_on(givers, takers, target)
 
-    def _steps(self, node: int) -> Iterator[tuple[int, int]]:
-        """Yield the nodes that can follow `node` on a path, each with the cost of that step."""
-        if node in self._members:
-            return ((topic, node in self._keepers[topic]) for topic in sorted(self.links[node]))
-        holders = self.links[node]
-        keepers = self._keepers[node]
-        return ((member, -(member in keepers)) for member in self._members if member not in holders)
+    def _steps(self, vertex: int) -> Iterator[tuple[int, int]]:
+        """Yield the possible next steps from `vertex`, each as the vertex that it leads to and its cost.
+
+        It costs 1 if a keeper gives an extra up, -1 if a keeper takes one, and otherwise 0.
+        """
+        if vertex in self._members:
+            return ((topic, 1 if vertex in self._keepers[topic] else 0) for topic in sorted(self.links[vertex]))
+        holders = self.links[vertex]
+        keepers = self._keepers[vertex]
+        return ((member, -1 if member in keepers else 0) for member in self._members if member not in holders)
 
     def _costs(self, givers: list[int]) -> dict[int, int]:
-        """Return the cost of the cheapest path from any of `givers` to each node (Bellman-Ford)."""
+        """Return the cost of the cheapest path from any of `givers` to each vertex (Bellman-Ford)."""
         costs = dict.fromkeys(givers, 0)
         queue = deque(givers)
         queued = set(givers)
         while queue:
-            node = queue.popleft()
-            queued.remove(node)
-            so_far = costs[node]
-            for following, cost in self._steps(node):
+            vertex = queue.popleft()
+            queued.remove(vertex)
+            so_far = costs[vertex]
+            for following, cost in self._steps(vertex):
                 if following not in costs or so_far + cost < costs[following]:
                     costs[following] = so_far + cost
                     if following not in queued:
@@ -111,43 +122,49 @@ class _Extras:
                         queued.add(following)
         return costs
 
-    def _pass_on(self, givers: list[int], takers: list[int], level: int) -> None:
-        """Pass extras along as many cheapest paths as one depth-first search finds, which is at least one."""
+    def _pass_on(self, givers: list[int], takers: list[int], target: int) -> None:
+        """Pass extras from members with more than `target` to members with fewer, along cheapest paths.
+
+        It uses as many paths as one depth-first search finds, which is at least one.
+        """
         costs = self._costs(givers)
         least = min(costs[taker] for taker in takers)
         ends = {taker for taker in takers if costs[taker] == least}
-        untried = {node: self._steps(node) for node in costs}
+        untried = {vertex: self._steps(vertex) for vertex in costs}
         for giver in givers:
             path = [giver] if costs[giver] == 0 else []
-            while path and ends and len(self.links[giver]) > level:
-                node = path[-1]
-                if node in ends:
+            while path and ends and len(self.links[giver]) > target:
+                vertex = path[-1]
+                if vertex in ends:
                     self._flip(path)
-                    if len(self.links[node]) == level:
-                        ends.remove(node)
+                    if len(self.links[vertex]) == target:
+                        ends.remove(vertex)
                     path = [giver]
                     continue
-                cheapest = (one for one, cost in untried[node] if costs.get(one) == costs[node] + cost)
-                following = self._end_after(node, ends, least - costs[node])
+                cheapest = (one for one, cost in untried[vertex] if costs.get(one) == costs[vertex] + cost)
+                following = self._end_after(vertex, ends, least - costs[vertex])
                 if following is None:
-                    following = next((one for one in cheapest if one not in path and self._leads(node, one)), None)
+                    following = next(
+                        (one for one in cheapest if one not in path and self._is_step_possible(vertex, one)), None
+                    )
                 if following is None:
                     path.pop()
                 else:
                     path.append(following)
 
-    def _end_after(self, node: int, ends: set[int], cost: int) -> int | None:
+    def _end_after(self, vertex: int, ends: set[int], cost: int) -> int | None:
         """Return one of `ends` that is one step of this cost away. Trying those first keeps the paths short."""
-        if node in self._members:
+        if vertex in self._members:
             return None
-        keepers = self._keepers[node]
-        return min((end for end in ends - self.links[node] if -(end in keepers) == cost), default=None)
+        keepers = self._keepers[vertex]
+        return min((end for end in ends - self.links[vertex] if (-1 if end in keepers else 0) == cost), default=None)
 
-    def _leads(self, node: int, following: int) -> bool:
+    def _is_step_possible(self, vertex: int, following: int) -> bool:
         """Whether a step is still possible after the paths that were flipped since it was listed."""
-        return (following in self.links[node]) == (node in self._members)
+        return (following in self.links[vertex]) == (vertex in self._members)
 
     def _flip(self, path: list[int]) -> None:
+        """Pass an extra along a path: remove the links that it gives up, and add those that it takes."""
         for one, other in pairwise(path):
             self.links[one] ^= {other}
             self.links[other] ^= {one}

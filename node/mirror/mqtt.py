@@ -1,4 +1,4 @@
-"""What MQTT takes from a mirror's last report once its topics are promoted."""
+"""Lets MQTT resume on a standby cluster whose mirrored topics were promoted, from the mirror's last report."""
 
 from __future__ import annotations
 
@@ -10,14 +10,20 @@ from quorumlog.proto.names import MQTT_MARK, MQTT_RETAINED
 
 
 def has_lost_its_mark(topic: Topic) -> bool:
-    """Whether a promoted topic served MQTT at its source. A mirror of release 0.6 does not copy that config."""
+    """Whether a promoted topic lacks the config that marks it as MQTT's, although its source had that config.
+
+    A mirror of release 0.6 does not copy it.
+    """
     if topic.mirror is None or topic.mirrored or is_marked(topic):
         return False
     return MQTT_MARK in topic.mirror.report.configs_not_copied
 
 
 def retained_offset(catalogue: CatalogueState, messages: Topic) -> int:
-    """The offset in a promoted `mqtt` below which `mqtt.retained` has all retained messages; 0 if that is unknown."""
+    """The offset in a promoted `mqtt` below which all retained messages are in `mqtt.retained`; 0 if that is unknown.
+
+    `messages` is the topic `mqtt`. client/mirror/mqtt.py explains the checkpoint.
+    """
     retained = catalogue.topic(MQTT_RETAINED)
     if messages.mirror is None or retained is None or retained.mirror is None:
         return 0

@@ -1,4 +1,7 @@
-"""Keeps the record of client certificates current, from new connections and from those that stay open."""
+"""Notes which client certificates are in use on this node, so that it can warn before one expires.
+
+A certificate is noted when its connection opens, and again each hour while that stays open.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +16,11 @@ from quorumlog.node.tls.in_use import CertificatesInUse, ClientCertificate, Pool
 
 SWEEP_SECONDS: Final = 3600.0
 CONNECTIONS_PER_ITERATION: Final = 500
-"""A sweep lets the event loop run after so many."""
+"""A sweep yields to the event loop after this many connections."""
 
 
 class ClientCertificateWatch:
-    """Feeds `record`."""
+    """Keeps `record` current. A connection is represented by its `MemoryAccount`, as every listener has one for it."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock

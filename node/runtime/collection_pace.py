@@ -1,16 +1,24 @@
-"""Paces the copying that frees disk space, so that it goes as fast as the disk allows without delaying writes."""
+"""Paces the storage's garbage collection, so that it frees space as fast as the disk allows without delaying writes.
+
+The collection copies live data out of old files, in *steps*. After a paced step it rests, for a time that follows from
+its share. The share is adapted once in each *window* of time, by how long the syncs of writes took.
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 _WINDOW_SECONDS: Final = 1.0
+# The limits of the collection's share of the time, while there are writes.
 _SHARE_MIN: Final = 1 / 16
 _SHARE_MAX: Final = 1 / 3
 _GROWTH: Final = 1.5
+"""The share is multiplied by this after a window in which syncs were not slow."""
+# Syncs are slow if their mean time exceeds the usual one by this factor, plus this margin.
 _SLOW_FACTOR: Final = 1.5
 _SLOW_MARGIN_SECONDS: Final = 0.001
 _USUAL_WEIGHT: Final = 1 / 8
+"""The weight of the latest window in the moving average of the usual sync time."""
 _REST_SECONDS_MAX: Final = 5.0
 
 
@@ -51,21 +59,21 @@ class CollectionPace:
         if not self._syncs:
             self.share = 1.0 if self._has_copied else _SHARE_MIN
         elif self._has_copied:
-            self._adapt(self._sync_seconds / self._syncs)
+            self._adapt_share(self._sync_seconds / self._syncs)
         else:
-            self._learn(self._sync_seconds / self._syncs)
+            self._learn_usual_time(self._sync_seconds / self._syncs)
         self._window_began = now
         self._syncs = 0
         self._sync_seconds = 0.0
         self._has_copied = False
 
-    def _adapt(self, mean_seconds: float) -> None:
+    def _adapt_share(self, mean_seconds: float) -> None:
         usual = self._usual_seconds
         is_slow = usual is not None and mean_seconds > _SLOW_FACTOR * usual + _SLOW_MARGIN_SECONDS
         wanted = self.share / 2 if is_slow else self.share * _GROWTH
         self.share = max(_SHARE_MIN, min(_SHARE_MAX, wanted))
 
-    def _learn(self, mean_seconds: float) -> None:
+    def _learn_usual_time(self, mean_seconds: float) -> None:
         usual = mean_seconds if self._usual_seconds is None else self._usual_seconds
         self._usual_seconds = usual + _USUAL_WEIGHT * (mean_seconds - usual)
         self.share = min(self.share, _SHARE_MAX)

@@ -1,4 +1,8 @@
-"""Keeps the names `device:NAME` for the certificates of `mqtt_client_ca`."""
+"""Checks logins with a name of the form `device:NAME`.
+
+A client with a certificate from `mqtt_client_ca` is a *device*, and gets that name. A certificate from another CA must
+not be able to claim it.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +15,15 @@ from quorumlog.proto.errors import make_error
 
 
 def is_device_name(name: str, policy: Policy, *, has_device_ca: bool) -> bool:
-    """Whether only a device can have this name. A cluster without devices may have given it to other certificates.
+    """Whether this name is reserved for devices. In a cluster without devices, other certificates may have it.
 
-    `has_device_ca` is about this node. The ACL shows that others have one.
+    The cluster has devices if this node has `mqtt_client_ca` (`has_device_ca`), or if an ACL names ANY_DEVICE.
     """
     return name.startswith(DEVICE_PREFIX) and (has_device_ca or policy.mentions(ANY_DEVICE))
 
 
 def refuse_login(principal: str, security: SecurityState, *, has_device_ca: bool) -> pb.Error | None:
-    """Why a name that begins with DEVICE_PREFIX is no login."""
+    """Return the reason why a principal whose name begins with DEVICE_PREFIX may not log in, or None if it may."""
     if not isinstance(principal, DevicePrincipal):
         if not is_device_name(principal, security.policy, has_device_ca=has_device_ca):
             return None

@@ -23,7 +23,7 @@ class Rights(NamedTuple):
     denied: tuple[bytes, ...] = ()
 
     def allow(self, name: bytes) -> bool:
-        """Whether a topic is permitted, or a filter that may still match some denied topics."""
+        """Whether a client may use this topic or filter. An allowed filter may still match some denied topics."""
         return self is ALL or (_any_covers(self.allowed, name) and not _any_covers(self.denied, name))
 
     def allow_whole(self, name: bytes) -> bool:
@@ -40,8 +40,10 @@ def _any_covers(filters: tuple[bytes, ...], name: bytes) -> bool:
 
 
 def mqtt_acls(policy: Policy, principal: str, operation: str, client_id: str = "") -> list[tuple[Acl, bytes]]:
-    """The ACLs that apply, each with its filter for this client. A variable allows nothing if its value is no single
-    level, because that could reach into the topics of others.
+    """Return the MQTT ACLs that apply, each with its filter, in which `{user}` and `{client}` are filled in.
+
+    An allowing ACL is left out if the value for one of its variables is not one plain topic level. A client id such
+    as `#` would otherwise reach the topics of others.
     """
     user = principal.removeprefix(DEVICE_PREFIX) if isinstance(principal, DevicePrincipal) else principal
     values = {USER_VARIABLE: user, CLIENT_VARIABLE: client_id}
@@ -60,7 +62,10 @@ def _is_level(value: str) -> bool:
 
 
 def rights_of(policy: Policy, principal: str, operation: str, log: str, client_id: str = "") -> Rights:
-    """An ACL on the topic `log`, which holds all messages, counts for all MQTT topics."""
+    """Return a client's rights for an operation.
+
+    `log` is the name of the quorumlog topic that stores all MQTT messages. An ACL on it counts for all MQTT topics.
+    """
     acls = mqtt_acls(policy, principal, operation, client_id)
     if policy.allows(principal, operation, "topic", log):
         allowed: tuple[bytes, ...] = (_EVERYTHING,)
@@ -69,4 +74,4 @@ def rights_of(policy: Policy, principal: str, operation: str, log: str, client_i
     else:
         allowed = tuple([name for acl, name in acls if not acl.deny])
     rights = Rights(allowed, tuple([name for acl, name in acls if acl.deny]))
-    return ALL if rights == ALL else rights
+    return ALL if rights == ALL else rights  # `Rights.allow` recognizes ALL by identity, as a fast path

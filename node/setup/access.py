@@ -1,4 +1,4 @@
-"""Reaches the cluster of a set-up folder, as its administrator."""
+"""Lets `quorumlog setup` call the running cluster as its administrator, with the credentials in the set-up folder."""
 
 from __future__ import annotations
 
@@ -27,22 +27,28 @@ _T = TypeVar("_T")
 
 
 class AdminAccess:
-    """Makes blocking calls. They share one event loop, because grpcio may still wake a loop after its last call."""
+    """Makes blocking calls to the cluster.
+
+    All calls share one event loop, because grpcio may still wake a loop after its last call.
+    """
 
     def __init__(self, folder: Folder, plan: Plan) -> None:
         self._folder = folder
         self._plan = plan
         self._runner = asyncio.Runner()
         self.uses_first_password = plan.passwords and not plan.cluster_id
-        """Whether the user `admin` may not exist yet, so that the nodes know only the password from their bundles."""
+        """Whether to log in with `Folder.first_password`, because the user `admin` may not exist yet."""
         self.bootstrap: list[str] = []
-        """Where `call` begins. `examine` sets it to the members that have answered."""
+        """The addresses that `call` connects to. `examine` sets them to the members that have answered."""
 
     def close(self) -> None:
         self._runner.close()
 
     def _login(self) -> Credentials | None:
-        """None leaves only the certificate. If that is not enough, the refusal asks for the missing password."""
+        """Return the administrator's name and password, or None to log in with the certificate alone.
+
+        If the password's file is missing, the cluster's refusal leads to a message that asks for it.
+        """
         folder = self._folder
         if not (self._plan.passwords and folder.password.exists()):
             return None
@@ -104,7 +110,7 @@ class AdminAccess:
         return f"if its clients log in with passwords, {fix}, and pass --passwords to `setup create`"
 
     def correct_plan(self, found: Examination) -> Corrections | None:
-        """Correct the plan by the members' answers, and say how. None if no member has answered."""
+        """Correct the plan to match the members' answers, and print each change. None if no member has answered."""
         cluster = membership_in(found.answers)
         if cluster is None:
             return None
@@ -114,13 +120,14 @@ class AdminAccess:
             say(note, error=note.startswith("warning"))
         for host in (*corrections.dropped, *corrections.misnumbered):
             self._folder.bundle(host).unlink(missing_ok=True)
-        # With its password, the folder may be that of an interrupted `finish`, which has yet to turn permissions on.
+        # A folder that has the password may come from an interrupted `finish`, which has yet to turn permissions on.
+        # `finish` skips that step once `cluster_id` is set, so set it here only in other folders.
         if not self._folder.password.exists():
             self._plan.cluster_id = cluster.cluster_id
         return corrections
 
     async def _read_certificates(self, cluster: Membership) -> None:
-        """Fill `certified_names`. The cluster's metadata has only one name of each host."""
+        """Fill `cluster.certified_names` from each member's certificate. The metadata has only one name per host."""
         tls = self._folder.admin_tls
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(tls / AUTHORITIES_NAME)

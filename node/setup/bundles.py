@@ -1,4 +1,8 @@
-"""Writes a host's bundle: the installer, a manifest with the host's settings and keys, and software if it needs any."""
+"""Writes a host's *bundle*: one executable zip file that the operator copies to the host and runs there.
+
+It holds the installer (host/), a manifest with the host's settings and keys, and software if the host needs any.
+host/bundle.py reads it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 
 
 class BundleWriter:
-    """Issues certificates that last for `lifetime`."""
+    """Writes the bundles of a plan, each with new certificates that last for `lifetime`."""
 
     def __init__(self, folder: Folder, plan: Plan, authority: Authority, lifetime: timedelta) -> None:
         self._folder = folder
@@ -29,38 +33,42 @@ class BundleWriter:
         self._lifetime = lifetime
 
     def write(self, host: Host, software: Mapping[str, bytes]) -> None:
-        """`software` has the content of wheels and units, by file name."""
+        """Write the bundle of a host. `software` has the content of wheels and systemd units, by file name."""
         plan = self._plan
         needs_first_password = plan.passwords and not plan.joined
         manifest = {
             "host": host.name,
-            "number": plan.bundle_number,
+            "number": plan.bundle_number,  # lets a host refuse an older bundle
             "authority_key": b64encode(self._authority.public_key).decode(),
-            "nodes": [self._node(host, node_id) for node_id in host.node_ids],
+            "nodes": [self._node_entry(host, node_id) for node_id in host.node_ids],
             "slots": len(host.nodes),
             "members": [node_id for one in plan.hosts for node_id in one.node_ids if node_id in plan.joined],
             "first_password": self._folder.first_password() if needs_first_password else None,
             "device_ca": plan.mqtt_client_ca,
             "backup_host": plan.backup_host,
-            "backup": self._backup() if host.name == plan.backup_host else None,
+            "backup": self._backup_entry() if host.name == plan.backup_host else None,
+            # Commands that the installer names in its messages.
             "create": self._folder.command("create"),
             "next": self._folder.command("finish"),
         }
         files = {f"{SOFTWARE}/{name}": content for name, content in software.items()}
         write(self._folder.bundle(host), program(files | {MANIFEST: json.dumps(manifest).encode()}), 0o600)
 
-    def _node(self, host: Host, node_id: int) -> object:
+    def _node_entry(self, host: Host, node_id: int) -> object:
+        """Issue a node's certificate, and return the node's entry in the manifest."""
         tls = self._folder.pki / f"node-{node_id}"
         self._authority.issue_to_node(tls, node_id, list(map(check_host, host.names)), self._lifetime)
-        return {"slot": host.nodes.index(node_id), "settings": self._plan.settings(host, node_id), "tls": _read(tls)}
+        settings = self._plan.settings(host, node_id)
+        return {"slot": host.nodes.index(node_id), "settings": settings, "tls": _tls_files(tls)}
 
-    def _backup(self) -> object:
+    def _backup_entry(self) -> object:
+        """Issue the backup timer's certificate, and return the timer's entry in the manifest."""
         folder = self._folder
         self._authority.issue_to_client(folder.backup_tls, BACKUP_USER, self._lifetime)
         return {
             "location": self._plan.backup,
             "bootstrap": ",".join(self._plan.addresses("client").values()),
-            "tls": _read(folder.backup_tls),
+            "tls": _tls_files(folder.backup_tls),
             "password": read_password(folder.backup_password) if self._plan.passwords else None,
         }
 
@@ -68,8 +76,8 @@ class BundleWriter:
 def software_in(bundle: Path, running: Collection[str]) -> dict[str, bytes]:
     """The software of an earlier bundle, by file name, so that the next one can still set up a reinstalled host.
 
-    It is left out unless it is one of the `running` versions of quorumlog, if those are known: an upgraded cluster
-    may refuse an older release.
+    `running` are the versions of quorumlog that the nodes run, if known. Software of another version is left out,
+    because an upgraded cluster may refuse an older release.
     """
     try:
         with zipfile.ZipFile(bundle) as archive:
@@ -82,5 +90,5 @@ def software_in(bundle: Path, running: Collection[str]) -> dict[str, bytes]:
         return {}
 
 
-def _read(tls: Path) -> dict[str, str]:
+def _tls_files(tls: Path) -> dict[str, str]:
     return {name: (tls / name).read_text() for name in (AUTHORITIES_NAME, KEY_NAME, CERTIFICATE_NAME)}

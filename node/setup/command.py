@@ -1,4 +1,4 @@
-"""`quorumlog setup`."""
+"""The command line of `quorumlog setup`: its arguments and their checks. create.py and finish.py do the work."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from quorumlog.proto.text import TextInvalid
 
 TIMEOUT_SECONDS: Final = 300.0
 _HIDDEN_FROM_BACKUPS: Final = ("/home", "/root", "/run", "/tmp", "/var/tmp", "/var/lib/quorumlog")
-"""The backup's unit hides these folders, or they belong to the node."""
+"""The backup's systemd unit cannot see these folders, or they belong to the node."""
 
 
 def setup(parser: argparse.ArgumentParser) -> None:
@@ -32,22 +32,24 @@ def setup(parser: argparse.ArgumentParser) -> None:
     Run `create`, copy each bundle to its host and run it there as root, then run `finish`. The same steps add or
     replace a host. `create` without hosts renews all certificates, also those of programs.
     """
-    verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    create = verbs.add_parser("create", help="write a bundle for each host, with new certificates")
-    finish = verbs.add_parser("finish", help="initialize the cluster, add and remove nodes, and wait until it is ready")
-    for verb in create, finish:
-        verb.add_argument("folder", type=path_argument, metavar="FOLDER", help="the cluster's private folder")
+    subcommands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    create = subcommands.add_parser("create", help="write a bundle for each host, with new certificates")
+    finish = subcommands.add_parser(
+        "finish", help="initialize the cluster, add and remove nodes, and wait until it is ready"
+    )
+    for subcommand in create, finish:
+        subcommand.add_argument("folder", type=path_argument, metavar="FOLDER", help="the cluster's private folder")
     create.add_argument(
         "hosts",
         nargs="*",
-        type=_host,
+        type=_parse_host,
         metavar="HOST[,NAME...][@RACK]",
         help="a new host's address or DNS name, further names for its certificate, and its rack or zone",
     )
-    about = "how many nodes each of these hosts runs (default 1)"
-    create.add_argument("--nodes", type=_count, metavar="COUNT", help=about)
-    about = "a host that `finish` drains and removes; repeatable"
-    create.add_argument("--remove", type=_name, action="append", default=[], metavar="HOST", help=about)
+    help_text = "how many nodes each of these hosts runs (default 1)"
+    create.add_argument("--nodes", type=_parse_node_count, metavar="COUNT", help=help_text)
+    help_text = "a host that `finish` drains and removes; repeatable"
+    create.add_argument("--remove", type=_parse_host_name, action="append", default=[], metavar="HOST", help=help_text)
     create.add_argument(
         "--from",
         dest="sources",
@@ -57,28 +59,31 @@ def setup(parser: argparse.ArgumentParser) -> None:
         help="what new hosts install: a clone, a wheel, or a folder of wheels; repeatable. With the wheels of all "
         "dependencies, hosts need no index (default: what this command was installed from)",
     )
-    about = "let clients log in with a password alone, in place of a certificate"
-    create.add_argument("--passwords", action="store_true", help=about)
-    about = "whether MQTT clients need a certificate; with optional, others log in with a password"
-    create.add_argument("--mqtt-client-certificates", choices=("required", "optional", "none"), help=about)
-    about = "a PEM file with a device maker's CAs, whose certificates are then valid on the MQTT port only"
-    create.add_argument("--mqtt-client-ca", type=path_argument, metavar="FILE", help=about)
-    about = "install a timer for daily backups to this folder of a host, or to s3://BUCKET/PREFIX"
-    create.add_argument("--backup", type=_backup_location, metavar="FOLDER_OR_URL", help=about)
-    about = "the host that gets the timer (default: the first)"
-    create.add_argument("--backup-host", type=_name, metavar="HOST", help=about)
-    about = "validity of the certificates in days (default 365)"
-    create.add_argument("--days", type=days_argument, default=365, help=about)
-    about = "how long to wait for the nodes, or for a drain (default 5m)"
-    finish.add_argument("--timeout", type=duration, default=TIMEOUT_SECONDS, metavar="DURATION", help=about)
-    create.set_defaults(run=_reporting(_create))
-    finish.set_defaults(run=_reporting(_finish))
+    help_text = "let clients log in with a password alone, in place of a certificate"
+    create.add_argument("--passwords", action="store_true", help=help_text)
+    help_text = "whether MQTT clients need a certificate; with optional, others log in with a password"
+    create.add_argument("--mqtt-client-certificates", choices=("required", "optional", "none"), help=help_text)
+    help_text = "a PEM file with a device maker's CAs, whose certificates are then valid on the MQTT port only"
+    create.add_argument("--mqtt-client-ca", type=path_argument, metavar="FILE", help=help_text)
+    help_text = "install a timer for daily backups to this folder of a host, or to s3://BUCKET/PREFIX"
+    create.add_argument("--backup", type=_parse_backup_location, metavar="FOLDER_OR_URL", help=help_text)
+    help_text = "the host that gets the timer (default: the first)"
+    create.add_argument("--backup-host", type=_parse_host_name, metavar="HOST", help=help_text)
+    help_text = "validity of the certificates in days (default 365)"
+    create.add_argument("--days", type=days_argument, default=365, help=help_text)
+    help_text = "how long to wait for the nodes, or for a drain (default 5m)"
+    finish.add_argument("--timeout", type=duration, default=TIMEOUT_SECONDS, metavar="DURATION", help=help_text)
+    create.set_defaults(run=_as_command(_create))
+    finish.set_defaults(run=_as_command(_finish))
 
 
-def _reporting(step: Callable[[Folder, Plan, argparse.Namespace], None]) -> Callable[[argparse.Namespace], int]:
+def _as_command(step: Callable[[Folder, Plan, argparse.Namespace], None]) -> Callable[[argparse.Namespace], int]:
+    """Wrap a step, so that it gets the folder and its plan, and an error becomes a message and exit code 1."""
+
     def run(arguments: argparse.Namespace) -> int:
         try:
-            step(folder := Folder(arguments.folder), folder.load(), arguments)
+            folder = Folder(arguments.folder)
+            step(folder, folder.load(), arguments)
         except (SetupFailed, NodeError, TextInvalid, OSError) as error:
             say(f"quorumlog setup: {error}", error=True)
             return 1
@@ -113,7 +118,7 @@ def _finish(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
     finish(folder, plan, arguments.timeout)
 
 
-def _backup_location(text: str) -> str:
+def _parse_backup_location(text: str) -> str:
     # It goes into files of systemd, which give a meaning to spaces, quotes, backslashes, % and $.
     if not re.fullmatch(r"(s3://|/)[A-Za-z0-9_][A-Za-z0-9_./+=@-]*", text) or ".." in text.split("/"):
         raise argparse.ArgumentTypeError(
@@ -127,17 +132,19 @@ def _backup_location(text: str) -> str:
     return text.rstrip("/")
 
 
-def _host(text: str) -> Host:
+def _parse_host(text: str) -> Host:
+    """Parse HOST[,NAME...][@RACK]."""
     names, at, rack = text.strip().partition("@")
     if at and not re.fullmatch(r"[\w.-]{1,64}", rack):
         raise argparse.ArgumentTypeError(f"{text!r} has no rack after its @: write it as in 10.0.0.1@zone-a")
     if at and (rack.count(".") > 1 or names in ("root", "admin", "debian", "ubuntu")):
         raise argparse.ArgumentTypeError(f"{text!r} looks like USER@HOST: leave the user out; a rack follows the @")
-    name, *aliases = map(_name, names.strip(",").split(","))
+    name, *aliases = map(_parse_host_name, names.strip(",").split(","))
     return Host(name, aliases, rack)
 
 
-def _name(text: str) -> str:
+def _parse_host_name(text: str) -> str:
+    """Check a host's name or IP address, and return its normal form."""
     name = text.strip().lower().removesuffix(".")
     try:
         check_host(name)
@@ -146,12 +153,12 @@ def _name(text: str) -> str:
     try:
         return str(ip_address(name.strip("[]")))
     except ValueError:
-        if problem := address_problem(f"{name}:1"):
+        if problem := address_problem(f"{name}:1"):  # the check needs a port, and any will do
             raise argparse.ArgumentTypeError(problem) from None
         return name
 
 
-def _count(text: str) -> int:
+def _parse_node_count(text: str) -> int:
     if not (text.isdecimal() and len(text) < 9 and 1 <= int(text) <= NODES_PER_HOST_MAX):
         raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {NODES_PER_HOST_MAX}")
     return int(text)

@@ -1,4 +1,8 @@
-"""`quorumlog setup create`: checks the plan against the cluster, changes it, and writes the bundles."""
+"""`quorumlog setup create`: updates the plan (plan.py) from the running cluster and the arguments, and writes bundles.
+
+A bundle is the installer for one host (bundles.py). Without arguments that change anything, the run is a *renewal*: it
+only issues new certificates.
+"""
 
 from __future__ import annotations
 
@@ -53,18 +57,20 @@ class CreateOptions:
 
 
 def create(folder: Folder, plan: Plan, options: CreateOptions) -> None:
-    """A new folder is written only once all arguments have passed their checks."""
+    """Run the command. A new folder is written only once all arguments have passed their checks."""
     _Creation(folder, plan, options).run()
 
 
 class _Creation:
+    """One run of `setup create`."""
+
     def __init__(self, folder: Folder, plan: Plan, options: CreateOptions) -> None:
         self._folder = folder
         self._plan = plan
         self._options = options
         self._now = wall_time(SystemClock())
         self._is_rebuild = not plan.hosts
-        """Whether the folder has no plan, so that a running cluster is all that is known."""
+        """Whether the folder lists no hosts: it is new, or its plan must be rebuilt from the running cluster."""
         self._running_versions: set[str] = set()
         """The releases of the nodes that have answered."""
 
@@ -80,11 +86,11 @@ class _Creation:
         dropped = self._consult_cluster() if folder.has_authority else []
         self._change_hosts(dropped)
         self._choose_backup_host()
-        needing = [host for host in plan.staying if self._needs_software(host)]
-        files = _software(options.sources or [_installed_from()]) if needing else {}
+        needing_software = [host for host in plan.staying if self._needs_software(host)]
+        new_software = _gather_software(options.sources or [_installed_from()]) if needing_software else {}
 
         authority = self._open_authority()
-        # By time, so that hosts accept the bundles of a rebuilt folder. It also rises if the clock was set back.
+        # Hosts refuse a lower number. The time keeps it rising in a rebuilt folder, and + 1 if the clock was set back.
         plan.bundle_number = max(plan.bundle_number + 1, int(self._now.timestamp() * 1000))
         folder.save(plan)
         folder.create_passwords(plan)
@@ -93,10 +99,14 @@ class _Creation:
                 folder.bundle(host).unlink(missing_ok=True)
         writer = BundleWriter(folder, plan, authority, options.lifetime)
         for host in plan.staying:
-            writer.write(host, files if host in needing else software_in(folder.bundle(host), self._running_versions))
-            nodes = f"node{'s' * (len(host.node_ids) > 1)} {', '.join(map(str, host.node_ids))}"
-            say(f"{folder.bundle(host)}  for {nodes}{', and the backup timer' * (host.name == plan.backup_host)}")
-        self._attend_to_clients(authority)
+            if host in needing_software:
+                writer.write(host, new_software)
+            else:
+                writer.write(host, software_in(folder.bundle(host), self._running_versions))
+            noun = "nodes" if len(host.node_ids) > 1 else "node"
+            timer = ", and the backup timer" if host.name == plan.backup_host else ""
+            say(f"{folder.bundle(host)}  for {noun} {', '.join(map(str, host.node_ids))}{timer}")
+        self._renew_or_warn_of_clients(authority)
         self._say_what_is_next()
 
     def _check_options(self) -> None:
@@ -118,13 +128,13 @@ class _Creation:
         if (path := self._options.mqtt_client_ca) is not None:
             own = self._folder.authority / AUTHORITIES_NAME
             certificates = read_device_ca(path, own.read_bytes() if own.exists() else b"").certificates
-            # Not the file itself, which may also hold a key.
+            # Store only the certificates, because the file may also hold a private key.
             plan.mqtt_client_ca = "".join(map(ssl.DER_cert_to_PEM_cert, sorted(certificates)))
         if plan.mqtt_client_ca and plan.mqtt_client_certificates == "none":
             raise SetupFailed("devices of --mqtt-client-ca need --mqtt-client-certificates optional or required")
 
     def _open_authority(self) -> Authority:
-        """Return the authority, having issued the administrator's certificate: the old one may be lost or expired."""
+        """Open or create the CA, and issue the administrator a new certificate: the old one may be lost or expired."""
         folder = self._folder
         folder.make_private()
         authority = Authority(folder.authority, self._now, self._options.lifetime)
@@ -144,7 +154,7 @@ class _Creation:
             except SetupFailed as error:
                 if not self._options.is_renewal:
                     raise
-                # A renewal gives out no id, and must not wait: certificates may be about to end.
+                # A renewal assigns no node id, so it is safe unchecked. And it is urgent if certificates soon expire.
                 say(f"warning: the folder was not checked, because {error}", error=True)
                 return []
             corrections = access.correct_plan(found)
@@ -193,12 +203,15 @@ class _Creation:
         plan.backup_host = host.name
 
     def _needs_software(self, host: Host) -> bool:
-        """Whether to build or copy it anew. A member has its release, and building one needs a package index."""
+        """Whether a host's bundle gets newly built software.
+
+        A member's usually does not: it has a release already, and a build needs a package index.
+        """
         is_named = not self._is_rebuild and any(given.name in host.names for given in self._options.hosts)
         return bool(self._options.sources) or is_named or set(host.node_ids).isdisjoint(self._plan.joined)
 
-    def _attend_to_clients(self, authority: Authority) -> None:
-        """Renew the programs' certificates in a renewal. Otherwise name those that need one."""
+    def _renew_or_warn_of_clients(self, authority: Authority) -> None:
+        """In a renewal, renew the certificates of client programs. Otherwise warn of those that expire soon."""
         folder = self._folder
         own = folder.admin_tls, folder.backup_tls
         programs = [one for one in issued_in(folder.pki, authority, "client-*") if one.folder not in own]
@@ -226,7 +239,8 @@ class _Creation:
         say(f"  sudo python3 {shlex.quote(folder.bundle(first).name)}\nThen, here:\n  {folder.command('finish')}")
 
 
-def _software(sources: Sequence[Path]) -> dict[str, bytes]:
+def _gather_software(sources: Sequence[Path]) -> dict[str, bytes]:
+    """Build or copy the wheels and systemd units, and return their content by file name."""
     software.check_sources(sources)
     with tempfile.TemporaryDirectory() as folder:
         software.gather(sources, Path(folder), Path(sys.executable))
@@ -237,8 +251,10 @@ def _software(sources: Sequence[Path]) -> dict[str, bytes]:
 
 
 def _installed_from() -> Path:
-    """The clone or wheel that pip has recorded."""
-    url = urlsplit(json.loads(distribution("quorumlog").read_text("direct_url.json") or "{}").get("url", ""))
-    if url.scheme != "file" or not (path := Path(unquote(url.path))).exists():
+    """The clone or wheel from which this quorumlog was installed, as pip has recorded it."""
+    origin = json.loads(distribution("quorumlog").read_text("direct_url.json") or "{}")
+    url = urlsplit(origin.get("url", ""))
+    path = Path(unquote(url.path))
+    if url.scheme != "file" or not path.exists():
         raise SetupFailed("name what the hosts install, with --from: a clone of quorumlog, or a folder of its wheels")
     return path

@@ -1,4 +1,7 @@
-"""`quorumlog setup finish`: makes the running nodes the cluster that the plan describes. Each step can be repeated."""
+"""`quorumlog setup finish`: once the hosts have run their bundles, forms the cluster that the plan (plan.py) describes.
+
+Each step can be repeated, so an interrupted run is simply started again.
+"""
 
 from __future__ import annotations
 
@@ -27,26 +30,28 @@ def finish(folder: Folder, plan: Plan, seconds: float) -> None:
 
 
 class _Finishing:
+    """One run of `setup finish`. Each `_why_*` method returns what is still being waited for, or None."""
+
     def __init__(self, folder: Folder, plan: Plan, access: AdminAccess, seconds: float) -> None:
         self._folder = folder
         self._plan = plan
         self._access = access
         self._call = access.call
         self._wait = partial(wait, seconds=seconds)
-        self._again = f"then run `{folder.command('finish')}` again"
+        self._rerun = f"then run `{folder.command('finish')}` again"
         self._is_plan_checked = False
         """Whether the plan was corrected by the answer of the cluster's leader."""
 
     def run(self) -> None:
         plan = self._plan
         folder = self._folder
-        self._wait(self._absent, fix=f"run its bundle there, and check the firewall; {self._again}")
+        self._wait(self._why_node_is_absent, fix=f"run its bundle there, and check the firewall; {self._rerun}")
         self._initialize()
-        self._wait(self._unchecked, fix=f"see `quorumlog doctor`; {self._again}")
+        self._wait(self._why_plan_is_unchecked, fix=f"see `quorumlog doctor`; {self._rerun}")
         joining = [node_id for node_id in plan.addresses("peer") if node_id not in plan.joined]
         for node_id in joining:
             self._add(node_id)
-        self._wait(self._unready, fix=f"see `quorumlog doctor`; {self._again}")
+        self._wait(self._why_cluster_is_unready, fix=f"see `quorumlog doctor`; {self._rerun}")
         leaving = [host for host in plan.hosts if host.leaving]
         for host in leaving:
             self._remove([node_id for node_id in host.node_ids if node_id in plan.joined])
@@ -67,7 +72,7 @@ class _Finishing:
         return self._call(lambda client: client.cluster.status())
 
     def _examine(self) -> Examination:
-        """Ask all nodes, and correct the plan until that was done with the leader's answer."""
+        """Ask all nodes for their status. Until the leader has answered once, also correct the plan."""
         found = self._access.examine(self._plan.all_addresses("client"))
         corrections = None if self._is_plan_checked else self._access.correct_plan(found)
         if corrections is None:
@@ -76,18 +81,18 @@ class _Finishing:
             names = " ".join(shlex.quote(_as_argument(host)) for host in corrections.misnumbered)
             raise SetupFailed(
                 f"this folder was out of date, and gave {names} a node id that the cluster has used already. Run "
-                f"`{self._folder.command('create')} {names}`, and the new bundle there with --rejoin; {self._again}"
+                f"`{self._folder.command('create')} {names}`, and the new bundle there with --rejoin; {self._rerun}"
             )
         self._is_plan_checked = corrections.is_final
         self._folder.save(self._plan)
         return found
 
-    def _unchecked(self) -> str | None:
+    def _why_plan_is_unchecked(self) -> str | None:
         if not self._is_plan_checked:
             self._examine()
         return None if self._is_plan_checked else "the cluster has no leader"
 
-    def _absent(self) -> str | None:
+    def _why_node_is_absent(self) -> str | None:
         """Name a node that should answer at its address, and does not."""
         found = self._examine()
         for node_id, address in self._plan.addresses("client").items():
@@ -95,7 +100,7 @@ class _Finishing:
             failure = found.failures.get(address)
             if answer is not None and answer.node_id != node_id:
                 return f"node {node_id} at {address}: node {answer.node_id} answers there"
-            # A node that is no member yet knows no password. `_add` checks its id.
+            # NOT_FOUNDED is normal for a node that has yet to join: it can check no password. `_add` checks its id.
             if failure is not None and not (failure.code == "NOT_FOUNDED" and self._access.bootstrap):
                 return f"node {node_id} at {address}: {failure.message}"
             if failure is None and all(one.node_id != node_id for one in found.answers.values()):
@@ -103,6 +108,7 @@ class _Finishing:
         return None
 
     def _initialize(self) -> None:
+        """Bootstrap the cluster, create its administrator and turn permissions on, unless all that is done."""
         plan = self._plan
         access = self._access
         if not access.bootstrap and (plan.cluster_id or plan.joined):
@@ -147,7 +153,7 @@ class _Finishing:
         except AuthenticationFailed:
             self._call(lambda client: client.users.set_password(BACKUP_USER, password))
 
-    def _unready(self) -> str | None:
+    def _why_cluster_is_unready(self) -> str | None:
         try:
             status = self._status()
         except QuorumlogError as error:
@@ -160,6 +166,8 @@ class _Finishing:
         return None if status.leader is not None else "the cluster has no leader"
 
     def _remove(self, nodes: list[int]) -> None:
+        """Drain the nodes, wait until their replicas have moved, and remove them."""
+
         async def drain(client: Client) -> None:
             for node_id in nodes:
                 await client.cluster.drain(node_id)
@@ -174,10 +182,11 @@ class _Finishing:
             return f"{count} partitions still have to move" if count else None
 
         self._call(drain)
-        self._wait(moving, fix=f"the moves continue, as `quorumlog cluster status` shows; {self._again}")
+        self._wait(moving, fix=f"the moves continue, as `quorumlog cluster status` shows; {self._rerun}")
         self._call(remove)
 
     def _report(self, *, added: bool) -> None:
+        """Print how to use the cluster. `added` says that nodes have joined in this run."""
         plan = self._plan
         folder = self._folder
         members = [node.node_id for node in self._status().nodes]
@@ -210,8 +219,10 @@ class _Finishing:
 
 
 def _as_argument(host: Host) -> str:
+    """The host as it is written for `setup create`."""
     return ",".join(host.names) + (f"@{host.rack}" if host.rack else "")
 
 
 def _units(host: Host) -> str:
+    """The names of the host's systemd units."""
     return " ".join("quorumlog" if node_id == host.nodes[0] else f"quorumlog@{node_id}" for node_id in host.node_ids)

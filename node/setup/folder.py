@@ -1,4 +1,7 @@
-"""The operator's folder of a cluster: its plan, certificates, administrator and bundles."""
+"""The folder in which `quorumlog setup` keeps a cluster's plan, certificates, passwords and bundles.
+
+It is on the operator's machine. plan.py explains the plan, and bundles.py the bundles.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,11 @@ ADMIN: Final = "admin"
 BACKUP_USER: Final = "quorumlog-backup"
 """The name under which the backup timer logs in."""
 _OTHER_LOGINS: Final = "QUORUMLOG_USER QUORUMLOG_PASSWORD QUORUMLOG_PASSWORD_FILE QUORUMLOG_CLIENT_TOKEN_FILE"
+"""The variables that admin.env unsets, so that another login of the shell does not get in the way."""
 
 
 class Folder:
-    """Only its owner may read it."""
+    """The paths in the folder, and the reading and writing of its files. Only its owner may read it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -37,6 +41,7 @@ class Folder:
         self._plan = path / "cluster.json"
 
     def command(self, verb: str) -> str:
+        """The command line that runs `setup create` or `setup finish` on this folder, for messages."""
         return f"quorumlog setup {verb} {shlex.quote(str(self.path))}"
 
     def bundle(self, host: Host) -> Path:
@@ -44,6 +49,7 @@ class Folder:
 
     @property
     def has_authority(self) -> bool:
+        """Whether the folder has the key of the cluster's CA."""
         return (self.authority / AUTHORITY_KEY_NAME).exists()
 
     def load(self) -> Plan:
@@ -89,7 +95,7 @@ class Folder:
         write(self.targets, json.dumps(targets, indent=2).encode() + b"\n", 0o644)
 
     def create_passwords(self, plan: Plan) -> None:
-        """Write the passwords that are missing. That of a running cluster's administrator cannot be made up."""
+        """Generate the passwords that are missing, except the administrator's of a cluster that exists already."""
         wanted = [] if plan.cluster_id else [self.password]
         if plan.passwords and plan.backup:
             wanted.append(self.backup_password)
@@ -104,5 +110,8 @@ class Folder:
         return read_password(self.password)
 
     def first_password(self) -> str:
-        """What nodes accept until the user `admin` exists. It is derived, so that no host learns the real password."""
+        """The password that nodes accept until the user `admin` exists.
+
+        Bundles carry it. It is a hash of the real password, so that no host learns that one.
+        """
         return hmac.digest(self.read_password().encode(), b"first password", "sha256").hex()

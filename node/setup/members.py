@@ -1,4 +1,8 @@
-"""Corrects a plan by what the running cluster says of its members. The plan may be an old copy, or empty."""
+"""Corrects a set-up folder's plan (plan.py) to match the members of the running cluster.
+
+The operator may work from an old copy of the folder, or rebuild a lost one. Bundles from such a plan could reuse a
+node id, or leave a host out.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ class Corrections:
     notes: list[str] = field(default_factory=list)
     """For the operator."""
     misnumbered: list[Host] = field(default_factory=list)
-    """The hosts that had not joined yet, and had an id that the cluster has used already. Their bundles are void."""
+    """The hosts that had yet to join, with a node id that the cluster has already used. Their bundles are invalid."""
     dropped: list[Host] = field(default_factory=list)
     """The hosts that have no node any more."""
 
@@ -71,17 +75,21 @@ def correct(plan: Plan, cluster: Membership) -> Corrections:
     was_behind = plan.last_node_id < max(cluster.members)
     plan.last_node_id = max(plan.last_node_id, *cluster.members, *cluster.removed)
     node_counts = {host.name: len(host.node_ids) for host in plan.hosts}
-    to_renumber = [host for host in plan.hosts if _release_ids(plan, host, cluster, corrections)]
+    to_renumber = []
+    for host in plan.hosts:
+        needs_new_ids = _remove_wrong_ids(plan, host, cluster, corrections)
+        if needs_new_ids:
+            to_renumber.append(host)
     for member in cluster.members.values():
         is_planned = any(member.node_id in host.node_ids for host in plan.hosts)
         if not is_planned and (cluster.is_current or member.node_id not in plan.joined):
-            _take_in(plan, member, cluster, corrections)
+            _add_missing_member(plan, member, cluster, corrections)
     for host in to_renumber:
         plan.fill(host, 0 if host.leaving else node_counts[host.name])
     corrections.dropped = [host for host in plan.hosts if not host.node_ids]
     plan.hosts = [host for host in plan.hosts if host.node_ids]
     for host in plan.staying:
-        _compare_details(plan, host, cluster, corrections)
+        _keep_names_and_rack(plan, host, cluster, corrections)
     plan.joined = sorted({*plan.joined, *cluster.members})
     if was_behind and not cluster.reports_removed:
         corrections.notes.append(
@@ -91,8 +99,8 @@ def correct(plan: Plan, cluster: Membership) -> Corrections:
     return corrections
 
 
-def _release_ids(plan: Plan, host: Host, cluster: Membership, corrections: Corrections) -> bool:
-    """Take from a host the ids that were removed, or belong elsewhere. Returns whether it needs new ones for those."""
+def _remove_wrong_ids(plan: Plan, host: Host, cluster: Membership, corrections: Corrections) -> bool:
+    """Take the ids from a host that the cluster has removed or has elsewhere. Returns whether it needs new ones."""
     needs_ids = False
     for node_id in host.node_ids:
         member = cluster.members.get(node_id)
@@ -111,15 +119,17 @@ def _release_ids(plan: Plan, host: Host, cluster: Membership, corrections: Corre
 
 
 def _runs_on(host: Host, member: pb.NodeInfo, cluster: Membership) -> bool:
-    # An operator may have made a node advertise another name. Then it counts where it answers.
+    # An operator may have made a node advertise another name, so the address at which it has answered counts too.
     answering_at = cluster.answering_at.get(member.node_id)
     seen_on = member.host if answering_at is None else _host_of(answering_at)
     return not {_host_of(member.address), seen_on}.isdisjoint(host.names)
 
 
-def _take_in(plan: Plan, member: pb.NodeInfo, cluster: Membership, corrections: Corrections) -> None:
+def _add_missing_member(plan: Plan, member: pb.NodeInfo, cluster: Membership, corrections: Corrections) -> None:
+    """Add a member that the plan lacks. Its slot on its host follows from its client port."""
     name = _host_of(member.address)
-    slot = split_address(member.address, "client_advertised")[1] - PORTS["client"]
+    _, port = split_address(member.address, "client_advertised")
+    slot = port - PORTS["client"]
     host = plan.find(name) or Host(name)
     if not 0 <= slot < NODES_PER_HOST_MAX or host.node_in(slot) in cluster.members:
         corrections.notes.append(
@@ -137,8 +147,8 @@ def _take_in(plan: Plan, member: pb.NodeInfo, cluster: Membership, corrections: 
         )
 
 
-def _compare_details(plan: Plan, host: Host, cluster: Membership, corrections: Corrections) -> None:
-    """Keep a new bundle from taking a name or a rack away from a host."""
+def _keep_names_and_rack(plan: Plan, host: Host, cluster: Membership, corrections: Corrections) -> None:
+    """Copy a running host's further names and its rack into the plan, so that a new bundle does not drop them."""
     for member in (cluster.members[node_id] for node_id in host.node_ids if node_id in cluster.members):
         for name in cluster.certified_names.get(member.node_id, ()):
             if plan.find(name) is None:

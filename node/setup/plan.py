@@ -1,4 +1,7 @@
-"""Which hosts and nodes a cluster has, and the settings that follow from that."""
+"""The *plan* of `quorumlog setup`: which hosts and nodes a cluster has, and the settings that follow from that.
+
+It is stored as cluster.json in the set-up folder. A host can run several nodes, each in a *slot*, numbered from 0.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ PORTS: Final = {
 }
 """The listeners that are turned on, each with the port of a host's first node. Further nodes count up from there.
 
-A new row reaches existing hosts with their next bundle. Name it in host/settings.py too.
+A new listener reaches existing hosts with their next bundle. Add its setting to `_FIRST_RELEASES` in host/settings.py.
 """
 NODES_PER_HOST_MAX: Final = 64
 VACANT: Final = 0
-"""In place of a removed node's id, so that the host's other nodes keep their ports."""
+"""Fills the slot of a removed node, so that the host's other nodes keep their ports."""
 _OPTIONAL_FIELDS: Final = ("passwords", "mqtt_client_certificates", "mqtt_client_ca", "backup", "backup_host")
-"""Of `Plan`. They are stored only if set, so that release 0.6 can read a plan that does not use them."""
+"""These fields of `Plan` are stored only if set, so that release 0.6 can read a plan that does not use them."""
 
 
 @dataclass(slots=True, eq=False)
@@ -41,6 +44,7 @@ class Host:
     nodes: list[int] = field(default_factory=list)
     """The node id in each slot, or VACANT. A node's slot is added to each port, and decides the names of its files."""
     leaving: bool = False
+    """Whether `setup finish` is to drain and remove it."""
 
     @property
     def names(self) -> list[str]:
@@ -61,11 +65,14 @@ class Host:
         self.place(VACANT, self.nodes.index(node_id))
 
     def address(self, listener: str, node_id: int, host: str = "") -> str:
+        """The address of a node's listener. `host` replaces the host's name in it."""
         return self.slot_address(listener, self.nodes.index(node_id), host)
 
     def slot_address(self, listener: str, slot: int, host: str = "") -> str:
         host = host or self.name
-        return f"{f'[{host}]' if ':' in host else host}:{PORTS[listener] + slot}"
+        if ":" in host:  # IPv6
+            host = f"[{host}]"
+        return f"{host}:{PORTS[listener] + slot}"
 
 
 @dataclass(slots=True)
@@ -74,7 +81,7 @@ class Plan:
 
     hosts: list[Host] = field(default_factory=list)
     last_node_id: int = 0
-    """Ids are not reused, because that would make a removed node's certificate valid again."""
+    """The highest id ever given out. Reusing one would make a removed node's certificate valid again."""
     bundle_number: int = 0
     """When the latest bundles were written, in milliseconds since 1970. Release 0.6 counted them from 1."""
     cluster_id: str = ""
@@ -97,11 +104,11 @@ class Plan:
         return [host for host in self.hosts if not host.leaving]
 
     def addresses(self, listener: str) -> dict[int, str]:
-        """By node id, without the hosts that leave."""
+        """The address of this listener on each node, by node id, without the hosts that are leaving."""
         return {node_id: host.address(listener, node_id) for host in self.staying for node_id in host.node_ids}
 
     def all_addresses(self, listener: str) -> list[str]:
-        """With the hosts that leave."""
+        """The address of this listener on each node, including the hosts that are leaving."""
         return [host.address(listener, node_id) for host in self.hosts for node_id in host.node_ids]
 
     def find(self, name: str) -> Host | None:
@@ -109,12 +116,15 @@ class Plan:
 
     def add(self, given: Host, nodes: int | None) -> None:
         """Add a host, or give a known one more names, a rack or more nodes."""
-        if (host := self.find(given.name)) is None:
-            self.hosts.append(host := Host(given.name))
+        host = self.find(given.name)
+        if host is None:
+            host = Host(given.name)
+            self.hosts.append(host)
         if nodes is not None and nodes < len(host.node_ids):
             raise SetupFailed(f"{host.name} has {len(host.node_ids)} nodes, and --nodes only adds some")
         for alias in given.aliases:
-            if (other := self.find(alias)) is None:
+            other = self.find(alias)
+            if other is None:
                 host.aliases.append(alias)
             elif other is not host:
                 raise SetupFailed(f"{alias} is a name of both {other.name} and {host.name}: give it to one")
@@ -131,18 +141,21 @@ class Plan:
 
     def remove(self, name: str) -> None:
         """Mark a host, which `setup finish` then drains and removes."""
-        if (host := self.find(name)) is None:
+        host = self.find(name)
+        if host is None:
             raise SetupFailed(f"{name} is none of the hosts: {', '.join(one.name for one in self.hosts)}")
         host.leaving = True
 
     def settings(self, host: Host, node_id: int) -> dict[str, object]:
-        """A node's settings, but for the paths, which the host adds."""
+        """A node's settings, except the paths, which the installer adds on the host."""
         # Debian resolves a machine's own name to loopback, where nobody else could reach a listener.
-        listens = host.name if _is_address(host.name) else "0.0.0.0"
-        result: dict[str, object] = {"node_id": node_id, "host": host.name} | ({"rack": host.rack} if host.rack else {})
+        listen_host = host.name if _is_address(host.name) else "0.0.0.0"
+        result: dict[str, object] = {"node_id": node_id, "host": host.name}
+        if host.rack:
+            result["rack"] = host.rack
         for listener in PORTS:
-            result[f"{listener}_address"] = host.address(listener, node_id, listens)
-            if listens != host.name and f"{listener}_advertised" in FIELDS:
+            result[f"{listener}_address"] = host.address(listener, node_id, listen_host)
+            if listen_host != host.name and f"{listener}_advertised" in FIELDS:
                 result[f"{listener}_advertised"] = host.address(listener, node_id)
         if names := [name for name in host.aliases if not _is_address(name)]:
             result["console_hosts"] = names
@@ -160,7 +173,7 @@ class Plan:
 
     @classmethod
     def decode(cls, text: str) -> Plan:
-        """Raises ValueError, TypeError or KeyError."""
+        """Parse cluster.json. Raises ValueError, TypeError or KeyError if it is damaged."""
         fields = json.loads(text)
         plan = cls(**fields | {"hosts": [Host(**host) for host in fields["hosts"]]})
         _check_types(plan, cls())

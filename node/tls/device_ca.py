@@ -1,4 +1,4 @@
-"""Validates the file `mqtt_client_ca`."""
+"""Reads and checks the file `mqtt_client_ca`: the CAs of device makers, which only the MQTT port may trust."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ class DeviceCa(NamedTuple):
 
 
 def read_device_ca(path: Path, other_authorities: bytes) -> DeviceCa:
-    """`other_authorities` are those that the node's other ports trust, in PEM. Raises CertificateUnusable."""
+    """Read the file. Raises CertificateUnusable if it is invalid, or if the node's other ports trust one of its CAs.
+
+    `other_authorities` are the CAs that those ports trust, in PEM.
+    """
     with explaining(path, "mqtt_client_ca needs the certificates of the CAs that have signed the devices"):
         with path.open("rb") as file:
             pem = file.read(FILE_BYTES_MAX + 1)

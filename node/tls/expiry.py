@@ -1,4 +1,8 @@
-"""Tells operators which certificates of clients and authorities end soon, as findings and as the values of gauges."""
+"""Reports which certificates of clients and CAs expire soon, as findings and as the values of gauges.
+
+in_use.py records the clients' certificates, in *pools*: one for each protocol and issuer. A certificate *ends* when it
+expires.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,12 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
 
 WARNING_SHARE: Final = 0.25
-"""A short-lived certificate is a warning once this share of its lifetime is left. Automatic renewal happens with a
-third left."""
+"""A short-lived certificate is due for renewal once this fraction of its lifetime is left. Automatic renewal happens
+earlier, with a third left."""
 PROGRAMS_NAMED_MAX: Final = 100
+"""How many clients of one pool get a finding and a metric series of their own."""
 DEVICES_NAMED_MAX: Final = 10
-"""How many clients of one pool get a finding and a series of their own. Clients of MQTT count as devices."""
+"""The same for a pool of MQTT clients."""
 
 _RENEW_CLIENT: Final = (
     "renew it with `quorumlog setup create FOLDER`, `quorumlog cert FOLDER --renew` or your CA, give it to each "
@@ -30,7 +35,7 @@ _RENEW_AUTHORITY: Final = (
 
 
 class ClientEnd(NamedTuple):
-    """When the first certificate of a client ends. `name` is None for all clients that are too many to be named."""
+    """When a client's earliest certificate expires. `name` is None for the entry that sums up the unnamed clients."""
 
     protocol: str
     name: str | None
@@ -47,6 +52,7 @@ class TimesLeft(NamedTuple):
     clients: dict[tuple[str, str | None], timedelta]
     """By protocol and name, as in `ClientEnd`."""
     recorded_names: int
+    """How many client names the node has recorded."""
 
 
 def is_renewal_due(begins: datetime, ends: datetime, now: datetime) -> bool:
@@ -55,7 +61,7 @@ def is_renewal_due(begins: datetime, ends: datetime, now: datetime) -> bool:
 
 
 def client_ends(record: CertificatesInUse) -> Iterator[ClientEnd]:
-    """The clients of each pool that end first, and the first end among its other clients."""
+    """Yield the clients of each pool that expire first, and then one entry with the earliest end among the others."""
     for pool in record.pools:
         for position, uses in enumerate(record.clients_of(pool)):
             certificate = uses[0].certificate
@@ -66,7 +72,7 @@ def client_ends(record: CertificatesInUse) -> Iterator[ClientEnd]:
 
 
 def client_findings(record: CertificatesInUse, now: datetime) -> Iterator[pb.Finding]:
-    """A finding for each client whose certificate ends within WARNING_TIME, and one for those that are too many."""
+    """A finding for each client whose certificate ends within WARNING_TIME. Those past a pool's limit share one."""
     for pool in record.pools:
         ending = list(takewhile(lambda uses: uses[0].certificate.ends - now < WARNING_TIME, record.clients_of(pool)))
         for uses in ending[: _named_max(pool)]:
@@ -83,12 +89,13 @@ def _named_max(pool: Pool) -> int:
 
 
 def _client_finding(uses: list[Use], now: datetime) -> pb.Finding:
+    """`uses` has one client's certificates, beginning with the one that expires first."""
     first = uses[0]
     ends = first.certificate.ends
     newest = uses[-1].certificate
     has_expired = ends <= now
     is_renewed = len(uses) > 1
-    # Such a client always has a certificate that ends soon, so a warning would never go away.
+    # A client with short-lived certificates always has one that ends soon, so a warning would never go away.
     is_short_lived = newest.ends - newest.begins <= WARNING_TIME
     severity = pb.WARNING
     if is_renewed and is_short_lived and not is_renewal_due(newest.begins, newest.ends, now):

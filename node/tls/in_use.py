@@ -1,7 +1,7 @@
-"""Remembers the certificates that clients have shown to a node, so that none ends unannounced.
+"""Remembers the certificates that clients have shown to a node, so that expiry.py can warn before one expires.
 
 The record is in memory and bounded. It is divided into pools, one for each protocol and issuer. When it is full, the
-largest pool gives up the name that ends last. So a fleet of devices displaces only its own certificates.
+largest pool forgets the client whose certificate expires last. So a fleet of devices displaces only its own entries.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ UNUSED_TIME_MAX: Final = timedelta(days=7)
 """A certificate is forgotten once no connection has used it for this long. Its renewal is not enough: another instance
 of the same program may still have the old one."""
 NAMES_MAX: Final = 4096
-"""In all pools together."""
+"""The most clients that are remembered, in all pools together. A client is known by its certificate's common name."""
 CERTIFICATES_PER_NAME_MAX: Final = 4
 
 
@@ -73,7 +73,7 @@ class CertificatesInUse:
 
     def __init__(self) -> None:
         self._pools: dict[Pool, _Clients] = {}
-        """None is empty."""
+        """A pool without clients is removed."""
         self.name_count = 0
         """The names in all pools; at most NAMES_MAX."""
 

@@ -1,4 +1,8 @@
-"""MQTT's topic names and filters, as UTF-8 bytes: which are valid, and which match."""
+"""MQTT's topic names and filters, as UTF-8 bytes: which are valid, which match, and a trie to look them up in.
+
+A name consists of *levels*, separated by `/`. In a filter, `+` matches one level, and a final `#` any number, even
+none. A wildcard in the first level does not match a topic that begins with `$`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,10 @@ V = TypeVar("V")
 
 
 def is_text(data: bytes) -> bool:
-    """Whether every client accepts it as a string. Some disconnect at a control character, and would at each resend."""
+    """Whether this is UTF-8 that every MQTT client accepts.
+
+    Some clients disconnect at a control character, and would do so again each time that the message is resent.
+    """
     try:
         text = data.decode()
     except UnicodeError:
@@ -33,7 +40,7 @@ def is_topic(name: bytes) -> bool:
 
 
 def is_filter(name: bytes) -> bool:
-    """Whether each wildcard is a whole level, and `#` only the last."""
+    """Whether this is a valid filter: each wildcard is a whole level, and `#` only the last."""
     if not name or name.count(b"/") >= LEVELS_MAX or not is_text(name):
         return False
     levels = name.split(b"/")
@@ -53,7 +60,7 @@ def covers(wide: bytes, narrow: bytes) -> bool:
     if narrow.startswith(b"$") and wide.startswith((b"+", b"#")):
         return False
     outer = wide.split(b"/")
-    inner = (b"+/#" if narrow == b"#" else narrow).split(b"/")
+    inner = (b"+/#" if narrow == b"#" else narrow).split(b"/")  # the same topics, as each has at least one level
     for depth, level in enumerate(outer):
         if level == b"#":
             return True
@@ -76,7 +83,7 @@ def overlap(one: bytes, other: bytes) -> bool:
 
 
 class Trie(Generic[V]):
-    """Values by topic or filter. A node is a dict by level, with its own value under None."""
+    """Maps topics or filters to values. A node is a dict of its children by level, and has its own value under None."""
 
     __slots__ = ("_root",)
 
@@ -108,27 +115,31 @@ class Trie(Generic[V]):
                 return
             nodes.append(nodes[-1][level])
         nodes[-1].pop(None, None)
+        # Remove the nodes that are now empty, from the leaf upward.
         while levels and not nodes.pop():
             del nodes[-1][levels.pop()]
 
     def of_filters(self, topic: bytes) -> list[V]:
-        """The values of the filters that match a topic. A level of the topic that is a wildcard may repeat them."""
+        """In a trie of filters, the values of those that match a topic.
+
+        A value may come twice if `topic` itself has a wildcard as a level.
+        """
         found: list[V] = []
         nodes = [self._root]
-        wild = not topic.startswith(b"$")
+        wildcards_match = not topic.startswith(b"$")
         for level in topic.split(b"/"):
             deeper = []
             for node in nodes:
                 if level in node:
                     deeper.append(node[level])
-                if wild and b"+" in node:
+                if wildcards_match and b"+" in node:
                     deeper.append(node[b"+"])
-                if wild and b"#" in node:
+                if wildcards_match and b"#" in node:
                     found.append(node[b"#"][None])
             if not deeper:
                 return found
             nodes = deeper
-            wild = True
+            wildcards_match = True
         for node in nodes:
             if None in node:
                 found.append(node[None])
@@ -137,8 +148,10 @@ class Trie(Generic[V]):
         return found
 
     def of_topics(self, pattern: bytes) -> Iterator[V | None]:
-        """The values of the topics that match a filter, and None for each node without one, so that the caller can
-        pause. The trie may change meanwhile.
+        """In a trie of topics, yield the values of those that match the filter `pattern`.
+
+        It also yields None for every other node that it visits, so that the caller can pause a long search. The trie
+        may change during a pause.
         """
         return self._walk(self._root, pattern.split(b"/"))
 
@@ -149,15 +162,23 @@ class Trie(Generic[V]):
     def _walk_in_order(
         self, node: dict[bytes | None, Any], levels: list[bytes], after: list[bytes] | None
     ) -> Iterator[V | None]:
-        """`after` has the remaining levels of that topic while the node is on the way to it, and is None beyond."""
-        yield node.get(None) if after is None and levels in ([], [b"#"]) else None
+        """`levels` is what remains of the filter.
+
+        While `node` is on the path to the topic to resume after, `after` has that topic's remaining levels. Past that
+        topic it is None.
+        """
+        is_match = after is None and levels in ([], [b"#"])
+        yield node.get(None) if is_match else None
         names = levels[:1]
         if names in ([b"+"], [b"#"]):
             names = sorted(one for one in node if one is not None and not (node is self._root and one[:1] == b"$"))
+        if after:
+            names = names[bisect_left(names, after[0]) :]
         rest = levels if levels == [b"#"] else levels[1:]
-        for name in names[bisect_left(names, after[0]) :] if after else names:
-            if name in node:
-                yield from self._walk_in_order(node[name], rest, after[1:] if after and name == after[0] else None)
+        for name in names:
+            if name in node:  # it may have been deleted during a pause
+                child_after = after[1:] if after and name == after[0] else None
+                yield from self._walk_in_order(node[name], rest, child_after)
 
     def first_levels(self) -> list[bytes]:
         """The distinct first levels of all paths."""
@@ -170,6 +191,7 @@ class Trie(Generic[V]):
                 yield from self._walk(self._root[name], [b"#"])
 
     def _walk(self, node: dict[bytes | None, Any], levels: list[bytes]) -> Iterator[V | None]:
+        """Visit `node` and those below it that match `levels`, the rest of the filter."""
         yield node.get(None) if levels in ([], [b"#"]) else None
         if levels and levels[0] in (b"+", b"#"):
             rest = levels if levels[0] == b"#" else levels[1:]
@@ -181,14 +203,14 @@ class Trie(Generic[V]):
 
 
 class Owners(dict[K, V]):
-    """Those who have the filter `name`, and a value of each."""
+    """The subscribers of the filter `name`, each with a value such as its options."""
 
     __slots__ = ("name",)
     name: bytes
 
 
 class FilterIndex(Trie[Owners[K, V]]):
-    """For each filter, its owners and a value of each."""
+    """A trie of filters that keeps several owners, such as subscribers, for each. A filter goes with its last owner."""
 
     __slots__ = ()
 

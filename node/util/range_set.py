@@ -1,4 +1,4 @@
-"""A set of integers that is stored as ranges."""
+"""A set of integers that is stored as ranges, so that long runs of consecutive numbers take little space."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 BOUND_BYTES: Final = 16
+"""The size of each start and stop in the encoded form."""
 
 
 class RangeSet:
@@ -16,6 +17,7 @@ class RangeSet:
 
     def __init__(self, ranges: Iterable[tuple[int, int]] = ()) -> None:
         self._bounds: list[int] = []
+        """Strictly rising: start, stop, start, stop... A number is in the set if an odd count of these are <= it."""
         for start, stop in ranges:
             self.add(start, stop)
 
@@ -23,9 +25,10 @@ class RangeSet:
     def of(cls, numbers: Iterable[int]) -> RangeSet:
         """The set of these numbers."""
         unique = set(numbers)
-        some = cls()
-        some._bounds = sorted(unique ^ {one + 1 for one in unique})
-        return some
+        result = cls()
+        # A bound is a number that is in the set while its predecessor is not, or the other way round.
+        result._bounds = sorted(unique ^ {one + 1 for one in unique})
+        return result
 
     @classmethod
     def decode(cls, encoded: bytes) -> RangeSet:
@@ -47,7 +50,7 @@ class RangeSet:
         return bool(bisect_right(self._bounds, number) % 2)
 
     def next_missing(self, number: int) -> int:
-        """The first number from this one on that it does not hold."""
+        """The smallest number that is at least `number`, and is not in the set."""
         place = bisect_right(self._bounds, number)
         return self._bounds[place] if place % 2 else number
 
@@ -56,17 +59,25 @@ class RangeSet:
         if start < stop:
             first = bisect_left(self._bounds, start)
             last = bisect_right(self._bounds, stop)
-            self._bounds[first:last] = (start, stop)[first % 2 : 2 - last % 2]
+            # The bounds in between go. An odd position means that this end touches an existing range, and joins it.
+            new_bounds = [] if first % 2 else [start]
+            if not last % 2:
+                new_bounds.append(stop)
+            self._bounds[first:last] = new_bounds
 
     def update(self, ranges: Iterable[tuple[int, int]]) -> None:
         for start, stop in ranges:
             self.add(start, stop)
 
     def within(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
-        """The parts of its ranges that lie in the given one."""
+        """The set's ranges, cut to the numbers from `start` to below `stop`."""
         first = bisect_right(self._bounds, start)
         last = bisect_left(self._bounds, stop)
-        bounds = [start] * (first % 2) + self._bounds[first:last] + [stop] * (last % 2)
+        bounds = self._bounds[first:last]
+        if first % 2:  # `start` is inside a range
+            bounds.insert(0, start)
+        if last % 2:
+            bounds.append(stop)
         return zip(bounds[::2], bounds[1::2], strict=True)
 
     def ends(self, count: int) -> Iterator[tuple[int, int]]:

@@ -5,8 +5,9 @@ from pathlib import Path
 
 
 def resident_bytes() -> int:
-    """0 on a system without /proc."""
+    """The size of this process's resident memory; 0 on a system without /proc."""
     try:
-        return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
+        resident_pages = int(Path("/proc/self/statm").read_text().split()[1])
+        return resident_pages * resource.getpagesize()
     except OSError:
         return 0

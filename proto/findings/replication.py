@@ -21,7 +21,8 @@ def two_replicas_finding(topics: Sequence[str], *, has_third_node: bool = True) 
     """Return the warning for these topics, with the one command that gives them all a third replica."""
     command = "quorumlog cluster reassign --third-replica"
     if len(topics) == 1:
-        command += f"{' --' if topics[0].startswith('-') else ''} {shlex.quote(topics[0])}"
+        separator = " --" if topics[0].startswith("-") else ""  # or the name would be taken for an option
+        command += f"{separator} {shlex.quote(topics[0])}"
     first = "" if has_third_node else "add a node (quorumlog cluster add), then "
     return finding(
         pb.WARNING,

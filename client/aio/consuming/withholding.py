@@ -1,4 +1,8 @@
-"""Records that a consumer has taken from several chunks, and not yet given to the program."""
+"""Keeps a consumer from committing records that it has collected for a list or table, but not yet delivered.
+
+Normally a record counts as delivered once it is taken from its chunk. While records of several chunks are collected,
+`Reading.commit_limit` holds each partition's commits back, and the collection can be undone.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -9,21 +13,29 @@ from quorumlog.records import Record
 
 @dataclass(slots=True)
 class Source:
-    """A partition that records were collected from, and the last record that the program got from it before."""
+    """A partition from which records are being collected."""
 
     cursor: Cursor
     last_delivered: Record | Mark | None
+    """The last record that the program got from it before the collecting began."""
     rows: int = 0
+    """How many records were collected from it."""
     dropped: bool = False
+    """Whether its collected records were given up, and must not be delivered."""
 
 
 class Withholding:
-    """Keeps collected records from being committed. Only `withhold` may be called outside the event loop."""
+    """The base of a collector of records. Only `withhold` may be called outside the event loop.
+
+    `on_rewind` is called after partitions were rewound or released, so that a waiting rebalance can go on.
+    """
 
     def __init__(self, on_rewind: Callable[[], None]) -> None:
         self._on_rewind = on_rewind
         self._sources: dict[Reading, Source] = {}
+        """The partitions whose commits are held back."""
         self._current: Source | None = None
+        """The partition of the chunk that was last given to `withhold`."""
 
     @property
     def defers_end(self) -> bool:
@@ -31,21 +43,21 @@ class Withholding:
         return False
 
     def withhold(self, chunk: Chunk) -> None:
-        """Call before each list is taken from `chunk`."""
+        """Hold back the commits of the chunk's partition. Call it each time before records are taken from `chunk`."""
         reading = chunk.reading
         self._current = self._sources.setdefault(reading, Source(chunk.cursor, reading.last_taken))
         reading.commit_limit = (self._current.last_delivered,)
 
     def abort(self) -> None:
-        """Go back to where the collecting started."""
+        """Give up all collected records, and rewind each partition to where the collecting started."""
         for reading in list(self._sources):
             self._drop(reading)
 
     def _drop(self, reading: Reading) -> None:
         source = self._sources.pop(reading)
         source.dropped = True
-        # Also for a lost partition: if it comes back, it continues from this reading.
-        # But a failed send may have gone back further.
+        # Reset the progress even for a revoked partition: if it comes back, it continues from this `Reading`.
+        # But never move forward, as a failed send may have gone back further already.
         if source.last_delivered is None or source.last_delivered.offset < reading.next_offset():
             reading.last_taken = reading.last_processed = source.last_delivered
         reading.commit_limit = None

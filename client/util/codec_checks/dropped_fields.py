@@ -1,4 +1,4 @@
-"""Warns when the class that a reply is decoded with has no place for some of its fields."""
+"""Warns when a reply loses data, because the class that it is decoded into lacks some of its fields."""
 
 import dataclasses
 import json
@@ -19,7 +19,7 @@ _warned: set[type] = set()
 
 def warn_of_dropped(data: bytes, value: Any) -> None:
     """Compare a value with the JSON or protobuf that it was decoded from. Warns once for each class."""
-    if hasattr(value, "DiscardUnknownFields"):
+    if hasattr(value, "DiscardUnknownFields"):  # a protobuf message
         known = type(value).FromString(data)
         known.DiscardUnknownFields()
         if known.ByteSize() < value.ByteSize():
@@ -41,20 +41,23 @@ def _warn(cls: type, fields: str) -> None:
 
 
 def _dropped(stored: Any, value: Any, *, renamed: bool = False) -> Iterator[tuple[type, set[str]]]:
-    """Yield each class within `value` that has no place for some keys of `stored`, with those keys.
+    """Walk the parsed JSON `stored` beside the decoded `value`. Yield each class that lacks keys, with those keys.
 
-    With an alias generator (`renamed`), the names of a dataclass's fields cannot be compared, so compare the counts.
+    `renamed` says that pydantic may have given a dataclass's fields aliases. Then names cannot be compared, so a
+    dataclass is reported only if the JSON has more keys than it has fields.
     """
     kind: Any = type(value)
     if hasattr(kind, "model_config"):
         renamed = bool(kind.model_config.get("alias_generator"))
     renamed |= hasattr(kind, "__pydantic_decorators__") and dataclasses.is_dataclass(kind)
-    parts: Any = ()
+    parts: Any = ()  # the children to compare next, as pairs of JSON and decoded value
     if getattr(kind, "__pydantic_root_model__", False):
         parts = [(stored, value.root)]
     elif type(stored) is dict and (attributes := _attributes(kind)) is not None:
-        names = stored.keys() - attributes.keys() - (getattr(value, "model_extra", None) or {}).keys()
-        if names and not (renamed and dataclasses.is_dataclass(kind) and len(stored) <= len(attributes)):
+        extras = getattr(value, "model_extra", None) or {}
+        names = stored.keys() - attributes.keys() - extras.keys()
+        may_be_aliases = renamed and dataclasses.is_dataclass(kind) and len(stored) <= len(attributes)
+        if names and not may_be_aliases:
             yield kind, names
         parts = [(item, getattr(value, attributes[key], None)) for key, item in stored.items() if key in attributes]
     elif type(stored) is dict and isinstance(value, dict):
@@ -68,7 +71,10 @@ def _dropped(stored: Any, value: Any, *, renamed: bool = False) -> Iterator[tupl
 
 @lru_cache(maxsize=1024)
 def _attributes(cls: Any) -> dict[str, str] | None:
-    """The attribute for each key that a dataclass or pydantic model reads. None for other classes."""
+    """Map each JSON key that a dataclass or pydantic model knows to its attribute. None for other classes.
+
+    The attribute is "" for a key that only begins a longer alias path.
+    """
     if dataclasses.is_dataclass(cls):
         return {field.name: field.name for field in dataclasses.fields(cls)}
     if not hasattr(cls, "model_fields"):

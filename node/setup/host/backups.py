@@ -1,4 +1,4 @@
-"""Installs the backup timer, and renews its certificate."""
+"""Installs the systemd timer for nightly backups on the host whose bundle has it, and turns it off on the others."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from quorumlog.node.setup.host.machine import Machine, SetupFailed, say, write
 from quorumlog.node.setup.host.software import PACKAGED_UNITS
 
 USER: Final = "quorumlog-backup"
-"""On the host, and in the cluster."""
+"""The name of the backup's user, both on the host and in the cluster."""
 SERVICE: Final = "quorumlog-backup.service"
 TIMER: Final = "quorumlog-backup.timer"
 _VARIABLES_FILE: Final = "backup.env"
@@ -24,9 +24,10 @@ _TLS_FOLDER: Final = "backup-tls"
 def provide_timer(
     machine: Machine, release: Path, manifest: Mapping[str, Any], recorded: Mapping[str, str] | None
 ) -> dict[str, str] | None:
-    """Bring the timer to the bundle's state. Returns the variables that it has set, for the next call's `recorded`.
+    """Install, update or turn off the timer, as the bundle's manifest says.
 
-    `recorded` is None unless a bundle has installed the timer here.
+    Returns the timer's environment variables as bundles have set them, or None if no bundle's timer is here. The caller
+    stores that, and passes it as `recorded` with the next bundle.
     """
     if manifest["backup"] is not None:
         return _install(machine, release, manifest, recorded)
@@ -46,6 +47,7 @@ def provide_timer(
 def _install(
     machine: Machine, release: Path, manifest: Mapping[str, Any], recorded: Mapping[str, str] | None
 ) -> dict[str, str]:
+    """Write the timer's certificate, variables and units. Returns the variables that this bundle sets."""
     backup = manifest["backup"]
     location = backup["location"]
     shipped = site_of(release) / PACKAGED_UNITS
@@ -106,8 +108,9 @@ def _allow_location(machine: Machine, location: str, user: int, group: int) -> N
 def _write_unit(machine: Machine, shipped: Path) -> None:
     """Install a unit, unless the operator has changed the installed one."""
     path = machine.units / shipped.name
-    known = (site_of(release) / PACKAGED_UNITS / shipped.name for release in machine.releases.glob("*"))
-    if not path.exists() or path.read_bytes() in (one.read_bytes() for one in known if one.exists()):
+    # The unit is unchanged if it equals that of any installed release.
+    originals = (site_of(release) / PACKAGED_UNITS / shipped.name for release in machine.releases.glob("*"))
+    if not path.exists() or path.read_bytes() in (one.read_bytes() for one in originals if one.exists()):
         write(path, shipped.read_bytes(), 0o644)
 
 

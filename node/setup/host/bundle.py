@@ -1,4 +1,8 @@
-"""Installs a bundle: the software if there is none, and each node's certificate and settings. It deletes no data."""
+"""Installs a bundle on its host: the software if there is none, and each node's certificate and settings.
+
+A bundle is the file that `quorumlog setup create` writes for one host; ../bundles.py builds its manifest. Installing
+one deletes no data, and can be repeated.
+"""
 
 from __future__ import annotations
 
@@ -35,31 +39,40 @@ from quorumlog.node.setup.host.releases import Releases, works
 from quorumlog.node.setup.host.switching import Patience, repair, restart
 
 _MEMORY_BYTES_MIN: Final = 512 << 20
+_MEMORY_STEP_BYTES: Final = 256 << 20
+"""A node's `memory_bytes` is rounded down to a multiple of this."""
 _FIRST_PASSWORD: Final = "first-admin-password"
 
 
 @dataclass(frozen=True, slots=True)
 class _Wanted:
-    """A node as the bundle describes it. `before` is its settings file now, and `after` what that will be."""
+    """A node as the bundle describes it."""
 
     node: Node
     settings: dict[str, Any]
+    """The bundle's settings, without the operator's changes."""
     tls: TlsContent
     before: str | None
+    """The text of its settings file now; None for a new node."""
     after: str
+    """The text that the file will have."""
 
     @property
     def tls_folder(self) -> Path:
-        return (self.node.path("tls") if self.before is not None else None) or Path(self.settings["tls"])
+        """The folder that the node uses now, which the operator may have moved; otherwise the bundle's."""
+        in_use = None if self.before is None else self.node.path("tls")
+        return in_use or Path(self.settings["tls"])
 
     @property
     def needs_restart(self) -> bool:
-        unused = {"peers": None}  # once the cluster exists
-        return self.before is not None and tomllib.loads(self.before) | unused != tomllib.loads(self.after) | unused
+        if self.before is None:
+            return False
+        ignored = {"peers": None}  # a node does not use it once the cluster exists
+        return (tomllib.loads(self.before) | ignored) != (tomllib.loads(self.after) | ignored)
 
 
 def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patience: Patience, *, rejoin: bool) -> None:
-    """Bring the machine to the bundle's state. The sources of `choice` replace the software in it."""
+    """Install the bundle at `path`, and start its nodes. If `choice` has sources, they replace its software."""
     if path.stat().st_mode & 0o077:
         path.chmod(0o600)
         say(f"warning: other users could read {path}, which holds the nodes' keys; it is private now", error=True)
@@ -68,6 +81,7 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
     record = read_record(machine)
 
     def describe() -> list[_Wanted]:
+        """Read the nodes' files anew each time, because the steps below change them and the manifest."""
         return [_wanted(machine, manifest, described, record["nodes"]) for described in manifest["nodes"]]
 
     _check_fits(manifest, describe(), patience)
@@ -79,16 +93,13 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
     former = former_nodes(machine, {one.node.file: one.settings["node_id"] for one in describe()})
     if former:
         check_may_set_aside(former, manifest["members"], path, asked=rejoin, force=patience.force)
+    # A host returns if it was removed from the cluster, and so all the nodes that it has are former ones.
     is_returning = bool(former) and all(node in former for node in nodes_of(machine))
     is_new_host = is_returning or Releases(machine).current is None
     release = _install_software(machine, path, manifest, choice) if is_new_host else None
     set_aside(machine, former)
     release = _use_software(machine, release, choice, patience)
-    given = manifest["nodes"][0]["settings"]
-    for name in [one for one in settings.unknown_to(version(release)) if one in given]:
-        say(f"leaving out {name}, which quorumlog {version(release)} lacks: run a bundle again after the upgrade")
-        for described in manifest["nodes"]:
-            del described["settings"][name]
+    _drop_unknown_settings(manifest, release)
     machine.add_user()
     if manifest["first_password"]:
         write(machine.settings / _FIRST_PASSWORD, manifest["first_password"].encode(), 0o640, machine.group)
@@ -112,15 +123,26 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
     say(f"Next: once each host has run its bundle, run on your own machine: {manifest['next']}")
 
 
+def _drop_unknown_settings(manifest: dict[str, Any], release: Path) -> None:
+    """Remove the settings from the manifest that an older release would refuse."""
+    given = manifest["nodes"][0]["settings"]
+    for name in [one for one in settings.unknown_to(version(release)) if one in given]:
+        say(f"leaving out {name}, which quorumlog {version(release)} lacks: run a bundle again after the upgrade")
+        for described in manifest["nodes"]:
+            del described["settings"][name]
+
+
 def _wanted(machine: Machine, manifest: dict[str, Any], described: dict[str, Any], recorded: dict[str, Any]) -> _Wanted:
+    """`described` is the node's entry in the manifest. `recorded` has the previous bundle's settings, by file name."""
     count = manifest["slots"]
     suffix = f"-{described['settings']['node_id']}" if described["slot"] else ""
     file = machine.settings / f"node{suffix}.toml"
     data = machine.state / (f"node{suffix}/data" if suffix else "data")
     values = described["settings"] | {"data": str(data), "tls": str(machine.settings / f"tls{suffix}")}
-    if count > 1:  # they share the half of the memory that one node takes
-        share = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2 // count
-        values["memory_bytes"] = f"{max(share >> 28 << 28, _MEMORY_BYTES_MIN) >> 20}MiB"
+    if count > 1:  # a single node takes half of the memory by default, so several share that half
+        share_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // 2 // count
+        share_bytes -= share_bytes % _MEMORY_STEP_BYTES
+        values["memory_bytes"] = f"{max(share_bytes, _MEMORY_BYTES_MIN) >> 20}MiB"
     if manifest["first_password"]:
         values["admin_password_file"] = str(machine.settings / _FIRST_PASSWORD)
     node = Node(file, unit_variables(machine))
@@ -128,11 +150,12 @@ def _wanted(machine: Machine, manifest: dict[str, Any], described: dict[str, Any
     if not file.exists():
         return _Wanted(node, values, tls, None, settings.render(values))
     text = read_settings(file)
-    # A file from no bundle is all the operator's.
+    # If no bundle has written this file, all of it counts as the operator's, and the merge changes nothing.
     return _Wanted(node, values, tls, text, settings.merge(text, recorded.get(file.name, values), values))
 
 
 def _check_fits(manifest: dict[str, Any], wanted: Sequence[_Wanted], patience: Patience) -> None:
+    """Raise SetupFailed if the bundle is for another machine or another cluster."""
     host = manifest["host"]
     if not (patience.force or _is_this_machine(host)):
         raise SetupFailed(
@@ -148,6 +171,7 @@ def _check_fits(manifest: dict[str, Any], wanted: Sequence[_Wanted], patience: P
 
 
 def _is_this_machine(host: str) -> bool:
+    """Whether a socket can be bound to one of the host's addresses."""
     try:
         found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
     except socket.gaierror:
@@ -163,7 +187,7 @@ def _is_this_machine(host: str) -> bool:
 
 
 def _install_software(machine: Machine, bundle: Path, manifest: dict[str, Any], choice: SoftwareChoice) -> Path:
-    """Install the release of a new host, or of one that returns: its old release may be too old for the cluster."""
+    """Install the release for a new or returning host. A returning host's own may be too old for the cluster."""
     with tempfile.TemporaryDirectory() as folder, zipfile.ZipFile(bundle) as archive:
         bundled = [name for name in archive.namelist() if name.startswith(f"{SOFTWARE}/")]
         if not (bundled or choice.sources):
@@ -178,7 +202,10 @@ def _install_software(machine: Machine, bundle: Path, manifest: dict[str, Any], 
 
 
 def _use_software(machine: Machine, installed: Path | None, choice: SoftwareChoice, patience: Patience) -> Path:
-    """Return the release to run. A bundle never changes a member's: a renewal must not undo an upgrade."""
+    """Make a release the current one, and return it: the one just `installed`, or else the one that the host has.
+
+    A bundle never changes the release of a member, so that renewing certificates cannot undo an upgrade.
+    """
     releases = Releases(machine)
     if installed is not None:
         releases.adopt()
@@ -209,6 +236,8 @@ def _check_settings(machine: Machine, release: Path, one: _Wanted) -> None:
 
 
 def _apply(machine: Machine, release: Path, wanted: Sequence[_Wanted], patience: Patience) -> None:
+    """Write the certificates and settings. Running nodes whose settings change are restarted, when that is safe."""
+
     def save(one: _Wanted, text: str | None) -> None:
         if text is not None and one.after != one.before:
             write(one.node.file.resolve(), text.encode(), 0o640, machine.group)
@@ -223,7 +252,8 @@ def _apply(machine: Machine, release: Path, wanted: Sequence[_Wanted], patience:
 
     for one in wanted:
         one.tls.write(one.tls_folder, machine.group)
-    if running := [one.node for one in wanted if one.needs_restart and machine.is_running(one.node.unit)]:
+    running = [one.node for one in wanted if one.needs_restart and machine.is_running(one.node.unit)]
+    if running:
         restart(machine, running, release, change, undo, patience)
     else:
         change()

@@ -1,4 +1,4 @@
-"""Writes the TLS files that a bundle brings."""
+"""Writes the TLS files from a bundle into a host's TLS folder, and keeps the CAs that the operator has added there."""
 
 from __future__ import annotations
 
@@ -22,35 +22,42 @@ class TlsContent:
     files: dict[str, str]
     """Their text, by name."""
     authority_key: str
-    """The public key of the bundle's authority, as DER in base64. Each certificate of that authority contains these
-    bytes, also after a renewal, so it can be recognized without a parser."""
+    """The public key of the bundle's CA, as DER in base64. The CA's own certificate contains these bytes, also after a
+    renewal, so it can be recognized without an X.509 parser."""
 
     def is_foreign_to(self, folder: Path) -> bool:
         """Whether the folder belongs to a cluster that trusts none of the bundle's authorities."""
-        return (folder / _AUTHORITIES).exists() and self._added_in(folder) == _read(folder)
+        return (folder / _AUTHORITIES).exists() and self._other_authorities_in(folder) == _trusted_in(folder)
 
     def write(self, folder: Path, group: int) -> None:
         """Write the files for a service's group. Authorities that the operator has added stay trusted."""
         folder.mkdir(parents=True, exist_ok=True)
         os.chown(folder, -1, group)
         folder.chmod(0o750)
-        authorities = self.files[_AUTHORITIES] + "".join(f"{pem}\n" for pem in self._added_in(folder).values())
+        authorities = self.files[_AUTHORITIES] + "".join(
+            f"{pem}\n" for pem in self._other_authorities_in(folder).values()
+        )
         for name, content in (self.files | {_AUTHORITIES: authorities}).items():
             write(folder / name, content.encode(), 0o640, group)
 
-    def _added_in(self, folder: Path) -> dict[bytes, str]:
+    def _other_authorities_in(self, folder: Path) -> dict[bytes, str]:
         """The authorities that the folder trusts, but that are not the bundle's."""
         bundled = _certificates(self.files[_AUTHORITIES])
         key = b64decode(self.authority_key)
-        return {der: pem for der, pem in _read(folder).items() if der not in bundled and key not in der}
+        return {der: pem for der, pem in _trusted_in(folder).items() if der not in bundled and key not in der}
 
 
-def _read(folder: Path) -> dict[bytes, str]:
+def _trusted_in(folder: Path) -> dict[bytes, str]:
+    """The certificates in the folder's ca.crt: each one's PEM, by its DER."""
     path = folder / _AUTHORITIES
     return _certificates(path.read_text(errors="replace")) if path.exists() else {}
 
 
 def _certificates(text: str) -> dict[bytes, str]:
     """Each certificate's PEM, by its DER. One that was cut short is left out."""
-    found = (("".join(match[1].split()), match[0]) for match in _CERTIFICATE.finditer(text))
-    return {b64decode(body): pem for body, pem in found if len(body) % 4 == 0}
+    certificates = {}
+    for match in _CERTIFICATE.finditer(text):
+        base64_body = "".join(match[1].split())
+        if len(base64_body) % 4 == 0:
+            certificates[b64decode(base64_body)] = match[0]
+    return certificates

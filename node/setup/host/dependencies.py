@@ -1,13 +1,13 @@
-"""Chooses and installs the dependencies of a release.
+"""Chooses and installs the Python packages that quorumlog needs on a host.
 
 A package's version is the first of these that exists:
 
-1. a *patch*: one that the operator has asked for, now or for the release that is being replaced;
-2. the one in a folder with the wheels of all dependencies;
-3. the installed one, unless quorumlog itself is being replaced;
-4. the one with which that quorumlog was tested.
+1. a *patch*: a version that the operator has asked for, now or for the release that is being replaced;
+2. the version in a folder that has the wheels of all dependencies;
+3. the installed version, unless quorumlog itself is being replaced;
+4. the version with which that quorumlog was tested.
 
-A release keeps the wheels of 1 and 2, so that it can be patched and installed again without them being named.
+A release (releases.py) keeps the wheels of 1 and 2, so that the operator need not name them again for a later change.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from quorumlog.node.setup.host.machine import SetupFailed, run, say
 from quorumlog.node.setup.host.software import normalized, package_of, version_of, wheels_in
 
 _TESTED: Final = "quorumlog/node/setup/tested-versions.txt"
+# The subfolders in which a release keeps wheels.
 _KEPT_WHEELS: Final = "wheels"
 _KEPT_PATCHES: Final = "patches"
 
@@ -44,12 +45,12 @@ class SoftwareChoice:
 
 
 class Dependencies:
-    """Call `choose`, `resolve` and `install`, in this order.
+    """The dependencies of one new release. Call `choose`, `resolve` and `install`, in this order.
 
     Args:
-        wheel: that of quorumlog, in a scratch folder with the other wheels that the operator has named.
-        extras: of quorumlog.
-        tools: an empty environment with the release's Python. Working files go there.
+        wheel: quorumlog's wheel, in a scratch folder with the other wheels that the operator has named.
+        extras: the extras of quorumlog to install.
+        tools: an empty virtual environment with the release's Python. Working files go there.
     """
 
     def __init__(self, wheel: Path, extras: Sequence[str], tools: Path) -> None:
@@ -60,15 +61,15 @@ class Dependencies:
         self._patches = tools / _KEPT_PATCHES
         self._patches.mkdir()
         self._new_patches: list[Path] = []
-        """Those that were named now. pip must take these very files, whatever the index has."""
+        """The wheels of the patches that were named in this run. pip must take these files, whatever the index has."""
         self._versions: dict[str, str] = {}
-        """By package. pip chooses the versions of the others."""
+        """The versions decided so far, by package. pip chooses those of the other packages."""
 
     def choose(self, choice: SoftwareChoice, base: Path | None, *, keeps_quorumlog: bool) -> None:
-        """Decide the versions. `base` is the release that is being replaced."""
+        """Decide the versions. `base` is the release being replaced; with `keeps_quorumlog`, its quorumlog stays."""
         tested = _tested_versions(self._wheel)
         installed = {} if base is None else installed_versions(base)
-        if not software.has_dependencies(self._wheels):
+        if not software.has_dependencies(self._wheels):  # a few wheels, and not a full set, are patches
             for wheel in self._other_wheels():
                 wheel.rename(self._patches / wheel.name)
         for requirement in choice.requirements:
@@ -88,11 +89,12 @@ class Dependencies:
         return [wheel for wheel in wheels_in(self._wheels) if not wheel.match(software.OWN_WHEELS)]
 
     def _fetch(self, requirement: str) -> None:
+        """Get the wheel for a `--with` requirement, as a patch."""
         package = normalized(re.split(r"[^\w.-]", requirement)[0])
         if package == "quorumlog":
             raise SetupFailed("--with is for dependencies: name a clone or a wheel of quorumlog")
         tested = _tested_versions(self._wheel)
-        if tested and package not in (*tested, "shtab"):
+        if tested and package not in (*tested, "shtab"):  # shtab belongs to an optional extra
             raise SetupFailed(f"{package} is no dependency of quorumlog: check its name")
         options = "--no-deps", f"--wheel-dir={self._patches}", *software.index_options(self._wheels)
         failure = f"cannot get {requirement}. Without an index, name its wheel in place of --with.\npip says"
@@ -103,13 +105,13 @@ class Dependencies:
         patched_again = set(map(package_of, self._new_patches))
         for wheel in wheels_in(base / _KEPT_PATCHES):
             package = package_of(wheel)
-            is_outdated = package in offered and _order(offered[package]) > _order(version_of(wheel))
+            is_outdated = package in offered and _version_key(offered[package]) > _version_key(version_of(wheel))
             if package not in patched_again and not is_outdated:
                 say(f"keeping {package} {version_of(wheel)}, which you have chosen")
                 _copy([wheel], self._patches)
 
     def resolve(self) -> list[tuple[str, str]]:
-        """Let pip choose the open versions. Returns what tells this set of dependencies from any other."""
+        """Let pip choose the remaining versions. Returns a fingerprint of all dependencies, for the release's name."""
         report = self._tools / "report.json"
         self._pip_install(self._tools, "--dry-run", f"--report={report}")
         resolved = (one["metadata"] for one in json.loads(report.read_text("utf-8"))["install"])
@@ -147,24 +149,25 @@ class Dependencies:
 
 
 def _tested_versions(wheel: Path) -> dict[str, str]:
-    """By package. Releases before 0.7 name none."""
+    """The versions with which a wheel of quorumlog was tested, by package. Releases before 0.7 name none."""
     with zipfile.ZipFile(wheel) as archive:
         text = archive.read(_TESTED).decode() if _TESTED in archive.namelist() else ""
     return dict(re.findall(r"(?m)^([\w.-]+)==(\S+)", text))
 
 
 def _highest_versions(wheels: Sequence[Path]) -> dict[str, str]:
-    ascending = sorted(wheels, key=lambda wheel: _order(version_of(wheel)))
+    ascending = sorted(wheels, key=lambda wheel: _version_key(version_of(wheel)))
     return {package_of(wheel): version_of(wheel) for wheel in ascending}
 
 
-def _order(version: str) -> tuple[list[int], int, list[int]]:
-    """Sorts versions as pip does, as far as wheels use them: 1.2rc1 < 1.2 < 1.2.post1 < 1.10."""
+def _version_key(version: str) -> tuple[list[int], int, list[int]]:
+    """A key that sorts versions as pip does, as far as wheels use them: 1.2rc1 < 1.2 < 1.2.post1 < 1.10."""
     release, suffix = re.findall(r"^([\d.]*)(.*)", version)[0]
-    stage = 0
+    stage = 0  # -1 for a pre-release, and 1 for a post-release or a local version
     if suffix:
         stage = 1 if suffix.startswith(("post", "+")) else -1
-    return _numbers(re.sub(r"(\.0)*\.?$", "", release)), stage, _numbers(suffix)
+    without_trailing_zeros = re.sub(r"(\.0)*\.?$", "", release)
+    return _numbers(without_trailing_zeros), stage, _numbers(suffix)
 
 
 def _numbers(text: str) -> list[int]:

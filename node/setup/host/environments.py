@@ -1,4 +1,4 @@
-"""Reads what a virtual environment holds, from its files alone: its Python may be gone."""
+"""Reads which packages a virtual environment holds. It looks only at files, because the Python may no longer run."""
 
 from __future__ import annotations
 
@@ -13,23 +13,23 @@ def python_of(environment: Path) -> Path:
 
 
 def site_of(environment: Path) -> Path:
-    """Its site-packages, which need not exist."""
+    """The environment's site-packages folder, which need not exist."""
     return next(environment.glob("lib/python*/site-packages"), environment / "lib/python/site-packages")
 
 
 def python_series(environment: Path) -> str:
-    """As in python3.11. Compiled wheels fit one series."""
+    """The environment's minor version of Python, as in "python3.11". A compiled wheel fits only one."""
     return site_of(environment).parent.name
 
 
 def installed_versions(environment: Path) -> dict[str, str]:
-    """By package, without those that every new environment has."""
+    """The version of each installed package, except pip and setuptools, which every new environment has."""
     names = (path.stem.rpartition("-") for path in site_of(environment).glob("*-*.dist-info"))
     return {normalized(package): number for package, _, number in names if package not in ("pip", "setuptools")}
 
 
 def version(environment: Path) -> str:
-    """That of quorumlog."""
+    """The version of quorumlog in the environment."""
     return installed_versions(environment).get("quorumlog", "unknown")
 
 

@@ -1,4 +1,4 @@
-"""The machine that is being set up: its files, programs and systemd."""
+"""The installer's access to the host that it sets up: paths, files, subprocesses, users and systemd."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ USER: Final = "quorumlog"
 UNITS: Final = ("quorumlog.service", "quorumlog@.service")
 _CLOCK_WAITERS: Final = ("systemd-time-wait-sync.service", "chrony-wait.service", "ntpsec-wait.service")
 _SHOWN_LINES: Final = 15
+"""How many of a failed program's last lines go into the error."""
 
 
 class SetupFailed(Exception):
@@ -29,7 +30,7 @@ class SetupFailed(Exception):
 
 
 def say(text: str, *, error: bool = False) -> None:
-    """Print. A closed terminal must not stop the work between the stop and the start of a node."""
+    """Print a message. Errors are ignored, so that a closed terminal cannot end the run while a node is stopped."""
     stream = sys.stderr if error else sys.stdout
     shown = "\n".join(map(printable, text.split("\n")))
     encoding = getattr(stream, "encoding", None) or "utf-8"
@@ -42,7 +43,10 @@ def pause(seconds: float) -> None:
 
 
 def run(failure: str, *command: str | Path, variables: Mapping[str, str] | None = None, **options: Any) -> str:
-    """Return a program's output. Raises SetupFailed, with `failure` and the end of that output."""
+    """Run a program, and return its output. If it fails, raise SetupFailed with the text `failure` and its last lines.
+
+    Our own PYTHON* and QUORUMLOG_* variables are hidden from it. `options` go to `subprocess.run`.
+    """
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "QUORUMLOG_"))}
     try:
         done = subprocess.run(
@@ -78,7 +82,8 @@ def write(path: Path, content: bytes, mode: int, group: int = -1) -> None:
 def link(path: Path, target: Path) -> None:
     """Replace a symbolic link atomically."""
     path.parent.mkdir(parents=True, exist_ok=True)
-    (new := path.with_name(f".{path.name}.new")).unlink(missing_ok=True)
+    new = path.with_name(f".{path.name}.new")
+    new.unlink(missing_ok=True)
     new.symlink_to(target)
     os.replace(new, path)
 
@@ -104,7 +109,7 @@ class Machine:
             yield "it needs root: run it with sudo"
         if not (importlib.util.find_spec("ensurepip") and importlib.util.find_spec("venv")):
             yield f"Python lacks its venv module: apt install python3.{sys.version_info.minor}-venv"
-        if self.python.parts[1] in ("home", "root", "tmp"):
+        if self.python.parts[1] in ("home", "root", "tmp"):  # the node's systemd unit hides these folders
             yield f"the service cannot see {self.python}: run this with /usr/bin/python3 (apt install python3)"
         if not self._program("useradd"):
             yield "useradd is missing: apt install passwd"
@@ -112,7 +117,8 @@ class Machine:
             yield "systemd is not running: apt install systemd-sysv, and reboot"
 
     def _program(self, name: str) -> str | None:
-        return shutil.which(name, path=f"{os.environ.get('PATH', os.defpath)}:/usr/sbin")  # `su` leaves that out
+        search_path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin"  # after `su`, the PATH lacks /usr/sbin
+        return shutil.which(name, path=search_path)
 
     def add_user(self, name: str = USER) -> None:
         """Create a service's user, unless it exists."""
@@ -147,15 +153,15 @@ class Machine:
         return self._show(unit, "UnitFileState") == "enabled"
 
     def is_running(self, unit: str) -> bool:
-        """Whether it has a process, or systemd is about to start one, as it does after a failure."""
+        """Whether the unit has a process, or systemd is about to start one, as it does after a failure."""
         return self._show(unit, "ActiveState") not in ("inactive", "failed") or bool(self._show(unit, "Job"))
 
     def is_serving(self, unit: str) -> bool:
-        """Whether it has reported that it listens. Stopping any other unit takes nothing from the cluster."""
+        """Whether the unit has told systemd that it listens. Until then, stopping it takes nothing from the cluster."""
         return self._show(unit, "ActiveState") in ("active", "reloading")
 
     def restart_count(self, unit: str) -> int:
-        """How often systemd has started it again by itself. A start by hand resets that."""
+        """How often systemd has restarted the unit by itself. A start by hand resets the count."""
         return int(self._show(unit, "NRestarts") or 0)
 
     def waits_for_clock(self) -> bool:
@@ -175,7 +181,7 @@ class Machine:
         self._systemctl("stop", *units)
 
     def disable(self, units: Sequence[str]) -> None:
-        """Stop the units, and start them at no boot."""
+        """Stop the units, and keep them from starting at boot."""
         self._systemctl("disable", "--now", *units)
 
     def restart_mirrors_and_archivers(self) -> None:

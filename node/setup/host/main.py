@@ -1,4 +1,8 @@
-"""The command line of `quorumlog-host` and of a bundle."""
+"""The command line of the installer on a host.
+
+As `quorumlog-host`, it upgrades, repairs and rolls back. The same program with a manifest in its archive is a *bundle*,
+which installs that host's nodes.
+"""
 
 from __future__ import annotations
 
@@ -20,19 +24,20 @@ from quorumlog.node.setup.host.switching import Patience, repair, roll_back, upg
 from quorumlog.proto.units import UnitInvalid, parse_duration
 
 TIMEOUT_SECONDS: Final = 600.0
-_SOURCES: Final = "a clone, a wheel, or a folder of wheels; with the wheels of all dependencies, no index is used"
+_SOURCES_HELP: Final = "a clone, a wheel, or a folder of wheels; with the wheels of all dependencies, no index is used"
 
 
 def main(given: Sequence[str], machine: Machine | None = None) -> int:
     """Run the program whose path is `given[0]`, and return its exit code."""
     machine = machine or Machine()
     path = Path(given[0])
-    arguments = (_bundle_parser(path) if _is_bundle(path) else _parser()).parse_args(given[1:])
+    parser = _bundle_parser(path) if _is_bundle(path) else _host_parser()
+    arguments = parser.parse_args(given[1:])
     patience = Patience(arguments.timeout, arguments.force)
     try:
         if lacking := list(machine.lacks()):
             raise SetupFailed("\n  ".join(["nothing was changed, because", *lacking]))
-        with _alone(machine):
+        with _installation_lock(machine):
             if arguments.command == "upgrade":
                 upgrade(machine, _choice(arguments), patience)
             elif arguments.command == "repair":
@@ -65,8 +70,10 @@ def _is_bundle(path: Path) -> bool:
 
 
 @contextmanager
-def _alone(machine: Machine) -> Iterator[None]:
-    (path := machine.root / f"run/{NAME}.lock").touch(0o600)
+def _installation_lock(machine: Machine) -> Iterator[None]:
+    """Keep a second installer from running at the same time, and set the umask for the block."""
+    path = machine.root / f"run/{NAME}.lock"
+    path.touch(0o600)
     mask = os.umask(0o022)  # the service must be able to read what root installs
     try:
         with path.open() as lock:
@@ -80,34 +87,36 @@ def _alone(machine: Machine) -> Iterator[None]:
 
 
 def _bundle_parser(path: Path) -> argparse.ArgumentParser:
-    about = "Set up this host's quorumlog nodes, or renew their certificates. It is safe to repeat."
-    parser = argparse.ArgumentParser(prog=path.name, description=about)
-    about = f"install this, not the software in the bundle: {_SOURCES}"
-    parser.add_argument("--from", dest="sources", type=Path, action="append", default=[], metavar="PATH", help=about)
-    _add_versions(parser)
-    about = "on a host that was removed from its cluster: move the old nodes' settings and data aside"
-    parser.add_argument("--rejoin", action="store_true", help=about)
+    help_text = "Set up this host's quorumlog nodes, or renew their certificates. It is safe to repeat."
+    parser = argparse.ArgumentParser(prog=path.name, description=help_text)
+    help_text = f"install this, not the software in the bundle: {_SOURCES_HELP}"
+    parser.add_argument(
+        "--from", dest="sources", type=Path, action="append", default=[], metavar="PATH", help=help_text
+    )
+    _add_version_options(parser)
+    help_text = "on a host that was removed from its cluster: move the old nodes' settings and data aside"
+    parser.add_argument("--rejoin", action="store_true", help=help_text)
     parser.set_defaults(command="install")
-    _add_patience(parser, "; accept a host name that is not this machine's, and an older bundle")
+    _add_timeout_and_force(parser, "; accept a host name that is not this machine's, and an older bundle")
     return parser
 
 
-def _parser() -> argparse.ArgumentParser:
-    about = "Change the quorumlog release on this host. It never raises the cluster's feature level."
-    parser = argparse.ArgumentParser(prog=NAME, description=about)
+def _host_parser() -> argparse.ArgumentParser:
+    help_text = "Change the quorumlog release on this host. It never raises the cluster's feature level."
+    parser = argparse.ArgumentParser(prog=NAME, description=help_text)
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     upgrading = commands.add_parser("upgrade", help="install a release, and restart the nodes when that is safe")
     repairing = commands.add_parser("repair", help="install the current release again if its Python is gone")
-    about = f"{_SOURCES}. Without quorumlog among them, it and the other dependencies stay as they are"
+    help_text = f"{_SOURCES_HELP}. Without quorumlog among them, it and the other dependencies stay as they are"
     for command in upgrading, repairing:
-        command.add_argument("sources", type=Path, nargs="*", metavar="PATH", help=about)
-        _add_versions(command)
-        _add_patience(command)
-    _add_patience(commands.add_parser("rollback", help="go back to the release from before the last upgrade"))
+        command.add_argument("sources", type=Path, nargs="*", metavar="PATH", help=help_text)
+        _add_version_options(command)
+        _add_timeout_and_force(command)
+    _add_timeout_and_force(commands.add_parser("rollback", help="go back to the release from before the last upgrade"))
     return parser
 
 
-def _add_versions(parser: argparse.ArgumentParser) -> None:
+def _add_version_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--with",
         dest="requirements",
@@ -126,10 +135,12 @@ def _requirement(text: str) -> str:
     return text.strip()
 
 
-def _add_patience(parser: argparse.ArgumentParser, also: str = "") -> None:
-    about = "how long to wait for the other nodes, and then for this host's (default 10m)"
-    parser.add_argument("--timeout", type=duration, default=TIMEOUT_SECONDS, metavar="DURATION", help=about)
-    parser.add_argument("--force", action="store_true", help=f"restart even if other nodes are not ready{also}")
+def _add_timeout_and_force(parser: argparse.ArgumentParser, more_force_help: str = "") -> None:
+    help_text = "how long to wait for the other nodes, and then for this host's (default 10m)"
+    parser.add_argument("--timeout", type=duration, default=TIMEOUT_SECONDS, metavar="DURATION", help=help_text)
+    parser.add_argument(
+        "--force", action="store_true", help=f"restart even if other nodes are not ready{more_force_help}"
+    )
 
 
 def duration(text: str) -> float:

@@ -1,4 +1,4 @@
-"""The nodes that a machine has, and whether a release can run them."""
+"""Finds the nodes that are set up on this host, reads their settings, and checks that a release can run them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorumlog.node.setup.host.machine import Machine, SetupFailed, write
 from quorumlog.proto.text import TextInvalid, read_text
 
 _RECORD: Final = "bundle.json"
-_OPENS: Final = """
+_CHECK_DATA_SCRIPT: Final = """
 import sys
 try:
     from quorumlog.node.storage.datadir.identity import FormatTooNew, decode_identity
@@ -29,19 +29,24 @@ except FormatTooNew:
 except Exception as error:
     sys.exit(str(error))
 """
+"""Run with a release's Python on a node's identity file. It fails if that release cannot open the data."""
 
 
 def read_settings(path: Path) -> str:
     """Return a file's text. Raises SetupFailed unless it is TOML."""
     try:
-        tomllib.loads(text := read_text(path))
+        text = read_text(path)
+        tomllib.loads(text)
     except (TextInvalid, ValueError) as error:
         raise SetupFailed(f"{path} is not TOML: {error}; correct it, and run this again") from error
     return text
 
 
 def read_record(machine: Machine) -> Any:
-    """The last bundle's number, and its settings by file name. What differs from those is the operator's."""
+    """Return what the last bundle has installed: its "number", and under "nodes" its settings by file name.
+
+    A setting that now differs from this record was changed by the operator.
+    """
     path = machine.settings / _RECORD
     return json.loads(path.read_text()) if path.exists() else {"number": 0, "nodes": {}}
 
@@ -52,13 +57,14 @@ def write_record(machine: Machine, record: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node's settings file. `variables` are those that its unit sets."""
+    """A node on this host, known by its settings file. `variables` are the environment that its systemd unit sets."""
 
     file: Path
     variables: dict[str, str]
 
     @property
     def unit(self) -> str:
+        """The name of its systemd unit: quorumlog.service for node.toml, and quorumlog@7.service for node-7.toml."""
         instance = self.file.stem.partition("-")[2]
         return f"quorumlog@{instance}.service" if instance else "quorumlog.service"
 
@@ -67,13 +73,15 @@ class Node:
         return f"node {self.setting('node_id')}"
 
     def setting(self, name: str) -> Any:
-        """The value that the node uses; None for a default."""
+        """The value that the node uses; None for a default. A variable overrides the file, unless that forbids it."""
         table = tomllib.loads(read_settings(self.file))
         variable = self.variables.get(f"QUORUMLOG_{name.upper()}") if table.get("environment") is not False else None
         return variable or table.get(name)
 
     def path(self, name: str) -> Path | None:
-        return self.file.parent / str(value) if (value := self.setting(name)) else None
+        """A setting that is a path. A relative one begins at the settings file's folder."""
+        value = self.setting(name)
+        return self.file.parent / str(value) if value else None
 
     @property
     def identity(self) -> Path | None:
@@ -102,7 +110,10 @@ def nodes_of(machine: Machine) -> list[Node]:
 
 
 def check_runs(machine: Machine, release: Path, node: Node, text: str) -> None:
-    """Raise SetupFailed if the release would refuse the node's data, or `text` as its settings. The release decides."""
+    """Raise SetupFailed if the release would refuse the node's data, or `text` as its settings file.
+
+    The checks run in the release's own Python, as the service's user.
+    """
     if node.file.exists() and text == read_settings(node.file):  # the service must also be able to read that file
         _check_runs(machine, release, node)
         return
@@ -121,8 +132,8 @@ def _check_runs(machine: Machine, release: Path, node: Node) -> None:
     name = f"quorumlog {version(release)}"
     if node.identity is not None:
         failure = f"{name} cannot open the data of {node.name}"
-        machine.run_as_service(failure, python, "-I", "-c", _OPENS, node.identity, variables={})
+        machine.run_as_service(failure, python, "-I", "-c", _CHECK_DATA_SCRIPT, node.identity, variables={})
     failure = f"{name} cannot use the settings of {node.name}; correct or remove what it names"
-    # Whether it may listen without TLS is decided in the unit.
+    # --insecure skips the check for TLS, because the unit's command line decides whether the node may do without.
     check = "-I", "-m", "quorumlog", "config", "check", "--insecure", f"--config={node.file}"
     machine.run_as_service(failure, python, *check, variables=node.variables)

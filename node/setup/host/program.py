@@ -1,4 +1,7 @@
-"""Packs `quorumlog-host` into one file that Python runs. With a host's files in it, that is a bundle."""
+"""Packs the installer `quorumlog-host` into one zip application, which needs nothing but Python.
+
+With a host's manifest and software added, that file is the host's *bundle*.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,15 @@ from typing import Final
 NAME: Final = "quorumlog-host"
 MANIFEST: Final = "bundle.json"
 SOFTWARE: Final = "software"
+"""The folder in a bundle that has wheels and systemd units."""
 _PACKAGES: Final = ("quorumlog", "quorumlog/proto", "quorumlog/node", "quorumlog/node/setup")
+"""These get an empty __init__.py, because the real ones may import what a new host lacks."""
 _SHARED: Final = (("quorumlog.node", "clock.py"), ("quorumlog.proto", "text.py"), ("quorumlog.proto", "units.py"))
+"""The modules from other packages that the installer imports."""
 _HOST: Final = "quorumlog.node.setup.host"
 _CUT_SHORT: Final = b"'This file is incomplete: copy it again.\n"
-"""Python takes an archive without its end for source text, and shows the line of the first syntax error."""
-# Any Python 3 must be able to parse this.
+"""A deliberate syntax error. Python takes a truncated archive for source text, and then shows this line."""
+# Any Python 3 must be able to parse this, to report that it is too old.
 _MAIN: Final = """import sys
 
 if not (3, 11) <= sys.version_info < (3, 15):
@@ -40,5 +46,5 @@ def program(bundled: Mapping[str, bytes] | None = None) -> bytes:
     with zipfile.ZipFile(result, "w") as archive:
         for name, content in sorted({**contents, **(bundled or {})}.items()):
             archive.writestr(name, content)
-    # The archive's offsets leave out the first lines, so that they can be replaced.
+    # The archive's offsets do not count these first lines, so `Releases.install_program` can replace the first.
     return b"#!/usr/bin/env python3\n" + _CUT_SHORT + result.getvalue()

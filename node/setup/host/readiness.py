@@ -1,11 +1,14 @@
-"""Waits until a machine's nodes may stop, and until they are ready again. It needs no administrator's login."""
+"""Waits until a host's nodes can stop without harm to the cluster, and until they are ready again.
+
+It asks each node's HTTP port for /readyz and /metrics, so it needs no administrator's login.
+"""
 
 from __future__ import annotations
 
 import http.client
 import json
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -18,15 +21,17 @@ from quorumlog.node.setup.host.nodes import Node
 POLL_SECONDS: Final = 0.25
 ANSWER_SECONDS: Final = 5.0
 TURN_SECONDS: Final = 3.0
-"""Machines take turns by the clock, so that two which are upgraded at once do not both find the other ready."""
+"""Hosts take turns of this length by the wall clock, so that two which are upgraded at once do not both stop."""
 RESTARTS_MAX: Final = 1
-"""A node that finds its data rolled back exits once, and repairs it at the next start."""
+"""How often a starting node may exit. One that finds its data rolled back exits once, and repairs it at next start."""
 _DOCTOR: Final = "run `quorumlog doctor` on your own machine"
-"""A host has no administrator's certificate."""
+"""The hint says "your own machine", because a host has no administrator's certificate."""
 _UNINITIALIZED: Final = "belongs to no cluster"
+"""What /readyz says for a node that has yet to join."""
 _UNHEALTHY: Final = re.compile(r"(?m)^quorumlog_raft_(?:underreplicated|repairing)(?:\{.*\})? [1-9]")
-# A node's certificate may ask for the members. This works with the client of every release.
-_MEMBERS: Final = """
+# Prints each member's client address by node id. Its arguments are a node's address and TLS folder: a node's own
+# certificate may ask for that. It runs in a release's Python, which has grpcio, and works with every release.
+_LIST_MEMBERS_SCRIPT: Final = """
 import grpc, json, pathlib, sys
 from quorumlog.proto.client_pb2 import MetadataRequest
 from quorumlog.proto.client_pb2_grpc import LogStub
@@ -47,10 +52,14 @@ class NodeExited(SetupFailed):
 
 
 def wait(obstacle: Callable[[], str | None], seconds: float, fix: str) -> None:
-    """Poll until there is no obstacle, and say each new one that lasts. Raises SetupFailed after `seconds`."""
+    """Poll until `obstacle` returns None instead of a reason to wait. Prints a new reason every few seconds at most.
+
+    Raises SetupFailed after `seconds`, with the reason and the advice `fix`.
+    """
     clock = SystemClock()
     said = ""
-    began = said_at = clock.now()
+    began = clock.now()
+    said_at = began
     while (found := obstacle()) is not None:
         if clock.now() - began > seconds:
             raise SetupFailed(f"gave up after {seconds:g} s: {found}; {fix}")
@@ -62,36 +71,47 @@ def wait(obstacle: Callable[[], str | None], seconds: float, fix: str) -> None:
 
 
 def turn_of(wall_seconds: float, position: int, count: int) -> int | None:
-    """The number of the turn, if the member at `position` may stop now. The last third allows for clock differences."""
+    """The number of the current turn, if it belongs to the host at `position` of `count` hosts; otherwise None.
+
+    The last third of a turn belongs to nobody, to allow for differences between the clocks.
+    """
     turn, elapsed = divmod(wall_seconds, TURN_SECONDS)
     return int(turn) if turn % count == position and elapsed < TURN_SECONDS * 2 / 3 else None
 
 
 def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seconds: float) -> None:
-    """Return when all other machines' nodes are ready, and no partition lacks a replica. Stop `nodes` at once then."""
+    """Return when all other hosts' nodes are ready, no partition lacks a replica, and it is this host's turn.
+
+    The caller must then stop `nodes` at once, before the turn ends.
+    """
     serving = [node for node in nodes if node.is_member and machine.is_serving(node.unit)]
     if not serving:
         return
     members = _probe_addresses(release, serving[0])
-    own = {_split(str(node.setting("http_address")))[1] for node in nodes}
-    here = _split(members[0])[0]
-    others = [one for one in members if _split(one)[0] != here or _split(one)[1] not in own]
+    own_ports = {_port(str(node.setting("http_address"))) for node in nodes}
+    own_host = _host(members[0])
+    others = [address for address in members if _host(address) != own_host or _port(address) not in own_ports]
     if not others:
         return
-    hosts, clock = sorted({_split(one)[0] for one in members}), SystemClock()
-    probed = [_own_address(node) for node in serving]
+    hosts = sorted({_host(address) for address in members})
+    clock = SystemClock()
+    local = [_local_http_address(node) for node in serving]
 
-    def turn() -> int | None:
-        return turn_of(clock.wall_ms() / 1000, hosts.index(here), len(hosts))
+    def own_turn() -> int | None:
+        return turn_of(clock.wall_ms() / 1000, hosts.index(own_host), len(hosts))
 
     def obstacle() -> str | None:
         with ThreadPoolExecutor() as pool:
-            if found := next(filter(None, (*pool.map(_not_ready, others), *pool.map(_lacking, probed + others))), None):
-                return found
-            while (began := turn()) is None:
+            problems = [*pool.map(_not_ready, others), *pool.map(_under_replicated, local + others)]
+            if problem := _first(problems):
+                return problem
+            while (turn := own_turn()) is None:
                 pause(POLL_SECONDS / 5)
-            found = next(filter(None, pool.map(_not_ready, others)), None)
-        return found or (None if turn() == began else "the other nodes answer slowly")
+            # Ask again, because another host may have stopped its nodes in its own turn.
+            problem = _first(pool.map(_not_ready, others))
+        if problem:
+            return problem
+        return None if own_turn() == turn else "the other nodes answer slowly"
 
     fix = f"nothing was stopped. To see why, {_DOCTOR}; or pass --force to stop this machine's nodes all the same"
     wait(obstacle, seconds, fix)
@@ -107,7 +127,7 @@ def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float) ->
             earlier_restarts[node.unit] = min(earlier_restarts[node.unit], restarts)  # systemd may reset the count
             if restarts - earlier_restarts[node.unit] > RESTARTS_MAX or not machine.is_running(node.unit):
                 raise NodeExited(f"{node.name} has exited: see journalctl -u {node.unit}")
-        found = (_not_ready(_own_address(node)) for node in nodes if node.setting("http_address"))
+        found = (_not_ready(_local_http_address(node)) for node in nodes if node.setting("http_address"))
         return next((one for one in found if one and _UNINITIALIZED not in one), None)
 
     wait(obstacle, seconds, f"the nodes keep running. Run this again to wait longer, or {_DOCTOR}")
@@ -115,28 +135,40 @@ def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float) ->
 
 def is_ready(node: Node) -> bool:
     """Whether the node says that it serves its cluster. A removed one never does."""
-    return bool(node.setting("http_address")) and _not_ready(_own_address(node)) is None
+    return bool(node.setting("http_address")) and _not_ready(_local_http_address(node)) is None
 
 
 def _probe_addresses(release: Path, node: Node) -> list[str]:
-    """The `http_address` of each member, this node's first. Members are taken to space their ports as it does."""
+    """The HTTP address of each member, this node's first.
+
+    The cluster knows only client or peer addresses. So this assumes that on each member, the HTTP port is as far from
+    that port as on this node.
+    """
     if not node.setting("http_address"):
         raise SetupFailed(f"{node.name} has no http_address to tell when it is ready: set it, or pass --force")
     try:
-        local = _dialled(str(node.setting("client_address")))
-        members = json.loads(run("", python_of(release), "-I", "-c", _MEMBERS, local, node.path("tls") or ""))
+        local = _address_to_dial(str(node.setting("client_address")))
+        members = json.loads(
+            run("", python_of(release), "-I", "-c", _LIST_MEMBERS_SCRIPT, local, node.path("tls") or "")
+        )
         addresses = [members.pop(str(node.setting("node_id"))), *members.values()]
-    except (SetupFailed, KeyError):  # it is starting, or takes no certificates
-        own, peers = str(node.setting("peer_advertised") or node.setting("peer_address")), node.setting("peers") or ""
+    except (SetupFailed, KeyError):  # the node is starting, or accepts no certificate as a login: use its `peers`
+        own = str(node.setting("peer_advertised") or node.setting("peer_address"))
+        peers = node.setting("peers") or ""
         addresses = [own, *re.findall(r"[^,;\s]+", peers if isinstance(peers, str) else ",".join(peers))]
         if own not in addresses[1:]:
             problem = f"{node.name} does not name the other nodes, and its setting `peers` does not list them all"
             raise SetupFailed(f"{problem}: {_DOCTOR}, and pass --force") from None
-    shift = _split(str(node.setting("http_address")))[1] - _split(addresses[0])[1]
+    shift = _port(str(node.setting("http_address"))) - _port(addresses[0])
     return list(dict.fromkeys(f"{host}:{port + shift}" for host, port in map(_split, addresses)))
 
 
+def _first(problems: Iterable[str | None]) -> str | None:
+    return next(filter(None, problems), None)
+
+
 def _not_ready(address: str) -> str | None:
+    """Why the node at this HTTP address is not ready, or None if it is."""
     try:
         status, text = _get(address, "/readyz")
     except (OSError, http.client.HTTPException) as error:
@@ -144,10 +176,10 @@ def _not_ready(address: str) -> str | None:
     return None if status == http.HTTPStatus.OK else text.strip()[:300]
 
 
-def _lacking(address: str) -> str | None:
-    """Readiness does not cover replicas that fell behind after the start."""
+def _under_replicated(address: str) -> str | None:
+    """Report a node whose partitions lack replicas. /readyz does not show replicas that fell behind after the start."""
     try:
-        metrics = _get(address, "/metrics")[1]
+        _, metrics = _get(address, "/metrics")
     except (OSError, http.client.HTTPException):
         return None
     return f"the node at {address} has under-replicated partitions" if _UNHEALTHY.search(metrics) else None
@@ -164,15 +196,25 @@ def _get(address: str, path: str) -> tuple[int, str]:
         connection.close()
 
 
-def _own_address(node: Node) -> str:
-    return _dialled(str(node.setting("http_address")))
+def _local_http_address(node: Node) -> str:
+    return _address_to_dial(str(node.setting("http_address")))
 
 
-def _dialled(listening: str) -> str:
+def _address_to_dial(listening: str) -> str:
+    """The address at which this host reaches its own listener: loopback in place of a wildcard."""
     host, port = _split(listening)
-    return f"{({'0.0.0.0': '127.0.0.1', '[::]': '[::1]'}).get(host, host)}:{port}"
+    loopback_for = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+    return f"{loopback_for.get(host, host)}:{port}"
 
 
 def _split(address: str) -> tuple[str, int]:
     host, _, port = address.strip().rpartition(":")
     return host, int(port)
+
+
+def _host(address: str) -> str:
+    return _split(address)[0]
+
+
+def _port(address: str) -> int:
+    return _split(address)[1]

@@ -1,6 +1,6 @@
-"""Makes room for the new nodes of a host that was removed from its cluster. Nothing is deleted.
+"""Lets a host that was removed from its cluster join again (`--rejoin`): its old nodes' files are moved aside.
 
-The host gets new ids and keys, because an old id would make its old certificates valid again.
+Nothing is deleted. The host gets new node ids and keys, because an old id would make its old certificates valid again.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _PREFIX: Final = "removed-node-"
 
 
 def former_nodes(machine: Machine, wanted: Mapping[Path, int]) -> list[Node]:
-    """The machine's nodes that a bundle lacks. `wanted` has the bundle's node ids, by settings file."""
+    """The host's nodes that are not in the bundle. `wanted` has the bundle's node ids, by settings file."""
     files = {node.file for node in nodes_of(machine)} | {file for file in wanted if file.exists()}
     nodes = (Node(file, unit_variables(machine)) for file in sorted(files))
     return [node for node in nodes if str(node.setting("node_id")) != str(wanted.get(node.file))]
@@ -28,7 +28,10 @@ def former_nodes(machine: Machine, wanted: Mapping[Path, int]) -> list[Node]:
 def check_may_set_aside(
     nodes: Sequence[Node], members: Collection[int], bundle: Path, *, asked: bool, force: bool
 ) -> None:
-    """Raise SetupFailed unless the operator has asked for it, and none of the nodes seems to be a member still."""
+    """Raise SetupFailed unless the operator has `asked` with --rejoin, and none of the nodes still seems a member.
+
+    `members` are the cluster's node ids as the bundle lists them. `force` skips the check of membership.
+    """
     for node in nodes:
         found = f"this machine has {node.name} in {node.file}, but this bundle does not"
         is_listed = str(node.setting("node_id")) in map(str, members)

@@ -1,6 +1,7 @@
-"""The releases on a machine. A release is quorumlog, its dependencies and a Python; its name has a hash of all three.
+"""Installs releases of quorumlog side by side on a host, so that an upgrade or a rollback only changes a link.
 
-Each has a virtual environment of its own, which never changes once it is complete.
+A *release* here is a virtual environment with quorumlog, its dependencies and a Python. Its folder's name has a hash of
+all three, and it never changes once it is complete. A *unit* is a systemd unit file.
 """
 
 from __future__ import annotations
@@ -21,32 +22,33 @@ from quorumlog.node.setup.host.program import program
 
 EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3", "arrow")
 _OPTIONAL_EXTRAS: Final = {"schemas": "confluent_kafka", "zmq": "zmq", "completion": "shtab"}
-"""Installed if the running release has the package."""
+"""Further extras, each with a module that it brings. One is installed if the release being replaced has that module."""
 _COMPLETE: Final = "complete"
+"""An empty file in a release's folder, written when its installation has finished."""
 _RELEASED_UNITS: Final = frozenset(
     "7ca2bccd084ec6e6 911c3d4c65f75b41 98976ab6f52dc12f 6e1b427f7b8f2433 3bc53bf7a2e0609c d55f4b7deb84cb3e".split()  # noqa: SIM905
 )
 """SHA-256 prefixes of the units of releases up to 0.5, which were copied by hand."""
-_PRINT_PROGRAM: Final = (
+_WRITE_INSTALLER_SCRIPT: Final = (
     "import sys; from quorumlog.node.setup.host.program import program; open(sys.argv[1], 'wb').write(program())"
 )
 _LAUNCHER: Final = """#!/bin/sh
 {python} -c '' 2>/dev/null && exec {python} "$0" "$@"
 exec python3 "$0" "$@"
 """
-"""Precedes the archive. It prefers the nodes' Python, because the machine's python3 may be too old."""
+"""The shell script before the installer's archive. It prefers the nodes' Python, as the host's may be too old."""
 
 
 def works(release: Path) -> bool:
-    """Whether its Python starts and loads the node. A distribution may have removed or replaced that Python."""
+    """Whether the release's Python starts and can import the node. An upgrade of the OS may have removed it."""
     try:
-        _load(release)
+        _check_loads(release)
     except SetupFailed:
         return False
     return True
 
 
-def _load(release: Path) -> None:
+def _check_loads(release: Path) -> None:
     run(
         f"quorumlog {version(release)} cannot be loaded", python_of(release), "-I", "-c", "import quorumlog.node.server"
     )
@@ -112,14 +114,17 @@ class Releases:
             if not _is_usable(release):
                 shutil.rmtree(release, ignore_errors=True)
                 try:
-                    self._fill(release, wheel, dependencies)
+                    self._install_into(release, wheel, dependencies)
                 except BaseException:
                     shutil.rmtree(release, ignore_errors=True)
                     raise
         return release
 
     def _folder_for(self, name: str) -> Path:
-        """A broken release that is still needed is left in place: its replacement may fail."""
+        """Return the folder of that name, or of that name with a suffix, to use or to install into.
+
+        The current or previous release is never overwritten, even if it is broken, because its replacement may fail.
+        """
         needed = self.current, self.previous
         folders = [self._machine.releases / f"{name}{suffix}" for suffix in ("", "-2", "-3")]
         usable = filter(_is_usable, folders)
@@ -128,7 +133,7 @@ class Releases:
     def create_environment(self, folder: Path) -> None:
         run(f"cannot create a virtual environment in {folder}", self._machine.python, "-I", "-m", "venv", folder)
 
-    def _fill(self, release: Path, wheel: Path, dependencies: Dependencies) -> None:
+    def _install_into(self, release: Path, wheel: Path, dependencies: Dependencies) -> None:
         name = f"quorumlog {software.version_of(wheel)}"
         say(f"installing {name} into {release}")
         units = software.units_of(wheel)
@@ -136,14 +141,14 @@ class Releases:
             raise SetupFailed(f"the wheel of {name} has no systemd units: install that release from a clone")
         self.create_environment(release)
         dependencies.install(release)
-        _load(release)
+        _check_loads(release)
         for unit, content in units.items():
             write(release / "units" / unit, content, 0o644)
         os.sync()
         (release / _COMPLETE).touch()
 
     def adopt(self) -> None:
-        """Move a release that was installed by hand to the others. No node may be running."""
+        """Move a release that was installed by hand into the folder of releases. No node may be running."""
         current = self._machine.current
         if current.is_symlink() or not current.is_dir():
             return
@@ -151,9 +156,12 @@ class Releases:
         current.rename(release)
         link(current, release)
         for unit in UNITS:
-            if (path := self._machine.units / unit).exists() and _is_released(content := path.read_bytes()):
+            path = self._machine.units / unit
+            if path.exists() and _is_unit_of_old_release(content := path.read_bytes()):
                 write(release / "units" / unit, content, 0o644)
-        if (command := release / "bin/quorumlog").exists():  # or a process would load from whichever release is current
+        # Point the command at its own Python. Through the link, it would load whichever release is current.
+        command = release / "bin/quorumlog"
+        if command.exists():
             write(command, command.read_bytes().replace(bytes(current / "bin"), bytes(release / "bin")), 0o755)
 
     def use(self, release: Path) -> None:
@@ -162,18 +170,21 @@ class Releases:
         link(machine.current, release)
         link(machine.command, machine.current / "bin/quorumlog")
         for unit in UNITS:
-            if not (shipped := release / "units" / unit).exists():
+            shipped = release / "units" / unit
+            if not shipped.exists():
                 continue
-            if (path := machine.units / unit).exists() and path.read_bytes() == shipped.read_bytes():
-                continue  # systemd would take a new file for a change
+            path = machine.units / unit
+            if path.exists() and path.read_bytes() == shipped.read_bytes():
+                continue  # writing it again would make systemd report a changed unit
             if path.exists() and not self._is_shipped(path):
                 say(f"keeping {path}, which you have changed; this release's own is {shipped}")
             else:
                 write(path, shipped.read_bytes(), 0o644)
 
     def _is_shipped(self, unit: Path) -> bool:
+        """Whether an installed unit is as some release has shipped it, without changes by the operator."""
         known = (one.read_bytes() for one in self._machine.releases.glob(f"*/units/{unit.name}"))
-        return not unit.is_symlink() and (unit.read_bytes() in known or _is_released(unit.read_bytes()))
+        return not unit.is_symlink() and (unit.read_bytes() in known or _is_unit_of_old_release(unit.read_bytes()))
 
     def remember(self, previous: Path) -> None:
         """Set the release to go back to."""
@@ -186,20 +197,21 @@ class Releases:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def install_program(self, release: Path) -> None:
-        """Put that release's `quorumlog-host` on the PATH. If it has none that can repair a host, this one stays."""
+        """Put the release's `quorumlog-host` on the PATH, or the running one if the release's is too old to repair."""
         path = self._machine.installer
-        if (site_of(release) / "quorumlog/node/setup/host/dependencies.py").exists():
+        if (site_of(release) / "quorumlog/node/setup/host/dependencies.py").exists():  # since release 0.7
             with tempfile.NamedTemporaryFile() as file:
-                run(f"cannot write {path}", python_of(release), "-I", "-c", _PRINT_PROGRAM, file.name)
+                run(f"cannot write {path}", python_of(release), "-I", "-c", _WRITE_INSTALLER_SCRIPT, file.name)
                 content = file.read()
         else:
             content = program()
         launcher = _LAUNCHER.format(python=shlex.quote(str(self._machine.python)))
-        write(path, os.fsencode(launcher) + content.partition(b"\n")[2], 0o755)
+        _shebang, _, archive = content.partition(b"\n")
+        write(path, os.fsencode(launcher) + archive, 0o755)
 
     @property
     def has_program(self) -> bool:
-        """Whether `quorumlog-host` is on the PATH, and can start without its own Python. That of 0.6 cannot."""
+        """Whether `quorumlog-host` is on the PATH with _LAUNCHER, which the one of release 0.6 lacks."""
         path = self._machine.installer
         return path.exists() and path.read_bytes().startswith(b"#!/bin/sh\n")
 
@@ -208,5 +220,5 @@ def _release_at(path: Path) -> Path | None:
     return path.resolve() if (path / "bin/quorumlog").exists() else None
 
 
-def _is_released(unit: bytes) -> bool:
+def _is_unit_of_old_release(unit: bytes) -> bool:
     return hashlib.sha256(unit).hexdigest()[:16] in _RELEASED_UNITS

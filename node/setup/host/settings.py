@@ -1,4 +1,4 @@
-"""Writes a node's settings, and later changes only those that the operator has left alone."""
+"""Writes a node's TOML settings file, and later updates it without touching what the operator has changed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _HEADER: Final = """\
 # `quorumlog config explain` describes every setting.
 """
 _FIRST_RELEASES: Final = {"mqtt_address": (0, 6), "mqtt_client_certificates": (0, 7), "mqtt_client_ca": (0, 7)}
-"""The settings of a bundle that older releases refuse."""
+"""The first release that knows each of a bundle's newer settings. Older releases refuse them."""
 
 
 def unknown_to(version: str) -> list[str]:
@@ -29,9 +29,10 @@ def render(settings: Mapping[str, object]) -> str:
 
 
 def merge(text: str, before: Mapping[str, object], now: Mapping[str, object]) -> str:
-    """Apply to a TOML file the changes between two bundles. Settings that differ from the first are the operator's.
+    """Return the TOML `text`, changed from the previous bundle's settings (`before`) to the new bundle's (`now`).
 
-    A value of None removes a setting.
+    A setting that differs from `before` was changed by the operator, and stays. A value of None removes a setting.
+    The text is edited in place, so that comments survive.
     """
     for name, value in now.items():
         present = tomllib.loads(text)
@@ -39,19 +40,21 @@ def merge(text: str, before: Mapping[str, object], now: Mapping[str, object]) ->
             continue
         line = "" if value is None else _line(name, value)
         if name in present:
-            # A list may have been spread over several lines.
+            # Matches `name = value` without a comment after it. A list may span several lines.
             old = re.search(rf"""(?m)^[ \t]*{name}[ \t]*=[ \t]*(\[(?:"[^"]*"|'[^']*'|[^]])*]|[^#\n]*[^#\s])""", text)
             changed = text[: old.start()] + line + text[old.end() :] if old else text
         else:
-            start = re.search(r"(?m)^(?!#)|\Z", text)  # before any table
+            start = re.search(r"(?m)^(?!#)|\Z", text)  # after the opening comments, and so before any table
             assert start is not None
             changed = f"{text[: start.start()]}{line}\n{text[start.start() :]}"
-        if _means(changed, {key: one for key, one in (present | {name: value}).items() if one is not None}):
+        # A pattern can misread TOML, so keep the edit only if it has exactly the intended effect.
+        intended = {key: one for key, one in (present | {name: value}).items() if one is not None}
+        if _parses_to(changed, intended):
             text = changed
     return text
 
 
-def _means(text: str, settings: Mapping[str, object]) -> bool:
+def _parses_to(text: str, settings: Mapping[str, object]) -> bool:
     try:
         return tomllib.loads(text) == settings
     except ValueError:

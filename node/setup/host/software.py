@@ -1,4 +1,7 @@
-"""Finds or builds the wheels of a release."""
+"""Collects the wheels and systemd units to install on a host.
+
+They come from *sources* that the operator names: git clones of quorumlog, wheels, or folders of wheels.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,9 @@ from quorumlog.node.setup.host.machine import UNITS, SetupFailed, run
 OWN_WHEELS: Final = "quorumlog-*.whl"
 QUIET: Final = ("--quiet", "--disable-pip-version-check")
 _BUILT_FROM: Final = "pyproject.toml setup.py README.md LICENSE chaos client node proto raft deploy/systemd"
+"""The parts of a clone that building a wheel needs."""
 PACKAGED_UNITS: Final = "quorumlog/node/setup/units"
+"""Where a wheel of quorumlog has the systemd units."""
 
 
 def is_clone(path: Path) -> bool:
@@ -60,7 +65,7 @@ def gather(sources: Sequence[Path], folder: Path, python: Path) -> None:
 
 
 def _build(clone: Path, folder: Path, python: Path) -> None:
-    # From a copy: the clone's build folder may hold files of another release, and root must leave none there.
+    # Build in a copy: the clone's build folder may hold files of another release, and we must leave none owned by root.
     with tempfile.TemporaryDirectory() as copy:
         for name in _BUILT_FROM.split():
             if (clone / name).is_dir():
@@ -74,9 +79,10 @@ def _build(clone: Path, folder: Path, python: Path) -> None:
 
 
 def repack(site: Path, folder: Path) -> None:
-    """Write the quorumlog that is installed in a site-packages folder as a wheel. Its Python need not run.
+    """Turn the quorumlog that is installed in `site` (a site-packages folder) back into a wheel in `folder`.
 
-    A compiled codec is kept. Another Python ignores it, and loads the source beside it.
+    The installation's Python need not run. The compiled codec is included; another version of Python ignores it, and
+    loads the source beside it.
     """
     info = next(site.glob("quorumlog-*.dist-info"), None)
     fix = "name a clone or wheel of it in `quorumlog-host upgrade`"
@@ -93,19 +99,20 @@ def repack(site: Path, folder: Path) -> None:
 
 
 def has_dependencies(folder: Path) -> bool:
-    """Whether the folder is meant to hold all dependencies. Fewer wheels only replace those packages."""
+    """Whether the folder is meant to hold all dependencies, judged by two essential ones."""
     return {"grpcio", "rocksdict"} <= set(map(package_of, wheels_in(folder)))
 
 
 def index_options(folder: Path) -> list[str]:
-    """With the wheels of all dependencies, pip is kept from any index."""
+    """pip's options to use the wheels in `folder`. If it has all dependencies, pip uses no index."""
     offline = ["--no-index"] if has_dependencies(folder) else []
     return [*QUIET, f"--find-links={folder}", *offline]
 
 
 def best_wheel(folder: Path, python: Path) -> Path:
     """Of a release's pure and compiled wheels, return the one that pip prefers on this machine."""
-    if len(wheels := list(folder.glob(OWN_WHEELS))) == 1:
+    wheels = list(folder.glob(OWN_WHEELS))
+    if len(wheels) == 1:
         return wheels[0]
     with tempfile.TemporaryDirectory() as chosen:
         options = "--isolated", "--no-index", "--no-deps", f"--find-links={folder}", f"--dest={chosen}"
@@ -127,7 +134,7 @@ def normalized(package: str) -> str:
 
 
 def digest_of(wheel: Path) -> str:
-    """Tells two builds of one version apart, unless their files are the same."""
+    """A hash of the wheel's files, without its metadata. It tells two different builds of one version apart."""
     try:
         with zipfile.ZipFile(wheel) as archive:
             files = sorted((one.filename, one.CRC) for one in archive.infolist() if ".dist-info/" not in one.filename)

@@ -1,4 +1,7 @@
-"""Restarts a machine's nodes with another release or other settings, and undoes that if one of them exits."""
+"""Upgrades, repairs and rolls back a host: restarts its nodes with another release (releases.py) or other settings.
+
+If a node then exits, the change is undone.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,12 @@ from quorumlog.node.setup.host.releases import Releases, works
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """How long each wait may take. `force` skips the one before a stop."""
+    """The options `--timeout` and `--force`."""
 
     seconds: float
+    """How long each wait may take."""
     force: bool = False
+    """Stop this host's nodes without waiting until that is safe. It also overrides some checks of a bundle."""
 
 
 def upgrade(machine: Machine, choice: SoftwareChoice, patience: Patience) -> None:
@@ -35,7 +40,7 @@ def upgrade(machine: Machine, choice: SoftwareChoice, patience: Patience) -> Non
 
 
 def repair(machine: Machine, choice: SoftwareChoice, patience: Patience) -> None:
-    """If the current release no longer runs, install it again for this Python. The way back stays as it is."""
+    """If the current release no longer runs, install it again for this Python. The rollback target stays."""
     nodes = _installed_nodes(machine)
     current = Releases(machine).current
     assert current is not None
@@ -76,45 +81,52 @@ def _install_and_switch(machine: Machine, choice: SoftwareChoice, patience: Pati
 
 
 def _installed_nodes(machine: Machine) -> list[Node]:
-    if Releases(machine).current is None or not (nodes := nodes_of(machine)):
+    nodes = [] if Releases(machine).current is None else nodes_of(machine)
+    if not nodes:
         raise SetupFailed("no node is set up as a service here: run this host's bundle from `quorumlog setup create`")
     return nodes
 
 
 def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Patience, *, remember: bool) -> None:
+    """Restart the nodes with an installed release. With `remember`, the current one becomes the rollback target."""
     releases = Releases(machine)
-    before, previous = releases.current, releases.previous
-    record, texts = read_record(machine), {node.file: read_settings(node.file) for node in nodes}
-    # Take back what a bundle has set and that release lacks. A later bundle sets it again.
-    unknown = dict.fromkeys(settings.unknown_to(version(release)))
+    old_current = releases.current
+    old_previous = releases.previous
+    record = read_record(machine)
+    old_texts = {node.file: read_settings(node.file) for node in nodes}
+    # Remove the settings that a bundle has written, but that this release does not know. A later bundle restores them.
+    removals = dict.fromkeys(settings.unknown_to(version(release)))
     new_texts = {
-        file: settings.merge(text, record["nodes"].get(file.name, {}), unknown) for file, text in texts.items()
+        file: settings.merge(text, record["nodes"].get(file.name, {}), removals) for file, text in old_texts.items()
     }
-    changed = [file for file in texts if new_texts[file] != texts[file]]
-    kept = {name: {key: its[key] for key in its if key not in unknown} for name, its in record["nodes"].items()}
+    changed_files = [file for file in old_texts if new_texts[file] != old_texts[file]]
+    recorded_settings = {
+        file_name: {name: value for name, value in values.items() if name not in removals}
+        for file_name, values in record["nodes"].items()
+    }
 
-    def save(wanted: dict[Path, str], recorded: object) -> None:
-        for file in changed:
-            write(file.resolve(), wanted[file].encode(), 0o640, machine.group)
-        if changed:
+    def save(texts: dict[Path, str], recorded: object) -> None:
+        for file in changed_files:
+            write(file.resolve(), texts[file].encode(), 0o640, machine.group)
+        if changed_files:
             write_record(machine, recorded)
 
     def change() -> None:
-        nonlocal before
+        nonlocal old_current
         releases.adopt()
-        before = releases.current
-        if remember and before is not None:
-            releases.remember(before)
-        save(new_texts, record | {"nodes": kept})
+        old_current = releases.current  # `adopt` may have moved it
+        if remember and old_current is not None:
+            releases.remember(old_current)
+        save(new_texts, record | {"nodes": recorded_settings})
         releases.use(release)
 
     def undo() -> None:
-        assert before is not None
-        releases.use(before)
-        releases.remember(previous or before)
-        save(texts, record)
+        assert old_current is not None
+        releases.use(old_current)
+        releases.remember(old_previous or old_current)
+        save(old_texts, record)
 
-    if before == release.resolve():  # an earlier run may have been interrupted
+    if old_current == release.resolve():  # an earlier run may have been interrupted
         say("this release is the current one already, with the same dependencies and Python")
         machine.start([node.unit for node in nodes])
         wait_until_ready(machine, nodes, patience.seconds)
@@ -134,10 +146,10 @@ def restart(
     undo: Callable[[], None],
     patience: Patience,
 ) -> None:
-    """Stop the nodes when that is safe, make the change, and wait until they are ready.
+    """Stop the nodes when that is safe, call `change`, and wait until they are ready. If one exits, call `undo`.
 
-    They stop together, because they share the release. Placement keeps a partition's replicas on different machines.
-    `release` is the one that they will run. Its client asks for the members, because the old one may be broken.
+    They stop together, because they share the release. Placement keeps a partition's replicas on different hosts.
+    `release` is the one that they will run. It is also used to list the members, because the old one may be broken.
     """
     units = [node.unit for node in nodes]
     if not patience.force:

@@ -1,7 +1,10 @@
-"""Tracks the space of bulk deletions that has not come back yet.
+"""Tracks how much disk space the garbage collection (blob_gc.py) has yet to free after large deletions.
 
-A *bulk deletion* removes a replica, or trims much more of one than usual. Retention frees whole blob files if it is
-given time, but nothing will empty the files that a bulk deletion leaves, so their live entries are copied at once.
+Log entries are stored in RocksDB's blob files. A deleted entry stays there as *garbage* until its whole file goes.
+Retention empties whole files in time. But a *bulk deletion*, which removes a replica or trims much more than usual,
+leaves files that nothing will empty. Their live entries are therefore copied out at once.
+
+A deletion is first *waiting*. After a compaction has dropped its keys (`begin`), its garbage is *owed* until `finish`.
 """
 
 from __future__ import annotations
@@ -17,9 +20,10 @@ GATHER_SECONDS: Final = 3.0
 
 
 class BulkDeletions:
-    """The writing thread calls `add`; the collecting thread calls the rest.
+    """The bytes of bulk deletions that are waiting or owed. The writing thread calls `add`; the collector the rest.
 
     Args:
+        folder: the database's folder.
         bytes_min: deletions wait until they add up to this much.
     """
 
@@ -29,13 +33,13 @@ class BulkDeletions:
         self.added_bytes = 0
         """The size of all bulk deletions of this process."""
         self._begun_bytes = 0
-        """The part of `added_bytes` that `begin` has moved to `owed_bytes`."""
+        """The value of `added_bytes` at the last `begin`. What was added since is waiting."""
         self.owed_bytes = 0
         """The garbage that is still to be freed by copying."""
         self._earlier_garbage_bytes = 0
-        """The garbage before the waiting deletions; 0 if that is not known."""
+        """How much garbage there was before the waiting deletions; 0 if that is not known."""
         self.interrupted = self._mark.exists()
-        """Whether an earlier process left work of unknown size, which has not been begun again."""
+        """Whether an earlier process left this work unfinished. Then all garbage is owed at the next `begin`."""
         self._noticed_at: float | None = None
         """When `is_due` first saw the waiting deletions, in Unix seconds."""
 
@@ -47,7 +51,7 @@ class BulkDeletions:
             self._write_mark()
 
     def is_due(self, now: float | None) -> bool:
-        """Whether to call `begin`. Without `now`, there is no wait for further deletions."""
+        """Whether to compact and call `begin`. `now` is in Unix seconds; None skips the wait of GATHER_SECONDS."""
         if self.interrupted:
             return True
         if not self.is_waiting():
@@ -59,22 +63,30 @@ class BulkDeletions:
         return abs(now - self._noticed_at) >= GATHER_SECONDS  # the clock may have been set back
 
     def note_garbage(self, garbage_bytes: int) -> None:
-        """Remember the garbage that was there before the next deletions. Measure it before this call."""
+        """Remember the current garbage as a baseline, unless deletions wait already. Measure it before this call."""
         if not self.is_waiting():
             self._earlier_garbage_bytes = garbage_bytes
 
     def begin(self, added_bytes: int, garbage_bytes: int) -> None:
-        """Owe the deletions up to `added_bytes`, whose keys a compaction has dropped, leaving `garbage_bytes`.
+        """Turn the waiting deletions into owed garbage, after a compaction has dropped their keys.
 
-        Only what they added to the garbage is owed: the rest has gone with whole files.
+        Only the garbage that they have added is owed: the rest of their bytes has gone with whole files.
+
+        Args:
+            added_bytes: the value of `self.added_bytes` before the compaction.
+            garbage_bytes: all garbage in the database after it.
         """
-        left_bytes = min(added_bytes - self._begun_bytes, max(0, garbage_bytes - self._earlier_garbage_bytes))
-        self.owed_bytes = garbage_bytes if self.interrupted else min(self.owed_bytes + left_bytes, garbage_bytes)
+        if self.interrupted:
+            self.owed_bytes = garbage_bytes
+        else:
+            deleted_bytes = added_bytes - self._begun_bytes
+            new_garbage_bytes = max(0, garbage_bytes - self._earlier_garbage_bytes)
+            self.owed_bytes = min(self.owed_bytes + min(deleted_bytes, new_garbage_bytes), garbage_bytes)
         self._earlier_garbage_bytes = 0
         self._begun_bytes = added_bytes
         self.interrupted = False
         self._noticed_at = None
-        self._write_mark()  # `finish` may have raced with `add`
+        self._write_mark()  # again, because a `finish` may have removed the mark just as `add` wrote it
 
     def finish(self) -> None:
         """Record that all space which is worth copying for has come back."""

@@ -9,7 +9,8 @@ from typing import Final, NamedTuple
 
 from quorumlog.node.storage.kv.keys import group_of_key
 
-_LISTED: Final = re.compile(r"^ \d+:(\d+)\[.*?\]\['([0-9A-F]*)' seq.*? \.\. '([0-9A-F]*)' seq", re.MULTILINE)
+_TABLE_LINE: Final = re.compile(r"^ \d+:(\d+)\[.*?\]\['([0-9A-F]*)' seq.*? \.\. '([0-9A-F]*)' seq", re.MULTILINE)
+"""A table's line in `rocksdb.sstables`. The groups are its size in bytes, and its first and last key in hex."""
 
 
 class KeyRange(NamedTuple):
@@ -27,7 +28,7 @@ class TableFile(NamedTuple):
 
 
 class DeadRanges:
-    """For each Raft group, one range that covers all its dead keys of one kind."""
+    """For each Raft group, one range that covers its deleted or overwritten keys. Use one for each kind of key."""
 
     def __init__(self) -> None:
         self._by_group: dict[int, KeyRange] = {}
@@ -49,7 +50,7 @@ def parse_tables(text: str) -> list[TableFile]:
     """Return the tables listed in `text`, the value of RocksDB's `rocksdb.sstables` property."""
     return [
         TableFile(KeyRange(bytes.fromhex(start), bytes.fromhex(end)), int(size))
-        for size, start, end in _LISTED.findall(text)
+        for size, start, end in _TABLE_LINE.findall(text)
     ]
 
 
@@ -65,8 +66,8 @@ def join_ranges(ranges: Iterable[KeyRange], tables: Iterable[TableFile], gap_byt
     for following in sorted(ranges):
         if joined:
             previous = joined[-1]
-            begin_in_gap = tables[bisect_left(starts, previous.end) : bisect_left(starts, following.start)]
-            gap_bytes = sum(table.size_bytes for table in begin_in_gap if table.keys.end < following.start)
+            starting_in_gap = tables[bisect_left(starts, previous.end) : bisect_left(starts, following.start)]
+            gap_bytes = sum(table.size_bytes for table in starting_in_gap if table.keys.end < following.start)
             if gap_bytes < gap_bytes_min:
                 joined[-1] = KeyRange(previous.start, max(previous.end, following.end))
                 continue

@@ -1,7 +1,10 @@
-"""Uses the sparse index to skip entries in a search by record timestamp. The functions can run in a thread.
+"""Uses the sparse index (sparse_index.py) to skip entries in a search by record timestamp.
 
-Producers choose timestamps, so they need not rise along the log. The running maximum in each row allows a binary
-search, but one record from the future spoils it for good. Each row therefore also has the maximum of its own span.
+Producers choose timestamps, so they need not rise along the log. Each index row has the largest timestamp so far, which
+allows a binary search. But after one record from the far future, all later rows have the same maximum. So a row also
+has the maximum of its *span*, the entries since the previous row, and the search goes on span by span.
+
+The functions can run in a thread. A `ReadPlan` gives the part of the log to search.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ def skip_earlier(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Skipped
     """Skip the spans from `plan.offset` on in which all records are earlier than `timestamp_ms`."""
 
     def is_passed(row: Milestone) -> bool:
+        """Whether the record that is sought cannot be before this row."""
         return row.next_offset <= plan.offset or row.max_timestamp_ms < timestamp_ms
 
     start = last_row_where(storage, plan.group_id, plan.first_index, plan.last_index, is_passed)
@@ -59,9 +63,10 @@ def skip_earlier(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Skipped
 
 
 def known_maximum(storage: Storage, plan: ReadPlan) -> KnownMaximum:
-    """Take the largest timestamp from the whole spans that begin at `plan.offset`, and end within the plan.
+    """Return the largest timestamp in the whole spans that begin at `plan.offset`, and end within the plan.
 
-    If there is no such span, the result tells how far to read before asking again.
+    If no span begins there, the result has no timestamp. The caller must then read the records up to its `end_offset`,
+    where the next span begins, and ask again.
     """
     start = last_row_where(
         storage, plan.group_id, plan.first_index, plan.last_index, lambda row: row.next_offset <= plan.offset
@@ -79,6 +84,6 @@ def known_maximum(storage: Storage, plan: ReadPlan) -> KnownMaximum:
             largest_ms = max(largest_ms, span.max_timestamp_ms)
     if offset > plan.offset:
         return KnownMaximum(offset, largest_ms)
-    span_starts = (before.next_offset for (before, _), (_, span) in pairwise(rows) if span is not None)
+    span_starts = (previous_row.next_offset for (previous_row, _), (_, span) in pairwise(rows) if span is not None)
     read_until = next((one for one in span_starts if one > plan.offset), plan.limit_offset)
     return KnownMaximum(min(read_until, plan.limit_offset), None)

@@ -1,13 +1,20 @@
-"""Tells a one-off trim of a log from regular ones, such as those of retention, a queue or an archiver."""
+"""Tells a one-off trim of a log from regular ones, such as those of retention, a queue or an archiver.
+
+A large one-off trim is a *bulk deletion*, whose disk space must be freed by copying (kv/bulk_deletions.py).
+"""
 
 from __future__ import annotations
 
 from typing import Final
 
 _LARGE_SHARE: Final = 1 / 8
+"""A trim is large if it drops at least this fraction of the log."""
 _USUAL_FACTOR: Final = 4
+"""A regular trim drops at most this many times the usual size."""
 _USUAL_DECAY: Final = 7 / 8
+"""Each trim multiplies the remembered usual size by this."""
 _APPENDED_FACTOR: Final = 2
+"""A regular trim drops at most this many times what was appended since the previous one."""
 
 
 class TrimHistory:

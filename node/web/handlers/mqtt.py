@@ -1,4 +1,4 @@
-"""MQTT's sessions and retained messages."""
+"""The web console's handlers that list and end MQTT sessions, and list and clear retained messages."""
 
 from dataclasses import asdict
 from typing import Any, Final
@@ -14,7 +14,7 @@ from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.util.clock import wall_ms
 
 ROWS_MAX: Final = 2000
-"""A list has only the first so many. The conditions select among all."""
+"""A list shows at most this many rows. Its conditions still search all sessions or messages."""
 
 
 def _user(arguments: Arguments) -> str | None:
