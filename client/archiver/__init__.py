@@ -1,1 +1,1 @@
-"""`archive run`: copies partitions to files, trims the cluster and expires files. See docs/design/archive.md."""
+"""The archive's commands, which copy, trim, expire and restore. See docs/design/archive.md."""

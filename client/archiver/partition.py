@@ -100,6 +100,11 @@ class PartitionArchiver:
         if self.newest is not None or self._linked_start:
             raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
         self._move_to(Offset(refusal.log_start_offset))  # a first file begins with what the log still has
+        if refusal.log_start_offset == refusal.log_end_offset:
+            # No record may ever come. Without a file, readers could not tell this partition from one that lost its own.
+            empty = FileBuilder(self.chain.id, self.log.partition, None, refusal.log_start_offset)
+            await in_thread(lambda: self.chain.append(empty.build()))
+            await self.find_end()
 
     async def write_file(self, size_bytes: int, large_file_turn: asyncio.Lock) -> Footer | None:
         """Store the waiting records, up to about `size_bytes`. None if none wait, or another archiver was first."""

@@ -17,6 +17,7 @@ from quorumlog.archive.links import Link, write_link
 from quorumlog.cli.main import main
 from tests.archive.archived_topic import ArchivedTopic
 from tests.harness.cluster import Cluster
+from tests.harness.forking import run_cli
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -290,3 +291,12 @@ def test_the_command(node, new_topic, tmp_path, capfd):
     topic.chain().expire(2**62)
     assert consume("-o", "-100", "--until", "end") == span(10, 23)
     assert consume("-o", "2", "--skip-gaps", "--until", "end") == span(10, 23)
+
+
+def test_a_partition_that_retention_emptied_before_archiving_began_lacks_no_file(node, client, new_topic, read):
+    topic = new_topic(partitions=2)
+    topic.send(5)
+    client.topics.delete_records(topic.name, before={0: 5, 1: 2})
+    command = ["archive", "run", str(topic.lake), topic.name, "--local", "0s", "--until-idle", "-b", node.bootstrap]
+    assert run_cli(command).returncode == 0
+    assert read(topic) == [2, 3, 4]

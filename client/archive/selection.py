@@ -1,0 +1,72 @@
+"""Picks a range of records from a partition's history, by offset and by timestamp."""
+
+from collections.abc import Iterator
+from itertools import compress
+from typing import NamedTuple
+
+from quorumlog.archive.chain import OFFSET_MAX
+from quorumlog.archive.history import ALL_TIMES, Absence, History
+from quorumlog.archive.rows import Rows
+from quorumlog.proto.batch import RecordColumns
+
+ALL_OFFSETS = range(OFFSET_MAX)
+
+
+class Selection(NamedTuple):
+    """The records whose offset and whose timestamp both lie in these ranges."""
+
+    offsets: range = ALL_OFFSETS
+    times_ms: range = ALL_TIMES
+
+
+class Lacking(NamedTuple):
+    """Offsets that may have had selected records, and that the archive does not hold."""
+
+    offsets: range
+    is_gap: bool
+    """Whether they lie within the archive. Otherwise they precede its oldest record."""
+
+
+def select(history: History, wanted: Selection, end: int) -> Iterator[Rows | Lacking]:
+    """Yield the selected records below the offset `end`, a row group at a time, and what is lacking among them.
+
+    Timestamps need not rise with the offsets. So this reads the footer of every file after the first match, but only
+    those row groups whose timestamps overlap the range.
+    """
+    end = min(end, wanted.offsets.stop)
+    first = history.first_offset()
+    if first is None:
+        return
+    if 0 < wanted.offsets.start < min(first, end):
+        yield Lacking(range(wanted.offsets.start, min(first, end)), is_gap=False)
+    offset = max(first, wanted.offsets.start)
+    if wanted.times_ms.start > 0:
+        first_match = history.offset_at(wanted.times_ms.start, end)
+        if first_match is None:
+            return
+        offset = max(offset, first_match)
+    last_file = None
+    while offset < end:
+        found = history.read(offset, end, last_file, wanted.times_ms)
+        if isinstance(found, Absence):
+            yield Lacking(range(offset, found.end), is_gap=True)
+        else:
+            last_file = found.file
+            rows = _within(found.rows, wanted.times_ms)
+            if rows.offsets:
+                yield rows
+        offset = found.end
+
+
+def _within(rows: Rows, times_ms: range) -> Rows:
+    values, keys, timestamps_ms, headers = rows.columns
+    if not timestamps_ms or (min(timestamps_ms) in times_ms and max(timestamps_ms) in times_ms):
+        return rows
+    is_kept = [time_ms in times_ms for time_ms in timestamps_ms]
+    columns = RecordColumns(
+        values=list(compress(values, is_kept)),
+        keys=list(compress(keys, is_kept)),
+        timestamps_ms=list(compress(timestamps_ms, is_kept)),
+        headers=list(compress(headers, is_kept)),
+    )
+    return Rows(list(compress(rows.offsets, is_kept)), list(compress(rows.leader_epochs, is_kept)), columns)

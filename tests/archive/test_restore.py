@@ -1,0 +1,138 @@
+"""`archive restore`, against a real node."""
+
+import json
+from functools import partial
+
+import pytest
+
+from quorumlog.archive import writing
+from quorumlog.archiver import restore_target
+from quorumlog.cli.main import main
+from quorumlog.errors import TimedOut
+from tests.archive.archived_topic import ArchivedTopic
+from tests.harness.cluster import Cluster
+
+pytestmark = pytest.mark.slow
+EPOCH = ArchivedTopic.EPOCH
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Cluster(1, bare=True) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def client(node):
+    with node.connect() as connected:
+        yield connected
+
+
+@pytest.fixture
+def new_topic(node, client, tmp_path, monkeypatch):
+    monkeypatch.setattr(writing, "ROW_GROUP_BYTES", 2000)
+    return partial(ArchivedTopic, node, client, tmp_path)
+
+
+@pytest.fixture
+def restore(node, tmp_path):
+    def restore(topic, *options, target=None):
+        names = [topic.name, "--as", target or f"{topic.name}.copy"]
+        return main(["archive", "restore", str(tmp_path), *names, "-b", node.bootstrap, *map(str, options)])
+
+    return restore
+
+
+def contents(client, name, **options):
+    with client.consumer(name, stop="latest", **options) as consumer:
+        records = sorted(consumer, key=lambda record: record.partition)
+    return [(one.partition, one.timestamp, one.key, one.value, one.headers) for one in records]
+
+
+def numbers(client, name):
+    return [int(value) for _, _, _, value, _ in contents(client, name)]
+
+
+@pytest.mark.main_path
+def test_records_come_back_as_they_were_although_their_topic_is_gone(client, new_topic, restore):
+    topic = new_topic(partitions=3)
+    client.topics.alter(topic.name, set={"max.message.bytes": 4 << 20})
+    with client.producer() as producer:
+        producer.send(topic.name, None, key=b"", headers=[("a", b""), ("a", None)], partition=1, timestamp=0.001)
+        producer.send(topic.name, b"x" * 1_500_000, key=b"k", partition=2, timestamp=9e10)
+    topic.send(50)
+    expected = contents(client, topic.name)
+    topic.archive()
+    client.topics.delete(topic.name)
+    assert restore(topic, target=topic.name) == 0
+    assert contents(client, topic.name) == expected
+    assert client.topics.describe(topic.name).configs["retention.ms"] == "-1"
+
+
+def test_a_range_is_chosen_by_each_timestamp_or_by_offset(client, new_topic, restore, capsys):
+    topic = new_topic().fill(10)
+    with client.producer() as producer:
+        producer.send(topic.name, b"-1", timestamp=EPOCH + 1000)
+    topic.fill(10, 10)
+    with client.producer() as producer:
+        producer.send(topic.name, b"-2", timestamp=EPOCH + 6)
+    topic.fill(10)
+    topic.send(1)
+    assert restore(topic, "--from", "2023-11-14T22:13:25Z", "--to", f"@{EPOCH + 15}", "--output", "json") == 0
+    assert numbers(client, f"{topic.name}.copy") == [*range(5, 15), -2]
+    assert "not archived yet" in json.loads(capsys.readouterr().out)["notes"][0]
+    assert restore(topic, "--from", 8, "--to", 13, target=f"{topic.name}.2") == 0
+    assert numbers(client, f"{topic.name}.2") == [8, 9, -1, 10, 11]
+    assert restore(topic, "--from", "2040-01-01", target="never") == 2
+    assert restore(topic, "--from", 5, "--to", 5, target="never") == 2
+    assert "never" not in [one.name for one in client.topics.list()]
+
+
+def test_a_repeat_goes_on_and_stores_nothing_twice(client, new_topic, restore, monkeypatch):
+    topic = new_topic(partitions=2).fill(20, 20)
+    monkeypatch.setattr(restore_target, "BATCH_RECORDS", 7)
+    append_at = restore_target.append_at
+
+    async def append_twice_and_fail(*arguments):
+        await append_at(*arguments)
+        await append_at(*arguments)  # as a retry after a lost answer
+        raise TimedOut("interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(restore_target, "append_at", append_twice_and_fail)
+        for _ in range(4):
+            assert restore(topic, "--from", 3) == 1
+    assert 0 < len(contents(client, f"{topic.name}.copy")) < 74
+    assert restore(topic, "--from", 4) == 2
+    assert restore(topic, "--from", 3) == restore(topic, "--from", 3) == 0
+    assert numbers(client, f"{topic.name}.copy") == [*range(3, 40)] * 2
+
+
+def test_a_topic_with_other_records_is_left_alone(client, new_topic, restore):
+    topic = new_topic(partitions=2).fill(5)
+    other = new_topic(partitions=2)
+    with client.producer() as producer:
+        producer.send(other.name, b"7", partition=1)
+    small = new_topic(partitions=1)
+    for target in (topic, other, small):
+        before = contents(client, target.name)
+        assert restore(topic, target=target.name) == 2
+        assert contents(client, target.name) == before
+
+
+def test_missing_files_and_gaps_stop_it(client, new_topic, restore, capsys):
+    topic = new_topic().fill(10, 10)
+    topic.send(15)
+    topic.trim(before=30)
+    assert restore(topic) == 1
+    assert topic.path(20).name in capsys.readouterr().err
+    topic.archive(start=30)
+    intact = topic.path(10).read_bytes()
+    topic.path(10).unlink()
+    assert restore(topic, "--skip-gaps") == 1
+    assert topic.path(10).name in capsys.readouterr().err
+    topic.path(10).write_bytes(intact)
+    assert restore(topic) == 1
+    assert "20 to 29" in capsys.readouterr().err
+    assert restore(topic, "--skip-gaps") == 0
+    assert numbers(client, f"{topic.name}.copy") == [*range(20), *range(30, 35)]
