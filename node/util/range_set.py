@@ -71,6 +71,8 @@ class RangeSet:
 
     def within(self, start: int, stop: int) -> Iterator[tuple[int, int]]:
         """The set's ranges, cut to the numbers from `start` to below `stop`."""
+        if start >= stop:
+            return iter(())
         first = bisect_right(self._bounds, start)
         last = bisect_left(self._bounds, stop)
         bounds = self._bounds[first:last]

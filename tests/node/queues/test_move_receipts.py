@@ -2,7 +2,7 @@
 
 import random
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quorumlog.node.queues.log import MemoryLog
@@ -19,7 +19,8 @@ def numbers_in(ranges):
     return {number for start, stop in ranges for number in range(start, stop)}
 
 
-@given(st.lists(RANGES), RANGES.filter(lambda one: one[0] < one[1]), st.binary(max_size=100))
+@given(st.lists(RANGES), RANGES, st.binary(max_size=100))
+@example([(5, 9)], (5, 5), b"")
 def test_a_range_set_behaves_like_a_set(ranges, window, garbage):
     some, expected = RangeSet.decode(RangeSet(ranges).encode()), numbers_in(ranges)
     assert {number for number in range(31) if number in some} == numbers_in(some) == expected
