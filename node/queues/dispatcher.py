@@ -11,7 +11,7 @@ leader, or this one after a failed transfer, commits an update without it before
 from __future__ import annotations
 
 import random
-from collections import Counter, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -22,6 +22,7 @@ from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
+from quorumlog.node.queues.capacity import NodeUsage, TableCapacity
 from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
 from quorumlog.node.queues.eviction import Eviction
 from quorumlog.node.queues.key_scan import KeyMatches
@@ -34,30 +35,18 @@ from quorumlog.node.queues.removals import Removals
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Status
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.queues.runs import Chosen, Room, Runs
-from quorumlog.node.queues.scanner import NodeScans, Scanner
+from quorumlog.node.queues.scanner import Scanner
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.throttle import UNLIMITED, Throttle
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.queues.workers import Workers
 from quorumlog.node.timers import Timer, Timers
-from quorumlog.node.util.drops import Drop, Drops
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
 
-OPEN_MESSAGE_BYTES: Final = 1024
-"""The memory of an open message: in the table, in the replicated state, and at an AMQP listener."""
-OPEN_MAX: Final = 1_000_000
-"""The most open messages of a partition, whatever the memory: after a failover, a consumer claims all that it holds in
-one request.
-"""
-OPEN_RESERVED: Final = 1000
-"""A queue may always open this many, so that failing queues do not stop healthy ones."""
 FULL_RETRY_SECONDS: Final = 1.0
-BLOCKED_MAX: Final = 10_000
-"""Messages that wait for their key, below the feature level that packs them."""
-BLOCKED_PACKED_MAX: Final = 3_000_000
-"""The same limit from that level on, whatever the memory: a backup reads a partition's state in one response."""
 STEP_MAX: Final = 2048
 """Messages that one step handles before yielding to the event loop."""
 BUSY_STRETCH: Final = 64
@@ -78,27 +67,6 @@ TIMER_SECONDS_MAX: Final = 60.0
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-
-
-class NodeUsage:
-    """Totals over all dispatchers of a node."""
-
-    def __init__(
-        self,
-        drops: Drops | None = None,
-        open_bytes_max: int = OPEN_MAX * OPEN_MESSAGE_BYTES,
-        delivered: Counter[str] | None = None,
-    ) -> None:
-        self.delivered = Counter[str]() if delivered is None else delivered
-        """Deliveries by topic."""
-        self.drops = Drops() if drops is None else drops
-        self.open = 0
-        self.open_max = open_bytes_max // OPEN_MESSAGE_BYTES
-        """With more open messages than this, no new ones are delivered."""
-        self.open_reserved = OPEN_RESERVED
-        self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        """The `totals` that were counted on this node, by queue name."""
-        self.scans = NodeScans()
 
 
 class Dispatcher:
@@ -132,6 +100,7 @@ class Dispatcher:
         self.backlogs = Backlogs(queue, state, log, matches)
         self._usage = usage or NodeUsage()
         self.table = MessageTable(self.backlogs, state, log, self._usage.drops, Moves(queue.queue_id, state, log, rng))
+        self.capacity = TableCapacity(self.table, log, self._usage)
         self.leases = Leases(
             queue.policy, self.table, log, clock, rng, first_serial, self._usage.delivered, queue.topic
         )
@@ -145,7 +114,6 @@ class Dispatcher:
         self.mover = DeadLetterMover(self.table, state.recent_dead, log, clock, self.wake)
         self._state = state
         self._partition = partition
-        self._reported_open = 0
         self._reported_available = 0
         self.clock = clock
         self._timers = timers
@@ -224,7 +192,7 @@ class Dispatcher:
         while self.calls:
             self.guard(self.calls.popitem()[0], error)
         self._scanner.pause()
-        self._report_open()
+        self.capacity.report(0)
         self._report_available()
 
     def drain(self) -> int:
@@ -329,7 +297,7 @@ class Dispatcher:
         self._run_steps()
         if not (self.workers.waiting and self._window_full):  # waiting for our own commit must not expire a message
             self._seen_end = self.log.end
-        self._report_open()
+        self.capacity.report(0 if self.closed else len(self.table.open))
         self._report_available()
         self._commit()
 
@@ -350,14 +318,9 @@ class Dispatcher:
                 if step is not None:
                     step()
 
-    def _report_open(self) -> None:
-        count = 0 if self.closed else len(self.table.open)
-        self._usage.open += count - self._reported_open
-        self._reported_open = count
-
     def _report_available(self) -> None:
         unopened = self.backlogs.count  # not unscanned records: Receive would hang while none has the right tag
-        if unopened and self.table_full:
+        if unopened and self.capacity.is_full:
             unopened = 0
             self.wake(FULL_RETRY_SECONDS)
         available = 0 if self.closed else unopened + self.table.counts[Status.READY]
@@ -441,10 +404,11 @@ class Dispatcher:
 
     def _choose(self, chosen: Chosen, now_ms: int, allowed: int) -> bool:
         table = self.table
+        capacity = self.capacity
         waiting = self.workers.waiting
         steps = 0
         # This loop runs for every message, so what cannot change in it is looked up once.
-        open_max = self._open_max if self._blocked_room > 0 else 0
+        open_max = capacity.open_max if capacity.blocked_room > 0 else 0
         taken_max = self._committed_taken + self._window
         leased = Status.LEASED
         has_ttl = self._eviction.ttl_ms != inf
@@ -465,8 +429,8 @@ class Dispatcher:
                 if message.key_hash and message is backlog.head and table.must_pass(message):
                     if table.update_full or self._awaits_keys(backlog):
                         return False
-                    steps += table.pass_heads(backlog, min(STEP_MAX, open_max - len(table.open), self._blocked_room))
-                    open_max = open_max if self._blocked_room > 0 else 0
+                    steps += table.pass_heads(backlog, min(STEP_MAX, open_max - len(table.open), capacity.blocked_room))
+                    open_max = open_max if capacity.blocked_room > 0 else 0
                     continue
                 # A message that has just arrived has not waited, so even a TTL of 0 lets it reach an idle worker.
                 overdue = (has_ttl or message.ttl_ms != NO_TTL) and self._eviction.expires_ms(message) <= now_ms
@@ -502,14 +466,14 @@ class Dispatcher:
                     taken = self.backlogs.taken
                     opened = open_max - len(table.open)
                     if self.queue.policy.ordered_by_key:
-                        opened = min(opened, self._blocked_room, table.update_room)
+                        opened = min(opened, capacity.blocked_room, table.update_room)
                     deliveries = min(STEP_MAX - steps, allowed)
                     expired_ms = now_ms - self._eviction.ttl_ms
                     room = Room(deliveries, opened, taken_max - taken, now_ms, expired_ms)
                     added = runs.add(chosen, worker, backlog, room, resigned=self._resigned)
                     steps = steps + max(added, self.backlogs.taken - taken)
                     allowed = allowed - added
-                    open_max = open_max if self._blocked_room > 0 else 0
+                    open_max = open_max if capacity.blocked_room > 0 else 0
             if not (waiting and allowed):
                 break
         return True
@@ -533,24 +497,8 @@ class Dispatcher:
         return self.backlogs.taken - self._committed_taken >= self._window
 
     @property
-    def table_full(self) -> bool:
-        """Whether no further message may be opened."""
-        return len(self.table.open) >= self._open_max or self._blocked_room <= 0
-
-    @property
-    def _blocked_room(self) -> int:
-        blocked = self.table.counts[Status.BLOCKED]
-        packs = blocked and self.log.feature_level >= FeatureLevel.PACKED_MESSAGES
-        return (BLOCKED_PACKED_MAX if packs else BLOCKED_MAX) - blocked
-
-    @property
     def _allowance(self) -> int:
         return self._throttle.allowance(self.table.counts[Status.LEASED]) if self._throttle.active else UNLIMITED
-
-    @property
-    def _open_max(self) -> int:
-        usage = self._usage
-        return min(OPEN_MAX, max(usage.open_reserved, usage.open_max - usage.open + self._reported_open))
 
     def _revive_below(self) -> int:
         """A restored copy of an AMQP queue has no dead-letter route, so it would drop its pending dead letters."""
@@ -576,7 +524,7 @@ class Dispatcher:
     @property
     def _usable_credit(self) -> int:
         """How many ready messages workers are about to take. With keys, any of them may have to wait."""
-        if self.queue.policy.ordered_by_key or self.table_full:
+        if self.queue.policy.ordered_by_key or self.capacity.is_full:
             return 0
         return min(self.workers.usable_credit, self._allowance)
 
@@ -681,7 +629,7 @@ class Dispatcher:
         heads = (backlog.head for backlog in self.backlogs.by_priority.values())
         oldest_ms = min((message.appended_ms for message in filter(None, (*heads, table.oldest()))), default=inf)
         problem = self.log.problem or self.mover.problem
-        if not problem and self.table_full and self.backlogs.count:
+        if not problem and self.capacity.is_full and self.backlogs.count:
             problem = (
                 f"new messages wait, because {sum(counts[: Status.SETTLED])} are leased, delayed or behind their key "
                 f"(memory is taken for {self._usage.open} in all queues on this node); "

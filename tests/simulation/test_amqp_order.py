@@ -57,7 +57,7 @@ def test_without_a_delivery_limit_a_requeue_goes_to_the_back_but_a_closed_channe
 
 
 def test_messages_at_the_back_are_delivered_when_no_more_can_be_opened(monkeypatch):
-    monkeypatch.setattr("quorumlog.node.queues.dispatcher.OPEN_MAX", 2)
+    monkeypatch.setattr("quorumlog.node.queues.capacity.OPEN_MAX", 2)
     _, client, _ = with_queue(arguments=UNLIMITED)
     for number in range(3):
         publish(client, number)

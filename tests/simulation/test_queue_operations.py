@@ -5,7 +5,7 @@ import pytest
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.produce import exemptions
 from quorumlog.node.broker.queues import findings as queue_findings
-from quorumlog.node.queues import dispatcher
+from quorumlog.node.queues import capacity
 from quorumlog.node.queues.replicated import state
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.dead_letters import attached, dead, kill, redrive
@@ -100,7 +100,7 @@ def test_dead_letters_whose_records_have_expired_can_be_copied():
 @pytest.mark.parametrize("own_topic", [True, False])
 def test_the_doctor_names_a_missing_worker_a_full_table_and_the_message_that_pins_the_log(own_topic, monkeypatch):
     monkeypatch.setattr(queue_findings, "PINNED_BYTES_MIN", 1000)
-    monkeypatch.setattr(dispatcher, "OPEN_MAX", 8)
+    monkeypatch.setattr(capacity, "OPEN_MAX", 8)
     world = with_queue(founded()) if own_topic else attached(**{"retention.ms": "60000"})
     send(world, *[b"x" * 300] * 9)
     assert findings(world) == ""

@@ -22,7 +22,8 @@ from quorumlog.node.broker.core.peers.relay import OnResponse, failure
 from quorumlog.node.broker.produce.receipt_expiry import DeletedSources, live_queue_ids
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import with_defaults
-from quorumlog.node.queues.dispatcher import OPEN_RESERVED, Dispatcher, NodeUsage
+from quorumlog.node.queues.capacity import OPEN_RESERVED, NodeUsage
+from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
 from quorumlog.node.storage.datadir.files import FileSystem

@@ -28,8 +28,9 @@ from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
+from quorumlog.node.queues.capacity import NodeUsage
 from quorumlog.node.queues.dead_letters import LetterProgress, Route, dead_letter
-from quorumlog.node.queues.dispatcher import Dispatcher, NodeUsage
+from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.key_scan import KeyMatches, KeyScan, can_share_scan
 from quorumlog.node.queues.limits import is_bounded, rejects_when_full
 from quorumlog.node.queues.replicated.message import QueueMessage

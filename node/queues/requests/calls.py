@@ -106,7 +106,7 @@ def settle(
                 accepted = dispatcher.leases.settle(dispatcher.workers.polled, one)
             elif accepted := letters is not None and number > 0 and reopenings.has(letters, number):
                 reopened.append(one.lease.offset)
-            elif dispatcher.table_full:
+            elif dispatcher.capacity.is_full:
                 message = f"queue {dispatcher.queue.name!r} has {len(dispatcher.table.open)} open messages"
                 call.fail(make_error(pb.QUEUE_FULL, message, hint="let workers process them, then redrive the rest"))
                 return

@@ -147,7 +147,7 @@ class RedriveStep:
             record, _ = dispatcher.log.read(message.offset)
             if message.offset in table.open:
                 opened.popleft()
-            elif dispatcher.table_full:
+            elif dispatcher.capacity.is_full:
                 if not self._chosen:
                     text = f"{len(table.open)} other messages of queue {dispatcher.queue.name!r} are in the way"
                     response.failure.CopyFrom(make_error(pb.QUEUE_FULL, text, hint="redrive or process those first"))

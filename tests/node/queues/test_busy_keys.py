@@ -5,7 +5,7 @@ import random
 import pytest
 
 from quorumlog.node.config.fields import MESSAGE_SIZE_BYTES_MAX
-from quorumlog.node.queues import dispatcher, table
+from quorumlog.node.queues import capacity, dispatcher, table
 from quorumlog.node.queues.replicated import packing
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.replicated.state import PartitionQueues
@@ -210,7 +210,7 @@ def behind_a_key(count, **policy):
 
 
 def test_a_long_backlog_takes_few_bytes_rows_and_commits(monkeypatch):
-    monkeypatch.setattr(dispatcher, "OPEN_MAX", 300)
+    monkeypatch.setattr(capacity, "OPEN_MAX", 300)
     queue, updates = behind_a_key(12_000, ttl_ms=10_000), []
     commit, queue.log.commit = queue.log.commit, lambda *update: (updates.append(update), commit(*update))
     assert queue.receive() + queue.receive() == [b"0", b"other"]
@@ -223,8 +223,8 @@ def test_a_long_backlog_takes_few_bytes_rows_and_commits(monkeypatch):
 
 
 def test_the_state_stays_small_enough_for_a_backup(monkeypatch):
-    share = dispatcher.BLOCKED_PACKED_MAX / 3000
-    monkeypatch.setattr(dispatcher, "BLOCKED_PACKED_MAX", 3000)
+    share = capacity.BLOCKED_PACKED_MAX / 3000
+    monkeypatch.setattr(capacity, "BLOCKED_PACKED_MAX", 3000)
     queue = Attached(ordered_by_key=True)
     queue.send(b"first", *[b"x" * 200] * 7000, key=b"busy")
     assert queue.receive() + queue.receive() == [b"first"]
@@ -236,7 +236,7 @@ def test_the_state_stays_small_enough_for_a_backup(monkeypatch):
 
 
 def test_nothing_is_packed_or_postponed_while_older_nodes_may_lead(monkeypatch):
-    monkeypatch.setattr(dispatcher, "BLOCKED_MAX", 10)
+    monkeypatch.setattr(capacity, "BLOCKED_MAX", 10)
     (queue := behind_a_key(20)).log.feature_level = 9
     assert queue.receive() == [b"0"]
     queue.run(2)

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from quorumlog.node.queues import backlog, dispatcher, removals, scanner
+from quorumlog.node.queues import backlog, capacity, dispatcher, removals, scanner
 from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
 from quorumlog.proto import client_pb2 as pb
@@ -234,7 +234,7 @@ def test_committed_leases_need_no_window_and_other_deliveries_stay_within_it(see
 
 
 def test_a_watch_is_told_when_another_queue_makes_room(monkeypatch):
-    monkeypatch.setattr(dispatcher, "OPEN_RESERVED", 0)
+    monkeypatch.setattr(capacity, "OPEN_RESERVED", 0)
     usage = (queue := Attached()).dispatcher._usage
     usage.open = usage.open_max
     queue.send(b"a")
@@ -269,7 +269,7 @@ def test_a_new_queue_scans_one_partition_at_a_time(seed, monkeypatch):
     monkeypatch.setattr(scanner, "SCAN_STEP", 50)
     monkeypatch.setattr(scanner, "SCAN_TURN", 100)
     monkeypatch.setattr(scanner, "SMALL_BACKLOG", 0)
-    rng, queue, usage, replies = random.Random(seed), Attached(follows_retention=seed < 2), dispatcher.NodeUsage(), []
+    rng, queue, usage, replies = random.Random(seed), Attached(follows_retention=seed < 2), capacity.NodeUsage(), []
     clock = queue.dispatcher.clock
     partitions = [start(rng.randrange(300, 500)) for _ in range(12)]
     assert (scanned(), start(1).backlogs.count) == (100, 1)
@@ -353,5 +353,5 @@ def test_a_backlog_that_is_small_for_its_topic_is_counted_at_once(partitions, re
         parts = log.state, log, queue.dispatcher.clock, queue.timers, random.Random(1), usage
         return dispatcher.Dispatcher(queue.definition, None, *parts, partitions=partitions)
 
-    queue, usage = Attached(tags=["rare"]), dispatcher.NodeUsage()
+    queue, usage = Attached(tags=["rare"]), capacity.NodeUsage()
     assert [start().stats().ready for _ in range(3)] == ready

@@ -4,7 +4,7 @@ import pytest
 
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.queues import create_queue
-from quorumlog.node.queues import dispatcher
+from quorumlog.node.queues import capacity
 from quorumlog.node.queues.requests import calls
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -110,7 +110,7 @@ def test_a_full_queue_drops_its_head_or_refuses(limit):
 
 
 def test_a_backlog_stores_no_rows_and_too_many_open_messages_pause_it(monkeypatch):
-    monkeypatch.setattr(dispatcher, "OPEN_MAX", 3)
+    monkeypatch.setattr(capacity, "OPEN_MAX", 3)
     queue = Queue()
     queue.send(*[b"x"] * 5000)
     assert len(queue.receive()) == 3
@@ -122,8 +122,8 @@ def test_a_backlog_stores_no_rows_and_too_many_open_messages_pause_it(monkeypatc
 
 
 def test_queues_share_the_open_messages_of_a_node_and_each_keeps_a_reserve(monkeypatch):
-    monkeypatch.setattr(dispatcher, "OPEN_RESERVED", 2)
-    usage = dispatcher.NodeUsage(open_bytes_max=6 * dispatcher.OPEN_MESSAGE_BYTES)
+    monkeypatch.setattr(capacity, "OPEN_RESERVED", 2)
+    usage = capacity.NodeUsage(open_bytes_max=6 * capacity.OPEN_MESSAGE_BYTES)
     first, second = Queue(usage), Queue(usage)
     for queue, share in ((first, 6), (second, 2)):
         queue.send(*[b"x"] * 10)

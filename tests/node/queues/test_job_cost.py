@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from quorumlog.node.queues import backlog, dispatcher, table, workers
+from quorumlog.node.queues import backlog, capacity, dispatcher, table, workers
 from quorumlog.node.queues.replicated import state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.util.lazy_heap import LazyHeap
@@ -137,7 +137,7 @@ def test_a_release_that_overtakes_its_claim_frees_the_message(monkeypatch):
 
 
 def test_a_new_message_passes_more_than_a_hundred_thousand_held_ones():
-    queue = Queue(dispatcher.NodeUsage(open_bytes_max=128 << 20))
+    queue = Queue(capacity.NodeUsage(open_bytes_max=128 << 20))
     queue.send(*[b""] * 110_000, b"now")
     queue.stream(1, 110_000)
     assert queue.receive() == [b"now"]

@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog.node.metadata.features import NEWEST, FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
-from quorumlog.node.queues import backlog, dispatcher, removals, table
+from quorumlog.node.queues import backlog, capacity, removals, table
 from quorumlog.node.queues.replicated import packing, removed, state
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.requests.selection import SelectionStep, check_selection
@@ -183,7 +183,7 @@ def test_many_failing_jobs_stay_within_their_memory_and_store_few_errors(monkeyp
         while queue.receive(1):
             queue.settle(b"job", "NACK", reason="\N{FIRE}" + "x" * 2000, delay_ms=10**6)
         queue.run(100)  # frees the cancelled timers
-        assert tracemalloc.get_traced_memory()[0] < count * dispatcher.OPEN_MESSAGE_BYTES
+        assert tracemalloc.get_traced_memory()[0] < count * capacity.OPEN_MESSAGE_BYTES
     finally:
         tracemalloc.stop()
     assert sum(bool(one.error) for one in peek(queue).states) == count

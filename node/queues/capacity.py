@@ -1,0 +1,84 @@
+"""How many messages a queue may open. Open messages take memory, which all queues of a node share."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Final
+
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.queues.log import QueueLog
+from quorumlog.node.queues.replicated.message import Status
+from quorumlog.node.queues.scanner import NodeScans
+from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.util.drops import Drops
+
+OPEN_MESSAGE_BYTES: Final = 1024
+"""The memory of an open message: in the table, in the replicated state, and at an AMQP listener."""
+OPEN_MAX: Final = 1_000_000
+"""The most open messages of a partition, whatever the memory: after a failover, a consumer claims all that it holds in
+one request.
+"""
+OPEN_RESERVED: Final = 1000
+"""A queue may always open this many, so that failing queues do not stop healthy ones."""
+BLOCKED_MAX: Final = 10_000
+"""Messages that wait for their key, below the feature level that packs them."""
+BLOCKED_PACKED_MAX: Final = 3_000_000
+"""The same limit from that level on, whatever the memory: a backup reads a partition's state in one response."""
+
+
+class NodeUsage:
+    """Totals over all dispatchers of a node."""
+
+    def __init__(
+        self,
+        drops: Drops | None = None,
+        open_bytes_max: int = OPEN_MAX * OPEN_MESSAGE_BYTES,
+        delivered: Counter[str] | None = None,
+    ) -> None:
+        self.delivered = Counter[str]() if delivered is None else delivered
+        """Deliveries by topic."""
+        self.drops = Drops() if drops is None else drops
+        self.open = 0
+        """The open messages of all queues, as each last reported them."""
+        self.open_max = open_bytes_max // OPEN_MESSAGE_BYTES
+        """With more open messages than this, no new ones are delivered."""
+        self.open_reserved = OPEN_RESERVED
+        """How many messages a queue may open even beyond `open_max`."""
+        self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        """The `totals` that were counted on this node, by queue name."""
+        self.scans = NodeScans()
+
+
+class TableCapacity:
+    """The limits on the table of one queue on one partition."""
+
+    def __init__(self, table: MessageTable, log: QueueLog, usage: NodeUsage) -> None:
+        self._table = table
+        self._log = log
+        self._usage = usage
+        self.reported = 0
+        """This queue's open messages that `NodeUsage.open` includes."""
+
+    def report(self, open_count: int) -> None:
+        """Tell the node's other queues how many messages this one has open."""
+        self._usage.open += open_count - self.reported
+        self.reported = open_count
+
+    @property
+    def open_max(self) -> int:
+        """The most open messages: what the node's other queues leave, but at least the reserve."""
+        usage = self._usage
+        open_elsewhere = usage.open - self.reported
+        return min(OPEN_MAX, max(usage.open_reserved, usage.open_max - open_elsewhere))
+
+    @property
+    def blocked_room(self) -> int:
+        """How many more messages may wait for their key."""
+        blocked = self._table.counts[Status.BLOCKED]
+        packs = blocked and self._log.feature_level >= FeatureLevel.PACKED_MESSAGES
+        return (BLOCKED_PACKED_MAX if packs else BLOCKED_MAX) - blocked
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no further message may be opened."""
+        return len(self._table.open) >= self.open_max or self.blocked_room <= 0
