@@ -39,7 +39,7 @@ from quorumlog.node.queues.scanner import Scanner
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.throttle import UNLIMITED, Throttle
 from quorumlog.node.queues.watch import QueueWatch
-from quorumlog.node.queues.workers import Workers
+from quorumlog.node.queues.workers import Allotment, Workers
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
@@ -73,6 +73,16 @@ class Dispatcher:
     """Runs on the node's timers. Call `wake` when the log has changed, and send no requests before `ready`.
 
     All its work belongs to the owner that creates it, which must close it after an exception.
+
+    Invariants, from `ready` until it is closed (the simulator checks them):
+
+    - The table's counts agree with its open messages, and BLOCKED also counts the packed ones.
+    - A message has a holder exactly while it is LEASED, and that holder lists it.
+    - Of the messages of one key, only the first is ready, delayed or leased.
+    - `table.releasing` counts the settled messages that still hold their key.
+    - It is never behind the replicated state: `_committed_taken <= backlogs.taken`.
+    - `_window` is at most the committed window, so the next leader knows what may have been delivered.
+    - While the committed state has a resignation, `_resigned` is set.
     """
 
     def __init__(
@@ -95,46 +105,27 @@ class Dispatcher:
         matches: KeyMatches | None = None,
     ) -> None:
         self._owner = timers.containment.current
-        self.queue = queue
+        self._timers = timers
+        self.clock = clock
         self.log = log
-        self.backlogs = Backlogs(queue, state, log, matches)
+        self.queue = queue
+        """The queue's definition, as `configure` last got it."""
+        self._partition = partition
+        self._state = state
+        """What is committed. The table and the backlogs run ahead of it."""
+
+        # Its parts.
         self._usage = usage or NodeUsage()
+        self._watch = watch or QueueWatch(clock, timers)
+        self.backlogs = Backlogs(queue, state, log, matches)
         self.table = MessageTable(self.backlogs, state, log, self._usage.drops, Moves(queue.queue_id, state, log, rng))
         self.capacity = TableCapacity(self.table, log, self._usage)
         self.leases = Leases(
             queue.policy, self.table, log, clock, rng, first_serial, self._usage.delivered, queue.topic
         )
-        self._watch = watch or QueueWatch(clock, timers)
         self.workers = Workers(state.workers, self.table, self.leases, self._watch, clock, self.wake)
-        self.ready = False
-        self.calls: dict[Callable[[pb.Error], None], Callable[[], None] | None] = {}
-        """Unanswered calls: how to fail each, and its next step if it waits for records."""
-        self.reserved: set[int] = set()
-        """The offsets that a redrive or purge is taking out. Deliveries wait when they reach one."""
         self.mover = DeadLetterMover(self.table, state.recent_dead, log, clock, self.wake)
-        self._state = state
-        self._partition = partition
-        self._reported_available = 0
-        self.clock = clock
-        self._timers = timers
-        self._timer: Timer | None = None
-        self.closed = False
-        self._resigning = False
-        self._updates_in_flight = 0
-        self._window = state.window
-        self._committed_taken = 0
-        self._inherited_end = self._seen_end = self._shared_end = log.end
-        self._resigned = state.resignation is not None
-        """The next leader may find a resignation, so even workers that need no window get nothing."""
-        if state.resignation is not None:
-            self.leases.take_over(state.resignation)
-            self._shared_end = state.resignation.shared_end
-        self._inherited: dict[int, int] = defaultdict(int)
-        self._awaited_until = self._commit_at = inf
-        self._drain_until = -inf
-        self._drained = False
         self._runs = Runs(self.table, self.backlogs, self.workers, log)
-        self._committed_actions: deque[Callable[[], None]] = deque()
         self._limits = LengthLimits(self.table, self.backlogs)
         self._eviction = Eviction(
             self.table, self.backlogs, log, self._limits, self.wake, drops_next=amqp and queue.policy.max_priority > 0
@@ -145,6 +136,57 @@ class Dispatcher:
         self._scanner = Scanner(
             queue, self.backlogs, log, self.workers, self._usage.scans, clock, self.wake, partitions
         )
+
+        # Running. Times are seconds of `clock.now`.
+        self.ready = False
+        """Whether it has opened all that earlier leaders may have delivered. It then stays true."""
+        self.closed = False
+        self._timer: Timer | None = None
+        """Starts the next run; None if no run is scheduled."""
+        self.calls: dict[Callable[[pb.Error], None], Callable[[], None] | None] = {}
+        """Unanswered calls: how to fail each, and its next step if it waits for records."""
+        self.reserved: set[int] = set()
+        """The offsets that a redrive or purge is taking out. Deliveries wait when they reach one."""
+        self._seen_end = log.end
+        """Messages below this offset have had a chance to be delivered, so they may expire."""
+        self._reported_available = 0
+        """How many messages callers of WatchQueue were last told that they can receive."""
+
+        # Committing.
+        self._commit_at = inf
+        """When to propose the next update, even if nothing urgent has changed."""
+        self._updates_in_flight = 0
+        """Updates that are proposed and not committed. Only a resignation makes it more than one."""
+        self._committed_taken = 0
+        """The value of `backlogs.taken` in the last committed update."""
+        self._window = state.window
+        """How many messages beyond `_committed_taken` may be delivered: the least that the next leader may find."""
+        self._committed_actions: deque[Callable[[], None]] = deque()
+        """What waited for updates that are now committed, and has not run yet."""
+
+        # Taking over from the previous leader.
+        self._inherited_end = log.end
+        """The previous leader can have delivered only messages below this offset."""
+        self._inherited: dict[int, int] = defaultdict(int)
+        """By priority: how many messages of the previous leader's window were opened so far."""
+        self._shared_end = log.end
+        """Below this offset, a leader that crashed may have given any message to a share consumer."""
+        self._awaited_until = inf
+        """When to stop waiting for the previous leader's workers."""
+
+        # Leaving.
+        self._resigning = False
+        """Whether its updates carry a resignation: from `resign` until the transfer has failed."""
+        self._resigned = state.resignation is not None
+        """The next leader may find a resignation, so even workers that need no window get nothing."""
+        self._drain_until = -inf
+        """When to deliver again, if the deletion that `drain` prepares does not come."""
+        self._drained = False
+        """Whether `drain` has moved all dead letters, so that the queue may be deleted."""
+
+        if state.resignation is not None:
+            self.leases.take_over(state.resignation)
+            self._shared_end = state.resignation.shared_end
         try:
             self.configure(queue, route)
             self._run()
@@ -160,8 +202,11 @@ class Dispatcher:
         """Take over an altered policy. Without a route, dead letters are dropped."""
         policy = queue.policy
         lease_ms = self.leases.policy.lease_ms
-        self.queue, self.leases.policy, self._scanner.policy = queue, policy, policy
-        self.mover.route, self.table.keeps_dead_letters = route, route is not None
+        self.queue = queue
+        self.leases.policy = policy
+        self._scanner.policy = policy
+        self.mover.route = route
+        self.table.keeps_dead_letters = route is not None
         self._eviction.configure(queue)
         self._throttle.configure(policy)
         self._limits.configure(queue)
@@ -249,7 +294,8 @@ class Dispatcher:
         """A cheaper `wake`, while new records can only lengthen the backlog. A new front may expire, so it runs."""
         with suppress(NotLoaded):
             self._scan()
-        self._seen_end, self._commit_at = self.log.end, min(self._commit_at, self.clock.now() + LAZY_COMMIT_SECONDS)
+        self._seen_end = self.log.end
+        self._commit_at = min(self._commit_at, self.clock.now() + LAZY_COMMIT_SECONDS)
         self._report_available()
         self.wake(0 if self.backlogs.new_fronts else self._commit_at - self.clock.now())
 
@@ -272,7 +318,8 @@ class Dispatcher:
         if self.mover.last_chance and self.clock.now() < self._drain_until:
             self._run_drain()
             return
-        self.mover.last_chance = self._drained = False
+        self.mover.last_chance = False
+        self._drained = False
         with suppress(NotLoaded):
             self._scan()
         with suppress(NotLoaded):
@@ -381,14 +428,14 @@ class Dispatcher:
         unsorted = self.queue.policy.max_priority and self.backlogs.scanned < self._scanner.backlog_end
         if unsorted and not self.log.problem:
             return False  # a higher priority may still turn up
-        chosen: Chosen = defaultdict(lambda: ([], []))
+        chosen: Chosen = defaultdict(Allotment)
         taken = self.backlogs.taken
         try:
             return self._choose(chosen, now_ms, allowed) and not (self.workers.waiting and self._scanner.is_behind)
         finally:
             if chosen:
                 if self._throttle.active:
-                    self._throttle.spend(sum(len(messages) for messages, _ in chosen.values()))
+                    self._throttle.spend(sum(len(allotment.messages) for allotment in chosen.values()))
                     self.wake(self._throttle.wait_seconds)
                 if self.queue.group_type == SHARE:
                     self._mark_inherited(chosen)
@@ -398,11 +445,12 @@ class Dispatcher:
 
     def _mark_inherited(self, chosen: Chosen) -> None:
         """Share consumers have no window, so the previous leader may have given them any of its messages."""
-        for worker, (messages, _) in chosen.items():
-            for message in messages if worker.reclaims else ():
+        for worker, allotment in chosen.items():
+            for message in allotment.messages if worker.reclaims else ():
                 message.redelivered |= message.offset < self._shared_end
 
     def _choose(self, chosen: Chosen, now_ms: int, allowed: int) -> bool:
+        """Lease up to `allowed` messages to waiting workers, and add them to `chosen`. Returns as `_deliver` does."""
         table = self.table
         capacity = self.capacity
         waiting = self.workers.waiting
@@ -423,7 +471,8 @@ class Dispatcher:
                         break
                 if reserved and message.offset in reserved:
                     return False
-                if (steps := steps + 1) > STEP_MAX:
+                steps += 1
+                if steps > STEP_MAX:
                     self.wake()
                     return False
                 if message.key_hash and message is backlog.head and table.must_pass(message):
@@ -452,9 +501,9 @@ class Dispatcher:
                     table.miss(message)
                     continue
                 table.move(message, leased)
-                messages, records = chosen[worker]
-                messages.append(message)
-                records.append(record)
+                allotment = chosen[worker]
+                allotment.messages.append(message)
+                allotment.records.append(record)
                 self.workers.on_chosen(worker, message, record.ByteSize())
                 allowed -= 1
                 if takes_turns and self.backlogs.ends_turn(message):
@@ -471,8 +520,8 @@ class Dispatcher:
                     expired_ms = now_ms - self._eviction.ttl_ms
                     room = Room(deliveries, opened, taken_max - taken, now_ms, expired_ms)
                     added = runs.add(chosen, worker, backlog, room, resigned=self._resigned)
-                    steps = steps + max(added, self.backlogs.taken - taken)
-                    allowed = allowed - added
+                    steps += max(added, self.backlogs.taken - taken)
+                    allowed -= added
                     open_max = open_max if capacity.blocked_room > 0 else 0
             if not (waiting and allowed):
                 break
@@ -575,7 +624,8 @@ class Dispatcher:
         update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
         update.delivered_ms = self._throttle.delivered_ms
         if not self.queue.owns_topic and self.log.feature_level >= FeatureLevel.SHARE_GROUPS:
-            update.reached, update.counted_passes = self.backlogs.reached, self._removals.counted_passes
+            update.reached = self.backlogs.reached
+            update.counted_passes = self._removals.counted_passes
         if self._resigning and self.log.feature_level >= FeatureLevel.LEASE_TRANSFER:
             update.resignation.shared_end = self._shared_end
             self.leases.write_resignation(update.resignation)
@@ -583,8 +633,8 @@ class Dispatcher:
         self.mover.count_new(update, self.queue.policy)
         self._usage.outcomes[self.queue.name].update(self.table.totals)
         actions = self.table.write_changes(update)
-        # The next leader may find either window.
-        self._commit_at, self._window = inf, min(self._window, window)
+        self._commit_at = inf
+        self._window = min(self._window, window)  # the next leader may find either
         self._resigned |= self._resigning
         self._updates_in_flight += 1
         self.log.commit(update, partial(self._on_committed, window, self._resigning, self.backlogs.taken, actions))

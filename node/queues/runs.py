@@ -15,7 +15,7 @@ from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded, QueueLog, next_reach
 from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, QueueMessage
 from quorumlog.node.queues.table import MessageTable
-from quorumlog.node.queues.workers import Worker, Workers
+from quorumlog.node.queues.workers import Allotment, Worker, Workers
 from quorumlog.proto import client_pb2 as pb
 
 RUN_MIN: Final = 4
@@ -23,7 +23,7 @@ RUN_MIN: Final = 4
 PAUSE: Final = 16
 """After a run that was too short, this many messages go one at a time before the next try."""
 
-Chosen = defaultdict[Worker, tuple[list[QueueMessage], list[pb.Record]]]
+Chosen = defaultdict[Worker, Allotment]
 """For each worker: the messages that it will be sent, and their records."""
 
 
@@ -148,9 +148,9 @@ class Runs:
         count = len(run.messages)
         step = len(workers)
         for place, worker in enumerate(workers[:count]):
-            messages, records = chosen[worker]
-            messages += run.messages[place::step]
-            records += run.records[place::step]
+            allotment = chosen[worker]
+            allotment.messages += run.messages[place::step]
+            allotment.records += run.records[place::step]
         # Visit each worker's last message. So they rejoin the waiting line in the same order as without a run.
         for position in range(max(0, count - step), count):
             sizes = run.sizes[position % step :: step]

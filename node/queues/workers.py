@@ -40,6 +40,16 @@ _RENEWAL: Final = pb.WorkRequest(renew=True)
 Send = Callable[[pb.WorkResponse], None]
 
 
+class Allotment:
+    """The messages that one worker gets in one round of deliveries, with their records in the same order."""
+
+    __slots__ = ("messages", "records")
+
+    def __init__(self) -> None:
+        self.messages: list[QueueMessage] = []
+        self.records: list[pb.Record] = []
+
+
 class Worker:
     """A stream, or with `worker_id` 0 one Receive call. A response with an error is its last."""
 
@@ -61,8 +71,10 @@ class Worker:
         self.alone: QueueMessage | None = None
         self.overdue_at = inf
         """When a poll stops waiting for memory."""
-        self.counted = 0, 0
-        """Its shares of the two sums of credit in `Workers`."""
+        self.counted_credit = 0
+        """Its share of the credit in `Workers.demand`."""
+        self.counted_usable = 0
+        """Its share of `Workers.usable_credit`."""
         self.released: set[int] | None = None
         """While its leases are being claimed: the offsets that it has given back, which must not be claimed later."""
         self.registered = False
@@ -244,9 +256,10 @@ class Workers:
         paused = worker.closed or worker.silent or worker.throttled
         usable = credit + worker.spare if worker.worker_id and not paused else 0
         credit = credit if worker.reclaims else 0
-        self._credit += credit - worker.counted[0]
-        self.usable_credit += usable - worker.counted[1]
-        worker.counted = credit, usable
+        self._credit += credit - worker.counted_credit
+        self.usable_credit += usable - worker.counted_usable
+        worker.counted_credit = credit
+        worker.counted_usable = usable
 
     def _wanted_from(self, worker: Worker) -> int | None:
         """How many unstarted jobs it should give back for idle workers. Not so many that the queue drops some."""
@@ -259,7 +272,7 @@ class Workers:
         if not (policy.drop_head and is_bounded(policy)):
             return WANTED_MAX
         room = 0 if policy.HasField("max_bytes") else policy.max_length - self._table.length
-        room += self.usable_credit - worker.counted[1]
+        room += self.usable_credit - worker.counted_usable
         return min(max(room // len(self.streams), 1), WANTED_MAX)
 
     def _review(self, worker: Worker) -> None:
@@ -427,10 +440,12 @@ class Workers:
         worker.send(pb.WorkResponse())
         self.detach(worker)
 
-    def deliver(self, chosen: dict[Worker, tuple[list[QueueMessage], list[pb.Record]]]) -> None:
+    def deliver(self, chosen: dict[Worker, Allotment]) -> None:
         """Send one response to each worker. All leases come first, because a send may call back."""
         responses = []
-        for worker, (messages, records) in chosen.items():
+        for worker, allotment in chosen.items():
+            messages = allotment.messages
+            records = allotment.records
             worker.served_at = self._clock.now()
             self._count_credit(worker)
             lease_ms = 0 if worker.worker_id else self.lease_ms(worker)

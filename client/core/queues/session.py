@@ -46,71 +46,119 @@ class _Renewal(NamedTuple):
 class WorkSession:
     """One partition's worker state, kept across reconnects.
 
+    A delivered job is in `held`. Its settlement waits in `_outbox`, and then in `_unconfirmed` until the node has
+    committed it. A new stream moves the unconfirmed ones back to `_outbox`.
+
+    Invariants, until it fails (the simulator checks them):
+
+    - A job in `_outbox` or `_unconfirmed` has a settlement that is not confirmed. One in `_unconfirmed` is not held.
+    - `_unsettled` is at least the number of jobs that are in `held` or `_outbox`.
+    - `_credit` is not negative, and `_limit` is at most `prefetch`.
+    - The sequence numbers in `_unconfirmed` and `_renewing` differ, and are at most `_sequence`.
+    - A pending `_withdrawal` is in `_unconfirmed`.
+
     `wake` is called, from any thread, when `next_request` has something new.
     """
 
     def __init__(self, source: pb.QueuePartition, worker_id: int, prefetch: int, wake: Callable[[], None]) -> None:
         self.source = source
+        self._worker_id = worker_id
+        self._wake = wake
+        self._process = PROCESS.generation
+        """Identifies the process that created it, so that a forked child cannot settle its jobs."""
+
+        # Set by the worker.
         self.topic = source.queue
-        self.tracer: JobTracer | None = None
+        """The name of the topic that the queue reads."""
         self.prefetch = prefetch
+        """The most jobs that it holds at once."""
+        self.lease_ms = 0
+        """The lease length to request; 0 uses the queue's setting."""
         self.batch_above = inf
         """While the session holds more unsettled jobs than this, settlements may wait to share a request."""
         self.cooperative = False
         """Whether the worker announces job starts and returns unstarted jobs when the node asks it to."""
-        self.stopped = False
-        self.wanted = 0
-        """How many unstarted jobs the node would like back."""
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The event loop that finishes its futures, and so must not block on them."""
+        self.tracer: JobTracer | None = None
+        self.decode_value: Callable[[bytes], Any] | None = None
+        self.decode_key: Callable[[bytes], Any] | None = None
+        self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
+
+        # The stream.
         self.stream = 0
         """A counter that identifies the current stream. It rises whenever a stream begins or ends."""
-        self.lease_ms = 0
-        """The lease length to request; 0 uses the queue's setting."""
-        self.lease_seconds = 1.0
-        """The shortest lease length in use by this session."""
+        self._sequence = 0
+        """The number of the latest request that asked for a confirmation. It keeps rising across streams."""
+        self._woken = False
+        """Whether a settlement has called `wake` since the last `next_request`. Further ones then need not."""
+        self._node_cooperates = False
+        """Whether the node is known to run a release after 0.2. Release 0.2 refuses requests with newer fields."""
+
+        # Jobs and their settlements.
         self.held: dict[int, Job] = {}
         """Jobs that are still leased and whose settlement was not sent, by offset."""
         self.finishing: set[Job] = set()
         """Jobs whose handler has returned, but which still wait for the outcome of its sends or its reply."""
-        self.decode_value: Callable[[bytes], Any] | None = None
-        self.decode_key: Callable[[bytes], Any] | None = None
-        self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
-        self.loop: asyncio.AbstractEventLoop | None = None
-        self.waited = False
-        """Whether the program has ever waited for a settlement to commit. If so, it will probably wait again."""
-        self.drained = False
-        """Whether `drain` has finished: the node has confirmed that this session holds no more jobs."""
-        self._worker_id = worker_id
-        self._wake = wake
-        self._process = PROCESS.generation
-        self._outbox: deque[Job] = deque()
-        self._unconfirmed: dict[int, list[Job]] = {}
-        self._renewals: deque[_Renewal] = deque()
-        self._renewing: dict[int, _Renewal] = {}
-        self._shortest_ms = inf
-        self._sequence = self._last_sequence = 0
-        self._credit = self._unsettled = 0
         self._starting: deque[Job] = deque()
+        """Jobs whose start is to be announced with the next request."""
         self._announced: set[Job] = set()
         """Jobs whose start was announced to the node. Their acks must be committed without delay, because no other job
         starts until then.
         """
+        self._outbox: deque[Job] = deque()
+        """Jobs whose settlement is to be sent, oldest first."""
+        self._unconfirmed: dict[int, list[Job]] = {}
+        """By the sequence number of their request: the jobs whose settlement was sent, and is not committed yet."""
         self._lingering = 0
         """Sequence of the latest request, if the node may put off its commit; otherwise 0."""
+        self.waited = False
+        """Whether the program has ever waited for a settlement to commit. If so, it will probably wait again."""
+
+        # Credit, in jobs.
         self._limit = prefetch
         """The current prefetch limit. It is lower than `prefetch` after jobs were given back."""
+        self._unsettled = 0
+        """Delivered jobs whose settlement is not sent on this stream, including those whose lease is lost."""
+        self._credit = 0
+        """How many more jobs the node may deliver on this stream, counting those that are on their way."""
+        self.wanted = 0
+        """How many unstarted jobs the node would like back."""
+        self._withdraw = False
+        """Whether the next request is to withdraw all credit."""
         self._withdrawal = 0
         """Sequence of the pending request that withdraws all credit, or 0. Jobs may arrive until it is answered."""
-        self._woken = self._draining = self._withdraw = False
-        self._node_cooperates = False
-        """Whether the node is known to run a release after 0.2. Release 0.2 refuses requests with newer fields."""
+
+        # Leases.
+        self.lease_seconds = 1.0
+        """The shortest lease length in use by this session."""
+        self._shortest_ms = inf
+        """The shortest lease length that `renew` has asked for."""
+        self._renewals: deque[_Renewal] = deque()
+        """Changes of a lease's length that are to be sent."""
+        self._renewing: dict[int, _Renewal] = {}
+        """By the sequence number of their request: the changes that were sent, and are not committed yet."""
+
+        # Ending.
+        self.stopped = False
+        """Whether the worker takes no more jobs, so that no credit is granted."""
+        self._draining = False
+        """Whether `drain` was called. Jobs that arrive from then on are ignored, and released with all the others."""
+        self._last_sequence = 0
+        """Sequence of this stream's request that releases all jobs; 0 until it is sent."""
+        self.drained = False
+        """Whether `drain` has finished: the node has confirmed that this session holds no more jobs."""
         self._error: QuorumlogError | None = None
+        """What `fail` has ended the session with. Every later settlement gets it."""
 
     def submit(self, job: Job, settlement: pb.Settlement | None) -> SettleFuture:
         """Queue a settlement; None is an ack. That waits for the job's reply, which a crash would otherwise lose."""
         check_process(self._process, "job")
         future = SettleFuture()
-        future.loop, future._session = self.loop, self
-        job._future, job._settlement = future, settlement
+        future.loop = self.loop
+        future._session = self
+        job._future = future
+        job._settlement = settlement
         if settlement is None and (reply := job._replying) is not None and not reply._done:
             self.defer(job)
             reply.on_done(partial(self._enqueue, job))
@@ -152,7 +200,8 @@ class WorkSession:
         """Queue a change of one lease's length."""
         check_process(self._process, "job")
         future = SettleFuture()
-        future.loop, future._session = self.loop, self
+        future.loop = self.loop
+        future._session = self
         self._renewals.append(_Renewal(job, lease_ms, future))
         if self._error is not None:
             self._fail_outbox()
@@ -180,14 +229,16 @@ class WorkSession:
 
     def withdraw_credit(self) -> None:
         """Take no more jobs until `widen`."""
-        self._limit, self._withdraw = 0, True
+        self._limit = 0
+        self._withdraw = True
         self._wake()
 
     def set_prefetch(self, prefetch: int) -> None:
         """Hold up to this many jobs from now on."""
         if prefetch < self.prefetch:
             self.withdraw_credit()
-        self.prefetch = self._limit = prefetch
+        self.prefetch = prefetch
+        self._limit = prefetch
         self._wake()
 
     def widen(self) -> bool:
@@ -213,7 +264,9 @@ class WorkSession:
         """
         self._take_back()
         self.on_stream_ended()
-        self._credit = self._last_sequence = self._withdrawal = 0
+        self._credit = 0
+        self._last_sequence = 0
+        self._withdrawal = 0
         # Do not claim a released message: another worker may hold it by now, with the same attempt number.
         resent = (job for job in self._outbox.copy() if job._resent and not job.lost and not _is_release(job))
         held = [job._lease() for job in (*self.held.values(), *resent)]
@@ -233,7 +286,8 @@ class WorkSession:
         """
         self.stream += 1
         self._announced.clear()
-        self.wanted, self._node_cooperates = 0, False
+        self.wanted = 0
+        self._node_cooperates = False
         for job in [job for job in self.held.values() if job._start in (Start.UNANNOUNCED, Start.ANNOUNCED)]:
             if job.redelivered:
                 del self.held[job.offset]
@@ -242,10 +296,13 @@ class WorkSession:
             job.lost = True
 
     def _take_back(self) -> None:
+        """Queue again, in their order, the renewals and settlements that were sent and not confirmed."""
         while self._renewing:
-            self._renewals.appendleft(self._renewing.popitem()[1])
+            _, renewal = self._renewing.popitem()
+            self._renewals.appendleft(renewal)
         while self._unconfirmed:
-            for job in reversed(self._unconfirmed.popitem()[1]):
+            _, jobs = self._unconfirmed.popitem()
+            for job in reversed(jobs):
                 job._resent = True
                 self._unsettled += 1
                 self._outbox.appendleft(job)
@@ -274,10 +331,12 @@ class WorkSession:
         if may_wait and not renew and self._can_wait():
             return None
         while self._renewals:
-            if (renewal := self._renewals.popleft()).job._future is None and not renewal.job.lost:
+            renewal = self._renewals.popleft()
+            if renewal.job._future is None and not renewal.job.lost:
                 return self._renewal_request(renewal)
             _on_renewed(renewal, refused=renewal.job.lost)
-        request, acks = pb.WorkRequest(renew=renew), []
+        request = pb.WorkRequest(renew=renew)
+        acks = []
         jobs = self._next_jobs()
         self.finishing.difference_update(jobs)  # `submit`, in another thread, may not have removed them yet
         for job in jobs:
@@ -288,17 +347,21 @@ class WorkSession:
             else:
                 request.settlements.add(lease=job._lease()).MergeFrom(job._settlement or pb.Settlement())
         for settlement in () if self._node_cooperates else request.settlements:
-            settlement.interrupted = settlement.unseen = False
+            settlement.interrupted = False
+            settlement.unseen = False
         request.acks.extend(acks)
         self._unsettled -= len(jobs)
         request.release_all = self._draining and not self._last_sequence and not self._outbox
         while self._starting and not self._outbox:  # send acks first: the job may crash the worker
-            if not (job := self._starting.popleft()).lost and job._future is None:
+            job = self._starting.popleft()
+            if not job.lost and job._future is None:
                 request.starting.append(job.offset)
                 self._announced.add(job)
-        withdraw, self._withdraw = self._withdraw and self._credit > 0 and not self._withdrawal, False
+        withdraw = self._withdraw and self._credit > 0 and not self._withdrawal
+        self._withdraw = False
         if jobs or request.release_all or withdraw or (self.waited and self._lingering in self._unconfirmed):
-            self._sequence = request.sequence = self._sequence + 1
+            self._sequence += 1
+            request.sequence = self._sequence
             self._unconfirmed[self._sequence] = jobs
             request.linger = len(acks) == len(jobs) and not withdraw and self._may_linger(jobs)
             self._lingering = self._sequence if request.linger else 0
@@ -307,7 +370,8 @@ class WorkSession:
             self._last_sequence = self._sequence
             self.held.clear()
         if withdraw:
-            request.credit, self._withdrawal = -self._credit, self._sequence
+            request.credit = -self._credit
+            self._withdrawal = self._sequence
         elif self.pending < UNCONFIRMED_MAX and not (self.stopped or self._withdrawal):
             request.credit = max(0, self._limit - self._occupied - self._credit)
             self._credit += request.credit
@@ -322,7 +386,8 @@ class WorkSession:
 
     def _renewal_request(self, renewal: _Renewal) -> pb.WorkRequest:
         self._sequence += 1
-        self._renewing[self._sequence], self._shortest_ms = renewal, min(self._shortest_ms, renewal.lease_ms)
+        self._renewing[self._sequence] = renewal
+        self._shortest_ms = min(self._shortest_ms, renewal.lease_ms)
         settlement = pb.Settlement(lease=renewal.job._lease(), action=pb.Settlement.RENEW, lease_ms=renewal.lease_ms)
         return pb.WorkRequest(renew=True, sequence=self._sequence, settlements=[settlement])
 
@@ -350,7 +415,8 @@ class WorkSession:
             _on_renewed(self._renewing.pop(response.committed), refused=bool(response.refused))
         elif response.committed:
             if response.committed == self._withdrawal:
-                self._credit = self._withdrawal = 0
+                self._credit = 0
+                self._withdrawal = 0
             self._confirm(self._unconfirmed.pop(response.committed), set(response.refused))
             self.drained = bool(self._last_sequence) and not self.pending
         if not response.HasField("deliveries") or self._draining:
@@ -377,7 +443,8 @@ class WorkSession:
 
     def drain(self) -> None:
         """Take no more jobs, and release the unsettled ones."""
-        self._draining = self.stopped = True
+        self._draining = True
+        self.stopped = True
         self._wake()
 
     def fail(self, error: QuorumlogError) -> None:

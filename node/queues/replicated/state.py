@@ -33,32 +33,75 @@ def add_moves(update: internal_pb2.QueueUpdate, first: int, offsets: Iterable[in
 
 
 class QueueState:
-    """One queue on one partition; see `QueueUpdate` for the fields."""
+    """One queue on one partition, as of the last applied `QueueUpdate`.
+
+    An unsettled message is in one of four places: not scanned yet, in the backlog of its priority, in a row of `open`,
+    or packed into the row of an earlier message of its key.
+
+    Invariants (the simulator checks them):
+
+    - A backlog with messages has its cursor below `scanned`, and a block that may hold them. But if the queue follows
+      retention, it counts deleted messages until the leader has noticed them.
+    - A backlog's blocks ascend, and none lies wholly below its cursor.
+    - Only a queue that follows retention has tallies. A backlog's tallies then add up to its count.
+    - The ends of `earlier_tags` ascend, and lie above `scanned`.
+    - The numbers in `moves` ascend, and are below `next_move`.
+    """
 
     def __init__(self, queue_id: int, start_offset: int, *, follows_retention: bool = False) -> None:
         self.queue_id = queue_id
         self.follows_retention = follows_retention
-        self.reached: int | None = None
-        self.tags_version = 0
-        self.counted_passes = 0
-        self.delivered_ms = 0
-        self.tags: list[str] = []
-        self.earlier_tags: list[internal_pb2.EarlierTags] = []
+        """Whether retention may delete its unsettled messages. Otherwise they keep the log from being trimmed."""
+
+        # Where the messages are.
         self.scanned = start_offset
-        self.window = 0
-        self.resignation: internal_pb2.QueueResignation | None = None
+        """The records below this offset have been counted into the backlogs."""
         self.backlogs: dict[int, internal_pb2.QueueBacklog] = {}
-        self.open: dict[int, bytes] = {}
+        """By priority: the cursor and the counts of the scanned messages that were never handed out."""
+        self.reached: int | None = None
+        """No message from this offset on has left a backlog, except those in `removed`. None if it is not recorded."""
         self.removed = Removed()
+        """The offsets that were settled ahead of their backlog's cursor."""
+        self.open: dict[int, bytes] = {}
+        """By offset: the rows of the unsettled messages that have left their backlog; see `QueueMessage.row`."""
+        self._by_offset = LazyHeap[int]()
+        """Finds the lowest offset in `open`. Not replicated."""
+        self.counted_passes = 0
+        """If it follows retention: how many compactions of the log the backlogs' counts reflect."""
+
+        # Which records are its messages.
+        self.tags: list[str] = []
+        """The tags by which the backlogs were counted. Not set while `tags_version` is 0."""
+        self.tags_version = 0
+        """The version of `tags`; 0 until the queue's tags are first changed."""
+        self.earlier_tags: list[internal_pb2.EarlierTags] = []
+        """After a change of tags: those under which records were waiting, until the scan has passed them again."""
+
+        # What the next leader must know.
+        self.window = 0
+        """How many messages of each backlog the leader may have delivered beyond its cursor."""
         self.workers: set[int] = set()
-        self.totals: Counter[str] = Counter()
-        self.recent_dead = RecentLetters()
+        """The ids of the workers that may hold leases, for which a new leader waits."""
+        self.resignation: internal_pb2.QueueResignation | None = None
+        """Set if the last update came from a leader that had stopped delivering, because it was about to leave."""
+        self.delivered_ms = 0
+        """With a rate limit: the wall-clock time of the last delivery, in milliseconds."""
+
+        # Moves of messages to and from other queues.
         self.moves: dict[int, int] = {}
         """By offset, the numbers of the letters on their way out, ascending."""
         self.next_move = 0
+        """The number after that of the latest move; 0 before the first."""
         self.move_source = 0
+        """A random id by which targets tell these numbers from those of a restored copy; 0 before the first move."""
         self.reopened = MoveReceipts()
-        self._by_offset = LazyHeap[int]()
+        """The numbers of the dead letters whose originals a redrive has made ready again here."""
+
+        # Statistics.
+        self.totals: Counter[str] = Counter()
+        """Messages by outcome, such as "acked", since the queue was created."""
+        self.recent_dead = RecentLetters()
+        """Its latest dead letters, counted by minute."""
 
     def floor(self) -> int:
         """The lowest offset that may be unsettled."""
@@ -89,18 +132,24 @@ class QueueState:
 
     def apply(self, update: internal_pb2.QueueUpdate) -> None:
         """Take over the leader's changes."""
-        self.scanned, self.window = update.scanned, update.window
+        self.scanned = update.scanned
+        self.window = update.window
         self.resignation = update.resignation if update.HasField("resignation") else None
         self.reached = update.reached if update.HasField("reached") else None
-        self.counted_passes, self.delivered_ms = update.counted_passes, update.delivered_ms
+        self.counted_passes = update.counted_passes
+        self.delivered_ms = update.delivered_ms
         if update.HasField("new_tags"):
-            self.tags_version, self.tags, self.backlogs = update.new_tags.tags_version, update.new_tags.tags[:], {}
+            self.tags_version = update.new_tags.tags_version
+            self.tags = update.new_tags.tags[:]
+            self.backlogs = {}
             self.earlier_tags = update.new_tags.earlier[:]
         while self.earlier_tags and self.earlier_tags[0].end <= self.scanned:
             del self.earlier_tags[0]
         for changed in update.backlogs:
             backlog = self.backlogs.setdefault(changed.priority, internal_pb2.QueueBacklog(priority=changed.priority))
-            backlog.cursor, backlog.count, backlog.size_bytes = changed.cursor, changed.count, changed.size_bytes
+            backlog.cursor = changed.cursor
+            backlog.count = changed.count
+            backlog.size_bytes = changed.size_bytes
             backlog.blocks.extend(changed.blocks)
             del backlog.blocks[: bisect_left(backlog.blocks, backlog.cursor // BLOCK_OFFSETS)]
             for block, tally in changed.tallies.items() if self.follows_retention else ():
@@ -159,8 +208,10 @@ class QueueState:
             reopened=self.reopened.stored(),
             move_source=self.move_source,
         )
-        for _, run in groupby(enumerate(self.moves), lambda one: self.moves[one[1]] - one[0]):
-            offsets = [offset for _, offset in run]
+        # Within a run of consecutive numbers, number minus position stays the same.
+        run_of = {offset: number - position for position, (offset, number) in enumerate(self.moves.items())}
+        for _, run in groupby(self.moves, run_of.__getitem__):
+            offsets = list(run)
             add_moves(update, self.moves[offsets[0]], offsets)
         if self.next_move:
             add_moves(update, self.next_move, ())
@@ -175,6 +226,7 @@ class PartitionQueues:
         self.missing: set[int] = set()
         """Queues that had an update but no state: deleted, or lost with a snapshot. Not replicated."""
         self.catalogue_version = stored.catalogue_version if stored else 0
+        """The version of the cluster metadata that these queues reflect; 0 if the partition never had one."""
         for update in stored.queues if stored else ():
             self.by_id[update.queue_id] = QueueState(update.queue_id, 0, follows_retention=update.follows_retention)
             self.by_id[update.queue_id].apply(update)
