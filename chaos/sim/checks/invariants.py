@@ -26,7 +26,7 @@ repair                  a replica that lost data or was added later starts in RE
                         that was committed when it came back
 power                   a node's identity and repair id survive a power cut
 membership              no member is told that it is not a member, even by a peer that is far behind
-serving                 connections, consumers and MQTT's parts keep the invariants that their docstrings state
+serving                 connections, consumers, queues and MQTT's parts keep the invariants that their docstrings state
 """
 
 from __future__ import annotations

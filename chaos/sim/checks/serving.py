@@ -1,11 +1,11 @@
-"""Checks what nodes keep for their clients: connections, consumers, and MQTT's hub, subscribers and keeper."""
+"""Checks what nodes keep for their clients: connections, consumers, queues, and MQTT's hub, subscribers and keeper."""
 
 from __future__ import annotations
 
 from collections import Counter
 from typing import Final
 
-from quorumlog.chaos.sim.checks import connections, consumers
+from quorumlog.chaos.sim.checks import connections, consumers, work_queues
 from quorumlog.chaos.sim.checks.mqtt import MqttRules
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.stage import Stage, WatchedNode
@@ -31,6 +31,7 @@ class ServingRules(Watcher):
             return
         broken = [
             *consumers.broken_invariants(node.broker),
+            *work_queues.broken_invariants(node.broker),
             *connections.broken_invariants(node.connections),
             *self._mqtt.broken_invariants(node.broker),
         ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -112,6 +112,8 @@ class SimWorker:
             while (request := self._session.next_request(renew=renew)) is not None:
                 self._stream.write(request)
                 renew = False
+        for broken in _broken_invariants(self._session):
+            self._checks.require(False, broken)
 
     def _tick(self) -> None:
         if self._dead:
@@ -123,3 +125,21 @@ class SimWorker:
             self._frozen_until = now + 1.5 * LEASE_SECONDS
         self._flush(renew=True)
         self._world.after(RENEW_SECONDS, self._tick)
+
+
+def _broken_invariants(session: WorkSession) -> Iterator[str]:
+    """Describe each invariant in the docstring of `WorkSession` that a session breaks."""
+    sent = [job for jobs in session._unconfirmed.values() for job in jobs]
+    if any(job._future is None or job._future._done for job in (*session._outbox, *sent)):
+        yield "a session sends a settlement that was not made, or is confirmed already"
+    if any(session.held.get(job.offset) is job for job in sent):
+        yield "a session holds a job whose settlement it has sent"
+    if session._unsettled < len({*session.held.values(), *session._outbox}):
+        yield "a session has lost count of its unsettled jobs"
+    if session._credit < 0 or session._limit > session.prefetch:
+        yield "a session gets more jobs than it has asked for, or asks for more than its prefetch"
+    sequences = [*session._unconfirmed, *session._renewing]
+    if len(set(sequences)) < len(sequences) or max(sequences, default=0) > session._sequence:
+        yield "a session's requests share a sequence number, or are ahead of its count"
+    if session._withdrawal and session._withdrawal not in session._unconfirmed:
+        yield "a session waits for a withdrawal of credit that is not pending"

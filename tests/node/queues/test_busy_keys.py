@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from quorumlog.chaos.sim.checks.work_queues import broken_by_dispatcher, broken_by_state
 from quorumlog.node.config.fields import MESSAGE_SIZE_BYTES_MAX
 from quorumlog.node.queues import capacity, dispatcher, table
 from quorumlog.node.queues.replicated import packing
@@ -25,6 +26,10 @@ def peek(queue, page=7):
         if not (records := queue.call(calls.peek, request).deliveries.records):
             return offsets
         offsets += [record.offset for record in records]
+
+
+def check_invariants(queue):
+    assert [*broken_by_dispatcher(queue.dispatcher), *broken_by_state(queue.log.state)] == []
 
 
 class History:
@@ -99,6 +104,7 @@ class History:
     def check(self):
         self.queue.send()
         self.queue.run(1.01)
+        check_invariants(self.queue)
         self.forget(int(value) for value, _ in self.queue.dead)
         found, stats = peek(self.queue), self.queue.dispatcher.stats()
         self.forget(self.covered.difference(found))
@@ -171,6 +177,7 @@ class Stream:
 
     def check(self):
         """Only the first message of a key runs, by the committed state. Without a commit to wait for, all do."""
+        check_invariants(self.queue)
         first_of_key = {key: offset for offset, key in reversed(self.unacked.items())}
         assert {record.offset for record in self.held} <= set(first_of_key.values())
         if not self.queue.log.held:

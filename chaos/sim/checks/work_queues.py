@@ -1,0 +1,77 @@
+"""The invariants that the docstrings of `Dispatcher` and `QueueState` state."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain, pairwise
+
+from quorumlog.node.broker.broker import Broker
+from quorumlog.node.queues.dispatcher import Dispatcher
+from quorumlog.node.queues.replicated import packing
+from quorumlog.node.queues.replicated.message import Status
+from quorumlog.node.queues.replicated.state import BLOCK_OFFSETS, QueueState
+from quorumlog.node.queues.table import MessageTable
+
+
+def broken_invariants(broker: Broker) -> Iterator[str]:
+    """Describe each invariant that a node's replicated queues break. Call it between two steps of the node."""
+    for replica in broker.multi.replicas.values():
+        if replica.partition is not None:
+            for state in replica.partition.queues.by_id.values():
+                yield from broken_by_state(state)
+    for led in broker.parts.queues._led.values():
+        for dispatcher in led.dispatchers.values():
+            yield from broken_by_dispatcher(dispatcher)
+
+
+def broken_by_state(state: QueueState) -> Iterator[str]:
+    """Describe each invariant that one replica of a queue breaks."""
+    for backlog in state.backlogs.values():
+        blocks = backlog.blocks[:]
+        if backlog.count and not state.follows_retention and not (backlog.cursor < state.scanned and blocks):
+            yield "a backlog counts messages that it cannot find"
+        if blocks != sorted(blocks) or (blocks and blocks[0] < backlog.cursor // BLOCK_OFFSETS):
+            yield "a backlog's blocks are out of order, or behind its cursor"
+        tallied = sum(tally.count for tally in backlog.tallies.values())
+        if tallied != (backlog.count if state.follows_retention else 0):
+            yield "a backlog's tallies disagree with its count"
+    if not _ascends([state.scanned, *(earlier.end for earlier in state.earlier_tags)]):
+        yield "a queue's earlier tags are out of order, or behind the scan"
+    if not _ascends([*state.moves.values(), state.next_move]):
+        yield "a queue's moves are out of order"
+
+
+def broken_by_dispatcher(dispatcher: Dispatcher) -> Iterator[str]:
+    """Describe each invariant that a dispatcher breaks."""
+    if dispatcher.closed or not dispatcher.ready:
+        return
+    yield from _broken_by_table(dispatcher.table)
+    if dispatcher._committed_taken > dispatcher.backlogs.taken:
+        yield "a dispatcher is behind its replicated state"
+    if dispatcher._window > dispatcher._state.window:
+        yield "a dispatcher uses a window that is not committed"
+    if dispatcher._state.resignation is not None and not dispatcher._resigned:
+        yield "a dispatcher may deliver although its resignation is in force"
+
+
+def _broken_by_table(table: MessageTable) -> Iterator[str]:
+    messages = table.open.values()
+    counts = Counter(message.status for message in messages)
+    counts[Status.BLOCKED] += sum(len(packing.sizes_of(message.packed)) for message in messages if message.packed)
+    if any(table.counts[status] != counts[status] for status in Status if status is not Status.SETTLED):
+        yield "a dispatcher's counts disagree with its open messages"
+    for message in messages:
+        is_held = message.holder is not None and message.holder.held.get(message.offset) is message
+        if is_held != (message.status is Status.LEASED):
+            yield "a message is leased without a holder, or held without a lease"
+        may_run = message.status in (Status.READY, Status.DELAYED, Status.LEASED)
+        if message.key_hash and may_run and table._keys.first.get(message.key_hash) is not message:
+            yield "a message may overtake an earlier one of its key"
+    holding_keys = chain.from_iterable(map(table._keys.messages, table._keys.first))
+    if table.releasing != sum(message.status is Status.SETTLED for message in holding_keys):
+        yield "a dispatcher has lost count of the keys that a commit will free"
+
+
+def _ascends(numbers: list[int]) -> bool:
+    return all(earlier < later for earlier, later in pairwise(numbers))
