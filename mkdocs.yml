@@ -58,6 +58,7 @@ nav:
           - Delays, schedules and requests: messaging/scheduling.md
           - Transactions: messaging/transactions.md
           - Retention and compression: messaging/retention.md
+          - The archive: messaging/archive.md
           - Compaction and tables: messaging/compaction.md
           - Lost, duplicated and late messages: messaging/delivery.md
       - Kafka:

@@ -363,7 +363,7 @@ class Metric(Enum):
         "quorumlog.archive.stalled",
         "gauge",
         "{partition}",
-        "Partitions whose archiver has stopped, or cannot archive them",
+        "Partitions whose archiver has stopped, or cannot archive or trim them",
         "messaging.consumer.group.name",
     )
 
