@@ -12,6 +12,7 @@ from quorumlog.archiver import stops
 from quorumlog.archiver.backlog import FileLimits
 from quorumlog.archiver.copier import Copier, Totals
 from quorumlog.archiver.duty import Duty, Failure, FailureLog, for_a_round
+from quorumlog.archiver.permissions import check_may_report, check_sees_all_readers
 from quorumlog.archiver.progress import ArchiveGroup
 from quorumlog.archiver.source import Log, Source
 from quorumlog.archiver.topic import PartitionWork, TopicWork, chain_id_of, check_not_compacted, decided_lives
@@ -59,11 +60,14 @@ class ArchiveRun:
         self._failure_log = FailureLog(note)
 
     async def check(self) -> None:
-        """Raise QuorumlogError if a topic can never be archived, or the store is unfit. Changes no topic."""
+        """Raise QuorumlogError if a topic can never be archived, a permission is missing, or the store is unfit."""
         for topic in (await self._source.topics(self._options.topics)).values():
             if isinstance(topic, QuorumlogError):
                 raise topic
             await self._check_kind(topic)
+        await check_may_report(self._source, self._group.name)
+        if self._trimmer is not None:
+            await check_sees_all_readers(self._source)
         await in_thread(partial(check_conditional_writes, self._store))
 
     async def run(self, terminated: asyncio.Event) -> list[Failure]:

@@ -1,0 +1,99 @@
+"""The ACLs that the archive's guide names are enough, and each is needed."""
+
+import shlex
+import textwrap
+
+import pytest
+
+from quorumlog.cli.main import main
+from tests.docs.markdown import FENCE, ROOT
+from tests.kafka.cluster import fresh
+from tests.security.site import PASSWORD, acl_of
+
+pytestmark = pytest.mark.slow
+
+SECTION = (ROOT / "docs/messaging/archive.md").read_text().partition("\n## Permissions\n")[2].partition("\n## ")[0]
+COPY, TRIM, SEE_READERS, READ, RESTORE = [
+    line for fence in FENCE.finditer(SECTION) for line in textwrap.dedent(fence["code"]).splitlines()
+]
+
+
+@pytest.fixture
+def topic(site):
+    site.native.topics.create(name := fresh("logs"), partitions=1)
+    with site.native.producer() as producer:
+        producer.send(name, b"kept")
+    return name
+
+
+@pytest.fixture
+def run_as(site, topic, tmp_path, monkeypatch):
+    """Runs a command as a user, with the test's topic in place of `logs`. Returns its exit code."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "password").write_text(PASSWORD)
+
+    def run(user, command):
+        login = "-b", site.bootstrap, "--user", user, "--password-file", "password"
+        return main([*shlex.split(command.replace("logs", topic)), *login])
+
+    return run
+
+
+@pytest.fixture
+def user_with(site, run_as):
+    """Makes a user, and runs these commands of the guide for it."""
+
+    def make(*grants):
+        user = site.user()
+        for grant in grants:
+            _, _, _, _, *options = shlex.split(grant)
+            assert run_as("admin", shlex.join(["acl", "add", user, *options])) == 0
+        return user
+
+    return make
+
+
+def values(site, topic):
+    with site.native.consumer(topic, start="earliest", stop="latest") as consumer:
+        return [record.value for record in consumer]
+
+
+def test_the_permissions_of_the_guide_are_enough(site, topic, run_as, user_with, capfd):
+    assert run_as(user_with(COPY), "archive run lake logs --until-idle") == 0
+    assert run_as(user_with(COPY), "archive status lake") == 0
+    assert run_as(user_with(COPY, TRIM, SEE_READERS), "archive run lake logs --local 0s --until-idle") == 0
+    assert values(site, topic) == []
+
+    reader = user_with(READ)
+    capfd.readouterr()
+    assert run_as(reader, "consume logs -g audit --archive lake -o start --until end") == 0
+    assert capfd.readouterr().out == "kept\n"
+    restore = "archive restore lake logs --as logs-again"
+    assert run_as(reader, restore) == 1
+    assert f"--topic {topic}-again" in capfd.readouterr().err
+    restorer = user_with(RESTORE)
+    assert run_as(restorer, restore) == 0
+    assert run_as(restorer, restore) == 0  # it resumes
+    assert values(site, f"{topic}-again") == [b"kept"]
+
+
+@pytest.mark.parametrize(
+    ("missing", "advice"),
+    [
+        ("read topic {topic}", "--topic {topic}"),
+        ("read group quorumlog-archive-*", "--operation read --group quorumlog-archive-"),
+        ("alter-configs topic {topic}", "--operation alter-configs --topic {topic}"),
+        ("delete topic {topic}", "--operation delete --topic {topic}"),
+        ("describe topic *", "--operation describe --topic '*'"),
+        ("describe group *", "--operation describe --group '*'"),
+    ],
+)
+def test_without_one_permission_nothing_is_trimmed_and_the_fix_is_named(
+    site, topic, run_as, user_with, missing, advice, capfd
+):
+    user = user_with(COPY, TRIM, SEE_READERS)
+    site.native.acls.remove([acl_of(user, missing.format(topic=topic))])
+    capfd.readouterr()
+    assert run_as(user, "archive run lake logs --local 0s --until-idle") == 1
+    assert advice.format(topic=topic) in capfd.readouterr().err
+    assert values(site, topic) == [b"kept"]
