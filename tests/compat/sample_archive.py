@@ -1,0 +1,87 @@
+"""A small archive with odd records. `python -m tests.compat.sample_archive` records it, once for each format."""
+
+import tempfile
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+import quorumlog
+from quorumlog.archive.footer import FORMAT_VERSION
+from quorumlog.cli.main import main
+from tests.compat.record import pack
+from tests.harness.cluster import Cluster
+
+
+class Sent(NamedTuple):
+    value: bytes | None
+    key: bytes | None = None
+    headers: tuple[tuple[str, bytes | None], ...] = ()
+    timestamp: datetime = datetime(2024, 2, 29, 12, 0, 0, 123_000, UTC)
+
+
+ODD = [
+    Sent(None, key=b""),
+    Sent(b"", key=None),
+    Sent(bytes(range(256)), key=b"\0\xff"),
+    Sent(b"headers", headers=(("a", b"1"), ("Grüße", None), ("a", b""))),
+    Sent(b"in 1970", timestamp=datetime(1970, 1, 1, tzinfo=UTC)),
+    Sent(b"in the year 9999", timestamp=datetime(9999, 12, 31, tzinfo=UTC)),
+]
+COMMITTED = Sent(b"committed")
+AFTER_THE_GAP = Sent(b"after the gap")
+SHARED = Sent(b"in both lives")
+SECOND_LIFE = Sent(b"only in the second life")
+NOT_EXPIRED = Sent(b"not expired")
+
+
+def record(cluster, place):
+    def archive(verb, topic, *options):
+        assert main(["archive", verb, str(place), topic, *options, "-b", cluster.bootstrap]) == 0
+
+    def send_and_archive(topic, *records, options=()):
+        send(topic, *records)
+        archive("run", topic, "--until-idle", *options)
+
+    def send(topic, *records):
+        with client.producer() as producer:
+            for one in records:
+                producer.send(topic, partition=0, **one._asdict())
+
+    with quorumlog.connect(cluster.bootstrap) as client:
+        for topic in "odd", "gap", "linked", "expired":
+            client.topics.create(topic, partitions=1)
+
+        send_and_archive("odd", *ODD)
+        with client.producer(transactional_id="sample") as producer:
+            with producer.transaction() as transaction:
+                producer.send("odd", b"aborted").result()
+                transaction.abort()
+            with producer.transaction():
+                producer.send("odd", **COMMITTED._asdict())
+        send_and_archive("odd")
+
+        send_and_archive("gap", SHARED)
+        send("gap", Sent(b"lost"))
+        client.topics.delete_records("gap", before={0: 2})
+        archive("accept-gap", "gap")
+        send_and_archive("gap", AFTER_THE_GAP)
+
+        send_and_archive("linked", SHARED, Sent(b"only in the first life"))
+        client.topics.delete("linked")
+        client.topics.create("linked", partitions=1)
+        send("linked", SHARED, SECOND_LIFE)
+        archive("continue", "linked")
+        send_and_archive("linked")
+
+        send_and_archive("expired", Sent(b"expired"))
+        send_and_archive("expired", NOT_EXPIRED, options=("--keep", "1ms"))
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(nodes=1, folder=Path(folder))
+        try:
+            record(cluster.up(), Path(folder, "archive"))
+        finally:
+            cluster.clean_up()
+        pack(Path(folder, "archive"), f"format-{FORMAT_VERSION}")

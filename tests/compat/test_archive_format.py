@@ -1,0 +1,46 @@
+"""This version reads the archive that was recorded in format 1. See sample_archive.py."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from quorumlog.archive.history import Absence, History
+from quorumlog.archive.lives import read_lives
+from quorumlog.archive.location import open_store
+from tests.compat import sample_archive as sample
+from tests.compat.nodes import unpack
+
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+LOST = "lost"
+EXPIRED = "expired"
+
+
+def contents(place, topic):
+    """By offset: each record of the topic's latest life, or why the archive lacks it. Holes are left out."""
+    store = open_store(place)
+    lives = read_lives(store, topic)
+    history = History(store, lives.stages(lives.all()[-1], 0), 0)
+    found = {}
+    offset = 0
+    while offset < history.end_offset():
+        read = history.read(offset, history.end_offset())
+        if isinstance(read, Absence):
+            found |= dict.fromkeys(range(offset, read.end), LOST if read.is_gap else EXPIRED)
+        else:
+            for at, value, key, timestamp_ms, headers in zip(read.rows.offsets, *read.rows.columns, strict=True):
+                found[at] = sample.Sent(value, key, tuple(headers or ()), EPOCH + timedelta(milliseconds=timestamp_ms))
+        offset = read.end
+    return found
+
+
+@pytest.mark.parametrize(
+    ("topic", "expected"),
+    [
+        ("odd", dict(enumerate(sample.ODD)) | {8: sample.COMMITTED}),  # after an aborted record and its marker
+        ("gap", {0: sample.SHARED, 1: LOST, 2: sample.AFTER_THE_GAP}),
+        ("linked", {0: sample.SHARED, 1: sample.SECOND_LIFE}),
+        ("expired", {0: EXPIRED, 1: sample.NOT_EXPIRED}),
+    ],
+)
+def test_every_record_comes_back_unchanged(topic, expected, tmp_path):
+    assert contents(unpack("archive", "format-1", tmp_path), topic) == expected
