@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import socket
 import sys
 from importlib.metadata import version
@@ -125,7 +126,17 @@ class Node:
     "helm/quorumlog/scripts/members.py",
     "helm/quorumlog/scripts/sidecar.py",
     *templates(
-        "NOTES", "_helpers", "_programs", "admin", "bridges", "jobs", "mirrors", "rbac", "scripts", "statefulset"
+        "NOTES",
+        "_helpers",
+        "_programs",
+        "admin",
+        "archives",
+        "bridges",
+        "jobs",
+        "mirrors",
+        "rbac",
+        "scripts",
+        "statefulset",
     ),
 )
 @pytest.mark.usefixtures("api_server")
@@ -163,6 +174,7 @@ def test_a_release_is_founded_renewed_and_scaled(containers: Containers) -> None
     admin("topic create orders -p 1 -r 3")
     assert_clients_get_in_from_outside(containers, nodes)
     assert_bridge_and_mirror_run(containers, get("deployment", "quorumlog-admin"))
+    assert_the_archiver_runs(containers)
 
     follow(upgrade(NAMES, PERMISSIONS, "--set=replicas=4"))
     assert get("statefulset", "quorumlog")["spec"] == before | {"replicas": 4}, "scaling restarts no pod"
@@ -277,6 +289,15 @@ def assert_clients_get_in_from_outside(containers: Containers, nodes: list[Node]
         "8883",
     ]
     containers.start(containers.host(), command, image.ENVIRONMENT, mounts, user=0).result()
+
+
+def assert_the_archiver_runs(containers: Containers) -> None:
+    """Its pod has no bucket here, so it writes to its scratch folder."""
+    deployment = get("deployment", "quorumlog-archive-lake")
+    (container,) = deployment["spec"]["template"]["spec"]["containers"]
+    command = shlex.join(container["command"]).replace("s3://lake/prod", "/scratch/lake")
+    script = f"{command} --until-idle && find /scratch/lake/orders"
+    assert ".parquet" in run_pod(containers, deployment, "sh", "-c", script)
 
 
 def assert_bridge_and_mirror_run(containers: Containers, admin: Any) -> None:

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from tests.deploy.chart import DIGEST, EVERYTHING, NAMES, PROGRAMS, rendered, templates
+from tests.deploy.chart import CHART, DIGEST, EVERYTHING, NAMES, PROGRAMS, VALUES, rendered, templates
+from tests.deploy.tools import run
 
 pytestmark = pytest.mark.checks(
     "linted: optional values are rendered",
@@ -23,7 +24,7 @@ def test_a_chart_that_is_off_needs_no_image_and_makes_nothing():
 
 def test_the_values_of_an_older_release_suffice():
     new = "enabled forceRevision service external networkPolicy mirrors bridges affinity tls.extraNames image.digest"
-    new += " messaging"
+    new += " messaging archives"
     assert rendered(*(f"--set={key}=null" for key in new.split())).keys() == rendered().keys()
 
 
@@ -87,6 +88,14 @@ def test_one_service_opens_only_a_grpc_port_under_a_name_that_every_node_has(oth
     assert {"port": port} in for_anyone["ports"]
     for number in (1, 2, 3):
         assert "one.example.org" in made["Certificate", f"quorumlog-{number}"]["spec"]["dnsNames"]
+
+
+def test_an_archiver_gets_its_topics_and_the_keys_of_its_bucket(made):
+    (container,) = made["Deployment", "quorumlog-archive-lake"]["spec"]["template"]["spec"]["containers"]
+    assert " ".join(container["command"]) == "quorumlog archive run s3://lake/prod orders --keep 365d"
+    assert container["envFrom"] == [{"secretRef": {"name": "lake"}}]
+    without_keys = "--set=archives.lake.url=s3://lake/prod,archives.lake.topics[0]=orders"
+    assert "archives.lake.secret" in run("helm", "template", "quorumlog", CHART, *VALUES, without_keys, code=1)
 
 
 def test_a_bridge_is_no_administrator(made):

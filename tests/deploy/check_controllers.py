@@ -77,14 +77,14 @@ def machines(api_server, containers):
 
 @pytest.mark.checks(
     "run: scheduling, evictions and upgrades under real controllers",
-    *templates("_quorum", "backup", "bridges", "disruption-budget", "external", "mirrors", "statefulset"),
+    *templates("_quorum", "archives", "backup", "bridges", "disruption-budget", "external", "mirrors", "statefulset"),
 )
 def test_no_eviction_or_upgrade_stops_a_second_node(machines):
     notes = upgrade(PROGRAMS, OUTSIDE, "--set=backup.url=s3://b/p,backup.secret=s,networkPolicy.enabled=true")
     assert "WARNING: permissions are off" in notes
     run("kubectl", "create", "job", "backup", "--from=cronjob/quorumlog-backup")
     report(1, 2, 3)
-    for component in ("admin", "join", "backup", "mirror-old", "bridge-in"):
+    for component in ("admin", "join", "backup", "mirror-old", "archive-lake", "bridge-in"):
         eventually(lambda component=component: pods(component), f"{component} is admitted and scheduled")
     assert pods_per_zone() == [1, 1, 1]
     reached = eventually(lambda: endpoints("quorumlog-2-external"), "the Service has endpoints")

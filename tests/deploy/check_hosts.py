@@ -10,13 +10,15 @@ import time
 from contextlib import contextmanager
 from importlib.metadata import version
 from operator import call
+from pathlib import Path
 
 import pytest
 
 import quorumlog
 from tests.compat.release import RELEASES
 from tests.deploy.hosts import NEW_PYTHON, Files, base, booted_hosts, new_python, on_each, wheels
-from tests.deploy.tools import ROOT, run, tool
+from tests.deploy.tools import DEPLOY, ROOT, run, tool
+from tests.deploy.unit_files import settings
 from tests.docs.markdown import FENCE
 from tests.harness.waiting import until
 from tests.setup.console import console_status
@@ -107,6 +109,35 @@ def process_of(host):
     return host.run("systemctl show --value --property=MainPID quorumlog")
 
 
+def assert_an_archiver_trims_the_ledger(host, operator, admin):
+    """Install its unit and give it its permissions as the guides say. It writes to a folder."""
+    copying, trimming, _ = blocks((ROOT / "docs/messaging/archive.md").read_text(), "Permissions")
+    operator(f"{admin}\nquorumlog cert prod/pki --client archiver\n" + (copying + trimming).replace("logs", "ledger"))
+    shutil.copytree("prod/pki/client-archiver", "shared/archive-tls")
+    shutil.copy(DEPLOY / "systemd/quorumlog-archive@.service", "shared")
+    variables = dict(settings((DEPLOY / "systemd/archive.env").read_text())) | {
+        "ARCHIVE_PLACE": "/archive/prod",
+        "ARCHIVE_TOPICS": "ledger",
+        "ARCHIVE_OPTIONS": "--local 0s",
+        "QUORUMLOG_BOOTSTRAP": BOOTSTRAP,
+    }
+    Path("shared/archive.env").write_text("".join(f"{name}={value}\n" for name, value in variables.items()))
+    host.run(
+        "useradd --system quorumlog-archive; install -d -o quorumlog-archive /archive\n"
+        "install -D -m 0640 -g quorumlog-archive -t /etc/quorumlog/archive-tls /srv/archive-tls/*\n"
+        "install -m 0600 /srv/archive.env /etc/quorumlog/archive-lake.env\n"
+        "cp /srv/quorumlog-archive@.service /etc/systemd/system; systemctl enable --now quorumlog-archive@lake"
+    )
+    until(lambda: "quorumlog-archive-" in operator(f"{admin}\nquorumlog group list"), "it runs", pause=5, seconds=120)
+    host.run("systemctl stop quorumlog-archive@lake")  # it stores what waits
+    print(host.run("journalctl -u quorumlog-archive@lake"))
+    assert host.run("systemctl show --value --property=Result quorumlog-archive@lake").strip() == "success"
+    consume = "quorumlog consume ledger -o start --until end"
+    assert operator(f"{admin}\n{consume}") == ""
+    assert "0" in host.run(f"{consume} --archive /archive/prod -b {BOOTSTRAP} --tls /srv/archive-tls").split()
+
+
+@pytest.mark.checks("run: under systemd, to a folder", "systemd/quorumlog-archive@.service", "systemd/archive.env")
 @pytest.mark.checks("run: under systemd, from bundles", "systemd/quorumlog.service", "systemd/quorumlog@.service")
 def test_setting_up_and_changing_hosts(operator, files, tmp_path):
     create, _, finish, administer = guide("cluster.md", "Create a cluster")
@@ -145,6 +176,7 @@ def test_setting_up_and_changing_hosts(operator, files, tmp_path):
             hosts[0].run("systemctl stop quorumlog")
             assert "nodes 2, 3, 4, 5" in operator(remove)
             until_healthy(admin)
+        assert_an_archiver_trims_the_ledger(hosts[1], operator, admin)
 
 
 @pytest.mark.checks("run: under systemd, through a second year", "quorumlog-host", "systemd/quorumlog-backup.service")

@@ -84,7 +84,7 @@ tls:
   # A secret for `tls_client_ports`, which all nodes share. Its certificate must name the Service of each node too.
   # It requires adminSecret and each bridge's tlsSecret, whose ca.crt must trust that certificate.
   clientPortsSecret: ""
-  # The secret with which jobs, mirrors and the admin pod connect, in place of NAME-admin-tls.
+  # The secret with which jobs, mirrors, archivers and the admin pod connect, in place of NAME-admin-tls.
   # With permissions and no password, its certificate needs the common name `admin`.
   adminSecret: ""
 
@@ -152,6 +152,15 @@ backup:
 #     secrets: [old-kafka] # each is mounted at /secrets/NAME
 # Each also takes env, resources and replicas.
 mirrors: {}
+
+# By name, each a Deployment that runs `quorumlog archive run` as the administrator:
+#   lake:
+#     url: s3://lake/prod
+#     topics: [logs, clicks]
+#     args: [--local, 1d, --keep, 365d]
+#     secret: lake-keys # or serviceAccountName; both as under `backup`
+# Each also takes secrets, env, resources and replicas.
+archives: {}
 
 # By name, each a Deployment that runs `quorumlog bridge`. This one logs in with the certificate `bridge-orders`:
 #   orders:

@@ -1,4 +1,4 @@
-{{/* The Deployment of a mirror or bridge. Takes (list $ COMPONENT VALUES POD). */}}
+{{/* The Deployment of a mirror, archiver or bridge. Takes (list $ COMPONENT VALUES POD). */}}
 {{- define "quorumlog.program" -}}
 {{- $root := first . }}
 {{- $component := index . 1 }}
