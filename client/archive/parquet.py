@@ -81,6 +81,7 @@ class Encoder:
         checksums = b"".join(b"%08x" % crc32(file[start:end]) for start, end in bounds)
         before, _, after = metadata.rpartition(blank)
         own_crc = b"%08x" % crc32(before + checksums + _BLANK_CRC + after)
+        pa.default_memory_pool().release_unused()  # the sink's outgrown buffers, before the file is copied
         return b"".join([file[:body_bytes], before, checksums, own_crc, after])
 
 

@@ -4,12 +4,13 @@ from collections.abc import Mapping
 from functools import partial
 from typing import NamedTuple
 
+from quorumlog.archive.history import History
 from quorumlog.archive.links import Link, write_link
 from quorumlog.archive.lives import Lives, read_lives
 from quorumlog.archive.names import ChainId
 from quorumlog.archive.store import Store
 from quorumlog.archive.writing import FileBuilder
-from quorumlog.archiver.comparison import History, shared_end
+from quorumlog.archiver.comparison import shared_end
 from quorumlog.archiver.partition import PartitionArchiver
 from quorumlog.archiver.source import Log, Source, logs_of
 from quorumlog.archiver.topic import chain_id_of, decided_lives
@@ -165,8 +166,8 @@ class Decisions:
         joints = []
 
         async def find(log: Log) -> None:
-            history = History(self._store, list(lives.stages(older, log.partition)), log.partition)
-            archived_end = await in_thread(history.end)
+            history = History(self._store, lives.stages(older, log.partition), log.partition)
+            archived_end = await in_thread(history.end_offset)
             local = await self._source.offsets(log)
             highest = min(archived_end, local.stop)
             offset = chosen.get(log.partition)

@@ -173,6 +173,17 @@ class Source:
         request = pb.DeleteRecordsRequest(
             topic_id=log.topic_id, partition=log.partition, before_offset=before_offset, copied=copied
         )
+        try:
+            return await self._delete_records(log, request)
+        except QuorumlogError as error:
+            if error.code != "UNSUPPORTED_VERSION":
+                raise
+        # A node before 0.7 cannot compare, so a fetch must show that the log has not diverged.
+        await self.batch_at(log, stored)
+        request.ClearField("copied")
+        return await self._delete_records(log, request)
+
+    async def _delete_records(self, log: Log, request: pb.DeleteRecordsRequest) -> int:
         response: pb.DeleteRecordsResponse = await self.cluster.ask_partition_leader(
             log.topic, log.partition, lambda to, t: to.admin.DeleteRecords(request, timeout=t), self.timeout
         )

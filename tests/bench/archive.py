@@ -12,8 +12,9 @@ from tempfile import TemporaryDirectory
 
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.location import open_store
-from quorumlog.archive.names import list_chains
+from quorumlog.archive.names import ChainId
 from quorumlog.archive.store import all_names
+from tests.archive.files import write_chain
 from tests.harness.cluster import Cluster
 
 
@@ -48,13 +49,13 @@ def fill(client, topic, partitions, values, megabytes):
     return size_bytes
 
 
-def archive(cluster, folder, topic, *options):
+def archive(cluster, folder, *arguments):
     """Run an archiver until it is idle, and return what it has used, including Python's start."""
-    command = [sys.executable, "-m", "quorumlog", "archive", "run", folder, topic, "-b", cluster.bootstrap]
+    command = [sys.executable, "-m", "quorumlog", "archive", "run", folder, *arguments, "-b", cluster.bootstrap]
     # A process reports at least the peak memory of the one that forked it, so a small one stands between.
     measure = "import resource as r, subprocess, sys; subprocess.run(sys.argv[1:], check=True); "
     measure += "u = r.getrusage(r.RUSAGE_CHILDREN); print(u.ru_utime + u.ru_stime, u.ru_maxrss)"
-    printed = subprocess.check_output([sys.executable, "-c", measure, *command, "--until-idle", *options])
+    printed = subprocess.check_output([sys.executable, "-c", measure, *command, "--until-idle"])
     cpu_seconds, peak_kib = map(float, printed.split())
     return {"cpu_seconds": round(cpu_seconds, 2), "peak_mib": round(peak_kib / 1024)}
 
@@ -71,12 +72,12 @@ def rate(cluster, client, folder, options):
 
 
 def memory(cluster, client, folder, options):
-    """Many partitions, and the worst case: full files of records that do not compress."""
-    fill(client, "wide", options.partitions, log_lines(100_000), 2 * options.megabytes)
+    """Many partitions; and the worst case, in which full files of records that do not compress come on top."""
+    fill(client, "wide", options.partitions, log_lines(100_000), options.megabytes)
     fill(client, "random", 4, [os.urandom(1000) for _ in range(10_000)], options.megabytes)
     return {
+        "with_full_files": archive(cluster, folder / "both", "wide", "random"),
         f"{options.partitions}_partitions": archive(cluster, folder, "wide", "--local", "0s"),
-        "incompressible": archive(cluster, folder, "random", "--local", "0s"),
     }
 
 
@@ -85,15 +86,12 @@ def start(cluster, client, folder, options):
     figures = {}
     for files in (options.files, 10 * options.files):
         topic = f"files-{files}"
-        client.topics.create(topic)
+        created = client.topics.create(topic)
         with client.producer() as producer:
-            for _ in range(files):
-                producer.send(topic, bytes(9000))  # too large to be merged with the next
-                producer.flush()
-        archive(cluster, folder, topic, "--file-size", "1B")
+            producer.send_many(topic, [b"x"] * files)
         store = open_store(folder)
-        (chain,) = list_chains(store, topic)
-        assert len(all_names(store, f"{chain.folder}/0")) == files
+        chain = ChainId(topic, created.topic_id, created.created_at_ms)
+        write_chain(store, [1] * files, chain)
         figures[topic] = {
             "start_cpu_seconds": min(archive(cluster, folder, topic)["cpu_seconds"] for _ in range(3)),
             "find_end_ms": best_ms(Chain(store, chain, 0).newest),

@@ -58,7 +58,7 @@ def add_run(verbs: Any) -> None:
         type=argument_type(_file_size),
         default="64MB",
         metavar="SIZE",
-        help="write a partition's next file when this much waits; it needs about four times that in memory "
+        help="write a partition's next file when this much waits; the archiver needs about five times that in memory "
         "(default 64MB)",
     )
     add(
@@ -100,7 +100,7 @@ async def _until_stopped(arguments: argparse.Namespace) -> int:
             display.clear()
     failures = [] if running.cancelled() else running.result()
     _print_failures(failures)
-    note(_summary(totals))
+    note(_summary(totals) if failures else _progress(totals))
     return FAILED if failures and not terminated.is_set() else 0
 
 
@@ -133,11 +133,15 @@ async def _show_progress(totals: Totals, display: ServiceProgress) -> None:
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
         if totals.files or totals.lag:
-            display.show(_summary(totals))
+            display.show(_progress(totals))
 
 
 def _summary(totals: Totals) -> str:
-    return f"{counted(totals.records, 'record')} archived in {counted(totals.files, 'file')}, lag {totals.lag}"
+    return f"{counted(totals.records, 'record')} archived in {counted(totals.files, 'file')}"
+
+
+def _progress(totals: Totals) -> str:
+    return f"{_summary(totals)}, lag {totals.lag}"
 
 
 def _print_failures(failures: Sequence[Failure]) -> None:
