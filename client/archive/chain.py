@@ -142,6 +142,9 @@ class Chain:
 
     def _last_name(self, limit: int, page: Page) -> int | None:
         """Return the highest name up to `limit`, on `page` or after it. Takes a logarithmic number of pages."""
+        last_offsets = names.name_offsets(page.names[-1:])
+        if page.is_last and last_offsets and last_offsets[0] <= limit:
+            return last_offsets[0]  # saves parsing all names
         offsets = names.name_offsets(page.names)
         while not offsets and not page.is_last:
             page = self._store.page(self._folder, page.names[-1])

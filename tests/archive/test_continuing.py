@@ -55,6 +55,7 @@ def test_a_restored_topic_continues_at_its_first_new_record_and_a_new_one_is_unr
         archive.run("logs", "--local", "0s")
         assert archive.values("logs") == [*range(30), *range(120, 140)]
         assert read(client, "logs") == []
+        assert read(client, "logs", archive=archive.folder) == [*range(20), *range(120, 140)]
 
         client.topics.delete("logs")
         client.topics.create("logs")
@@ -94,3 +95,4 @@ def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_
         assert continued(archive, "logs") == [10]
         archive.run("logs", "--local", "0s")
         assert (archive.values("logs"), read(client, "logs")) == ([*range(20), *range(110, 125)], [])
+        assert read(client, "logs", archive=archive.folder) == [*range(10), *range(110, 125)]

@@ -67,7 +67,7 @@ def test_local_and_keep_count_from_the_append(client, archive):
         send(client, "aged", [number], timestamp=1e9)
     archive.run("aged", "--local", "1h", "--keep", "1h", "--file-size", "1B")
     assert read(client, "aged") == [0, 1, 2]
-    assert len(archive.files("aged")) > 0
+    assert archive.values("aged") == [0, 1, 2]
     for number in range(3, 9):  # small batches, which a fetch merges
         send(client, "aged", [number])
     time.sleep(3)
@@ -118,6 +118,17 @@ def test_a_service_follows_added_partitions_outlasts_its_store_and_stores_the_re
         process.terminate()
         assert process.wait() == 0
     assert archive.values("served") == list(range(20_001))
+
+
+def test_a_service_stores_records_before_a_short_retention_would_delete_them(client, archive):
+    client.topics.create("slow")
+    client.topics.create("brief", configs={"retention.ms": "16s"})
+    send(client, "slow", [0])
+    with archive.service("slow", "brief") as process:
+        assert "archiving" in process.stderr.readline()
+        send(client, "brief", [1])
+        until(lambda: archive.files("brief"), "a file is written long before an hour is over")
+        assert archive.files("slow") == []
 
 
 def test_topics_that_cannot_be_archived_are_refused_before_anything_changes(client, archive):
