@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.amqp import decisions as amqp_decisions
 from quorumlog.node.api.messaging.stream import ConsumeStream
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster import forwarded
@@ -14,7 +15,7 @@ from quorumlog.node.broker.leadership import slowness
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupChange, GroupsState
-from quorumlog.node.metadata import quotas
+from quorumlog.node.metadata import queues, quotas
 from quorumlog.node.replica import producers, snapshots
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, group_and_row_of_meta_key
@@ -26,10 +27,11 @@ from quorumlog.proto.internal_pb2 import ClusterCommand
 from quorumlog.proto.quotas import PRODUCE_BYTES
 from tests.harness.census import module_variables, take_census
 from tests.simulation import consumers
+from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.kafka import with_kafka
 from tests.simulation.helpers.topics import controller, delete_topic
-from tests.simulation.scenes import answer, with_topic
+from tests.simulation.scenes import answer, leader, with_topic
 from tests.simulation.visitors import Visitor
 
 pytestmark = pytest.mark.slow
@@ -188,3 +190,31 @@ def test_the_votes_of_removed_replicas_have_a_gauge_and_a_warning(monkeypatch):
     delete_topic(world)
     world.run(1)
     assert reported(world, "node 1", Metric.REMOVED) == (["WARNING"], 2 * len(world.nodes))
+
+
+def test_doctor_warns_before_the_size_of_the_amqp_topology_refuses_a_declaration(monkeypatch):
+    """That size is reached before the count limits on queues and bindings are."""
+    monkeypatch.setattr(amqp_decisions, "TOPOLOGY_BYTES_MAX", 40 << 10)
+    world, _ = with_topic(partitions=1)
+    client = AmqpClient(world, leader(world)).open()
+    severities = []
+    while client.declare(f"queue-{len(severities)}", exclusive=True).name == "Queue.DeclareOk":
+        severities.append(reported(world, "limit amqp_topology_bytes", Metric.LIMIT_USED)[0])
+    assert severities[0] == []
+    assert severities[-2] == ["WARNING"]
+
+    client.close()
+    world.run(1)
+    assert reported(world, "limit amqp_topology_bytes", Metric.LIMIT_USED)[0] == []
+
+
+def test_doctor_warns_before_a_topic_refuses_another_consume_group(monkeypatch):
+    monkeypatch.setattr(queues, "QUEUES_PER_TOPIC_MAX", 3)
+    world, _ = with_topic(partitions=1)
+    consumers.store(world, b"x")
+    consumers.change_queue(world, pb.CreateQueueRequest(name="counted-apart", topic="t"))
+    for group, severities in (("a", []), ("b", []), ("c", ["WARNING"])):
+        reader = consumers.Reader(world, leader(world), group=group)
+        reader.wait(1)
+        reader.close()
+        assert reported(world, "limit queues_per_topic", Metric.LIMIT_USED)[0] == severities

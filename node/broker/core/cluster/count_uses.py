@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from quorumlog.node.amqp import decisions as amqp_decisions
 from quorumlog.node.broker.core.cluster.counts import all_counts
-from quorumlog.node.metadata import quotas
+from quorumlog.node.metadata import queues, quotas
 from quorumlog.node.metadata.catalogue import Catalogue
+from quorumlog.node.metadata.mqtt_topics import is_share_queue
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.security import decisions, token_users
 
 _DELETE_OR_RAISE: Final = "see quorumlog limit list; delete what is unused, or raise the limit with quorumlog limit set"
+_FIXES_WITHOUT_DELETING: Final = {
+    "producers": "let each program keep one producer, or raise quorumlog limit set --producers",
+    "transactional_ids": (
+        "reuse transactional ids, lower transactional_id_retention_seconds, "
+        "or raise quorumlog limit set --transactional-ids"
+    ),
+}
+"""By the name of the limit, for things that only expire: no command deletes them."""
 
 
 class CountUse(NamedTuple):
@@ -29,12 +40,24 @@ def count_uses(catalogue: Catalogue, multi: MultiRaft) -> Iterator[CountUse]:
     """The count limits that an operator can set, and then the fixed ones."""
     limits = catalogue.quotas.limits
     for name, used in all_counts(catalogue, multi).items():
-        yield CountUse(name, used, limits.get(name), _DELETE_OR_RAISE)
+        yield CountUse(name, used, limits.get(name), _FIXES_WITHOUT_DELETING.get(name, _DELETE_OR_RAISE))
     yield CountUse(
         "group_configs",
         len(catalogue.group_configs),
         limits.get("groups"),
         "delete the configs of former share groups with kafka-configs, or raise quorumlog limit set --groups",
+    )
+    yield CountUse(
+        "queues_per_topic",
+        _most_queues_on_a_topic(catalogue),
+        queues.QUEUES_PER_TOPIC_MAX,
+        "see quorumlog queue list; delete unused Consume groups, share groups or queues of the topic that has most",
+    )
+    yield CountUse(
+        "amqp_topology_bytes",
+        catalogue.amqp.size_bytes,
+        amqp_decisions.TOPOLOGY_BYTES_MAX,
+        "delete unused AMQP queues, bindings, exchanges and virtual hosts",
     )
     security = catalogue.security
     yield CountUse("users", len(security.users), decisions.USERS_MAX, "delete former users: quorumlog user delete")
@@ -62,3 +85,18 @@ def count_uses(catalogue: Catalogue, multi: MultiRaft) -> Iterator[CountUse]:
         quotas.TEAMS_MAX,
         "remove those of former prefixes, virtual hosts and users with quorumlog limit delete",
     )
+
+
+def _most_queues_on_a_topic(catalogue: Catalogue) -> int:
+    """The highest number of queues on one topic that count toward the same limit.
+
+    Queues that follow the topic's retention, such as `Consume` groups, are counted apart from the others. MQTT's
+    shared subscriptions are left out, because they have their own limit and warning.
+    """
+    most = 0
+    for topic in catalogue.topics.values():
+        attached = catalogue.queues_of(topic.topic_id)
+        if len(attached) > most:
+            kinds = Counter(queue.policy.follows_retention for queue in attached if not is_share_queue(queue))
+            most = max([most, *kinds.values()])
+    return most
