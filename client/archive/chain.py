@@ -73,6 +73,12 @@ class Chain:
         expired_count = bisect_left(offsets, first)
         return Listing(first, offsets[expired_count:], offsets[:expired_count], marks)
 
+    def names_below(self, offset: int) -> tuple[int, list[str]]:
+        """Return `Listing.first`, and the unparsed names from there up to `offset`. Some may be of other files."""
+        found = all_names(self._store, self._folder)
+        first = max(_marks(found), default=0)
+        return first, found[bisect_left(found, names.file_name(first)) : bisect_left(found, names.file_name(offset))]
+
     def newest(self, known: int | None = None) -> ArchiveFile | None:
         """Return the file at the chain's end; None if the chain has not begun.
 
@@ -142,9 +148,11 @@ class Chain:
 
     def _last_name(self, limit: int, page: Page) -> int | None:
         """Return the highest name up to `limit`, on `page` or after it. Takes a logarithmic number of pages."""
-        last_offsets = names.name_offsets(page.names[-1:])
-        if page.is_last and last_offsets and last_offsets[0] <= limit:
-            return last_offsets[0]  # saves parsing all names
+        if page.is_last:
+            # Parsing all names of a large folder would take longer than listing them.
+            last = bisect_right(page.names, names.file_name(limit)) - 1
+            found = (names.name_offsets([page.names[index]]) for index in range(last, -1, -1))
+            return next((offsets[0] for offsets in found if offsets), None)
         offsets = names.name_offsets(page.names)
         while not offsets and not page.is_last:
             page = self._store.page(self._folder, page.names[-1])

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from quorumlog.archive.chain import OFFSET_MAX, Chain
 from quorumlog.archive.lives import Stage
+from quorumlog.archive.names import name_offsets
 from quorumlog.archive.reading import ArchiveFile
 from quorumlog.archive.rows import Rows
 from quorumlog.archive.store import Store
@@ -162,21 +163,25 @@ def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -
 
 def _search(chain: Chain, timestamp_ms: int, offsets: range) -> int | None:
     """Return the first of `offsets` whose record is at or after a time. Takes one listing, and bisects the footers."""
-    listing = chain.listing()
-    names = listing.files[: bisect_left(listing.files, offsets.stop)]
+    first, names = chain.names_below(offsets.stop)
     open_file = cache(chain.open)
 
+    def readable_from(index: int) -> ArchiveFile | None:
+        """The next file stands in for a damaged one. If that may hold the answer, the walk below reports it."""
+        for later in range(index, len(names)):
+            for name_offset in name_offsets([names[later]]):
+                with suppress(ArchiveDamaged):
+                    if (file := open_file(name_offset)) is not None:
+                        return file
+        return None
+
     def reaches_time(index: int) -> bool:
-        for name_offset in names[index:]:
-            # The next file stands in for a damaged one. If that may hold the answer, the walk below reports it.
-            with suppress(ArchiveDamaged):
-                file = open_file(name_offset)
-                return file is not None and file.footer.chain_max_timestamp_ms >= timestamp_ms
-        return True
+        file = readable_from(index)
+        return file is None or file.footer.chain_max_timestamp_ms >= timestamp_ms
 
     earlier_count = bisect_left(range(len(names)), True, key=reaches_time)
-    last_earlier = open_file(names[earlier_count - 1]) if earlier_count else None
-    name_offset = listing.first if last_earlier is None else last_earlier.footer.end
+    last_earlier = readable_from(earlier_count - 1) if earlier_count else None
+    name_offset = first if last_earlier is None else last_earlier.footer.end
     # Usually the first file has the answer. Not so if the record that had set the chain's maximum has expired.
     while name_offset < offsets.stop:
         file = open_file(name_offset) or chain.follow(name_offset)

@@ -168,8 +168,8 @@ def test_codecs_lists_and_tables(client, new_topic, tmp_path):
 
 
 def test_a_damaged_or_missing_file_is_named_after_the_records_before_it(client, new_topic, read, tmp_path):
-    topic = new_topic().fill(10, 10, 10)
-    for name_offset in (0, 10, 20):
+    topic = new_topic().fill(10, 10, 10, 10)
+    for name_offset in (0, 10, 30):
         path = topic.path(name_offset)
         intact = path.read_bytes()
         for damage in (path.unlink, partial(path.write_bytes, intact[:20] + b"?" + intact[21:])):
@@ -185,7 +185,8 @@ def test_a_damaged_or_missing_file_is_named_after_the_records_before_it(client, 
                 read(topic, start=EPOCH + name_offset + 5)
         path.write_bytes(intact)
     topic.path(10).write_bytes(b"")
-    assert read(topic, offset=25) == span(25, 30)
+    topic.path(30).with_suffix(".saved").touch()
+    assert read(topic, offset=35) == read(topic, start=EPOCH + 35) == span(35, 40)
 
 
 def test_expired_offsets_and_accepted_gaps_follow_reset(new_topic, read):
