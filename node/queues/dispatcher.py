@@ -51,6 +51,10 @@ STEP_MAX: Final = 2048
 """Messages that one step handles before yielding to the event loop."""
 BUSY_STRETCH: Final = 64
 """With fewer messages of busy keys in a row, or fewer keys about to be freed, passing costs less than waiting."""
+SEARCH_PAUSE_SECONDS: Final = 0.02
+"""If no more keys are freed for this long, the search for a message with a free key goes on."""
+IDLE_CREDIT_SHARE_MAX: Final = 1 / 8
+"""The most credit that may stay unused while that search pauses, as a share of the credit in use."""
 WINDOW_MIN: Final = 32
 WINDOW_MAX: Final = 8192
 RECONNECT_SECONDS: Final = 2.0
@@ -173,6 +177,10 @@ class Dispatcher:
         """Below this offset, a leader that crashed may have given any message to a share consumer."""
         self._awaited_until = inf
         """When to stop waiting for the previous leader's workers."""
+
+        # Order by key.
+        self._search_at = -inf
+        """Until this time, the search for a message with a free key may pause; see `_awaits_keys`."""
 
         # Leaving.
         self._resigning = False
@@ -531,15 +539,22 @@ class Dispatcher:
         """Whether to wait for the commit that frees keys, instead of looking further for a message with a free key.
 
         An ack returns its credit at once, and its key only with the commit. In between all keys may be busy, and the
-        search would move the whole backlog into the table for nothing. Credit that the commit leaves unused no longer
-        has a key to wait for, so then the search goes on. Raises NotLoaded.
+        search would move the whole backlog into the table for nothing. So it pauses while many keys are being freed,
+        and those use nearly all credit. Raises NotLoaded.
         """
-        releasing = self.table.releasing
-        if min(releasing, backlog.count) < BUSY_STRETCH:
+        table = self.table
+        now = self.clock.now()
+        if table.releasing >= BUSY_STRETCH:
+            self._search_at = now + SEARCH_PAUSE_SECONDS
+        if now >= self._search_at or backlog.count < BUSY_STRETCH:
             return False
-        if releasing < sum(worker.credit for worker in self.workers.waiting):
+        idle_credit = sum(worker.credit for worker in self.workers.waiting) - table.releasing
+        if idle_credit > IDLE_CREDIT_SHARE_MAX * (table.counts[Status.LEASED] + table.releasing):
             return False
-        return all(self.table.must_pass(message) for message, _ in self.backlogs.upcoming(backlog, BUSY_STRETCH))
+        if not all(table.must_pass(message) for message, _ in self.backlogs.upcoming(backlog, BUSY_STRETCH)):
+            return False
+        self.wake(self._search_at - now)
+        return True
 
     @property
     def _window_full(self) -> bool:

@@ -181,6 +181,8 @@ class Stream:
         first_of_key = {key: offset for offset, key in reversed(self.unacked.items())}
         assert {record.offset for record in self.held} <= set(first_of_key.values())
         if not self.queue.log.held:
+            self.queue.run(dispatcher.SEARCH_PAUSE_SECONDS)
+        if not self.queue.log.held:
             assert len(self.held) == min(self.credit, len(first_of_key)), "a free key is held up"
 
 
@@ -189,6 +191,7 @@ class Stream:
 def test_waiting_for_the_commit_of_acks_keeps_the_order_and_holds_up_no_free_key(seed, monkeypatch):
     rng = random.Random(seed)
     monkeypatch.setattr(dispatcher, "BUSY_STRETCH", rng.choice((1, 3)))
+    monkeypatch.setattr(dispatcher, "IDLE_CREDIT_SHARE_MAX", rng.choice((0, 1)))
     names = [b"%d" % number for number in range(8)]
     stretches = [rng.sample(names, rng.randint(1, 8)) * rng.randint(1, 6) for _ in range(6)]
     stream = Stream([key for stretch in stretches for key in stretch], credit=rng.randint(1, 8))
@@ -207,6 +210,22 @@ def test_keys_that_only_wait_for_a_commit_do_not_move_the_backlog_into_the_table
         while stream.queue.log.held:
             stream.commit()
     assert not stream.unacked
+
+
+@pytest.mark.parametrize(("idle_credit", "pauses"), [(5, True), (50, False)])
+def test_only_a_little_idle_credit_waits_and_only_while_keys_are_being_freed(idle_credit, pauses):
+    stream = Stream([b"%d" % number for number in range(100)] * 8 + [b"free"], credit=100)
+    queue = stream.queue
+    stream.ack(100)
+    queue.dispatcher.workers.on_request(stream.worker, pb.WorkRequest(credit=idle_credit))
+    queue.run()
+    while queue.log.held:
+        stream.commit()
+    assert len(stream.held) == (100 if pauses else 101)
+    queue.run(dispatcher.SEARCH_PAUSE_SECONDS)
+    while queue.log.held:
+        stream.commit()
+    assert stream.held[-1].key == b"free"
 
 
 def behind_a_key(count, **policy):
