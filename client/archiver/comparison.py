@@ -1,4 +1,4 @@
-"""Finds where a restored, promoted or recovered log parts from its archive, by comparing their records."""
+"""Finds where a restored, promoted or recovered log diverges from its archive, by comparing their records."""
 
 from functools import partial
 
@@ -14,7 +14,7 @@ from quorumlog.util.threads import in_thread
 async def shared_end(source: Source, log: Log, history: History, offsets: range) -> int:
     """The first of `offsets` at which the log has a record that the archive lacks, or their end.
 
-    The log is the archive's up to some offset, and its own from there on. So a binary search finds that offset.
+    The log agrees with the archive up to some offset, and differs from there on. So a binary search finds it.
     """
     low = offsets.start
     high = offsets.stop

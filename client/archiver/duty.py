@@ -13,7 +13,7 @@ from quorumlog.util.clock import monotonic
 RETRY_SECONDS_MIN: Final = 0.2
 RETRY_SECONDS_MAX: Final = 15.0
 ROUND_SECONDS: Final = 10.0
-"""For how long one kind of work begins with further partitions, before the other kinds get their turn."""
+"""After this long, `for_a_round` starts no more items, so that one kind of work cannot starve the others."""
 FAILURES_SHOWN: Final = 5
 """An outage fails every partition, and a line for each would flood the log."""
 
@@ -42,7 +42,10 @@ class Duty:
 
     @property
     def needs_operator(self) -> bool:
-        """Whether waiting will not cure `error`. A store may get its files or permissions back, as after a mount."""
+        """Whether waiting will not cure `error`.
+
+        An ArchiveError does not count: the store's files or permissions may come back, as when a disk is mounted.
+        """
         return self.error is not None and not self.error.may_pass and not isinstance(self.error, ArchiveError)
 
     def has_failed_for(self, seconds: float) -> bool:

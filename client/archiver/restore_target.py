@@ -19,13 +19,16 @@ from quorumlog.records import Offset, TopicPartition
 BATCH_BYTES: Final = 512 << 10
 BATCH_RECORDS: Final = 5000
 PLAIN_BYTES_MAX: Final = 1 << 20
-"""Only a larger batch is compressed, as it may have been to fit before. Not every reader has the codecs."""
+"""Batches up to this size stay uncompressed, because not every reader has the codecs.
+
+A larger one is compressed: its record may have fitted into the original topic only in that form.
+"""
 _ITEM_BYTES: Final = 16
 """More than encoding adds to a record, or to a header."""
 
 _CREATION_CONFIGS: Final = {"retention.ms": "-1", "max.message.bytes": str(BATCH_BYTES_MAX)}
 _NEEDED_CONFIGS: Final = {"cleanup.policy": "delete", "message.timestamp.type": "CreateTime"}
-"""The defaults. With other values, a topic would drop records or replace their timestamps."""
+"""What an existing topic must have, as it does by default. Otherwise it would drop records or replace their timestamps."""
 
 
 async def create_target(source: Source, name: str, partitions: int, replicas: int | None) -> TopicDescription:

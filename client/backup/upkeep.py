@@ -29,7 +29,7 @@ async def _read_and_find_damaged(folder: Folder, names: Collection[str], on_prog
 
     async def read(name: str) -> None:
         nonlocal read_bytes
-        await asyncio.to_thread(folder.problem_of, name)
+        await asyncio.to_thread(folder.problem_of, name)  # `folder` remembers the result, for `is_damaged`
         read_bytes += size_of(name)
         on_progress(f"verifying old files: {read_bytes / total_bytes:.0%}", read_bytes)
 

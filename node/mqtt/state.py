@@ -4,6 +4,9 @@ Terms (see docs/design/mqtt.md, and mqtt.proto for the messages):
 - A *hub* is one node's side of MQTT, from its first client until it loses contact with the leader.
 - A *step* is a log entry that changes this state. A hub numbers its steps, so a repeated one takes effect once.
 - A *call* is a connection's request within a step: claim a session, change filters, report progress or release.
+- A *match* is the offset of a message that a session's filter matches. The leader finds them, and logs them in steps.
+- A *backlog* holds the matches that a session has not received yet (backlog.py).
+- An *ending* is the leader's order to end a session: for an operator, a lowered expiry, or the deletion of its user.
 
 A connection owns its session until it releases it, another claims it by force, or its hub is lost.
 """
@@ -104,9 +107,9 @@ class StoredSessions:
     def __init__(self, stored: mq.SessionsSnapshot | None = None) -> None:
         stored = stored or mq.SessionsSnapshot()
         self.matched = stored.matched
-        """All matches and retained messages below this offset are stored."""
+        """Below this offset of the log, the leader has logged the matches and copied the retained messages."""
         self.serves_fleets = stored.fleets
-        """True from the first step on that was appended at the feature level MQTT_FLEETS."""
+        """Whether the rules of the feature level MQTT_FLEETS apply. The first step of that level sets it for good."""
         self.filter_backlogs = {one.filter: OffsetRanges(one.offsets[:], one.ends[:]) for one in stored.filter_backlogs}
         """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
@@ -189,13 +192,16 @@ class StoredSessions:
             self._release_lost_hub(hub_id, step.now_ms)
         for ending in step.endings:
             self._end(ending, step.now_ms)
+        # These sessions' wills are in the log now.
         for key in step.wills_sent:
             if key in self.due_wills:
                 del self.due_wills[key]
                 self._set_will(self.by_key[key], mq.Will())
+        # They may have waited only for that to end. The others have reached the time of their will or their expiry.
         for key in (*step.wills_sent, *step.due):
             if (session := self.by_key.get(key)) is not None and not session.hub:
                 self._apply_deadline(session, step.now_ms)
+        # New matches are either for one session, or for all sessions that have a filter.
         for matches in step.matches:
             if matches.filter:
                 self._add_to_filter(matches, step.log_start)
@@ -216,6 +222,7 @@ class StoredSessions:
         if matches.ends:
             backlog.add_ranges(OffsetRanges(matches.offsets[:], matches.ends[:]), self._ranges_max, log_start)
         else:
+            # Below MQTT_FLEETS, matches are single offsets. With `dense`, the backlog becomes one range instead.
             backlog.add_offsets(matches.offsets[:], dense=matches.dense or self._range_count > ALL_OFFSETS_MAX)
         self._range_count += len(backlog.ranges)
 
@@ -236,6 +243,7 @@ class StoredSessions:
         hub = self.hubs.get(step.hub)
         if hub is None or hub.lost or step.sequence != hub.sequence + 1:
             return
+        # Note the step's messages with QoS 2. A hub below the feature level MQTT_EXACT_RESUME sends no checksums.
         for connection, packet_id, checksum in zip_longest(step.receivers, step.received, step.checksums, fillvalue=0):
             if (session := self.session_of(hub, connection)) is not None:
                 self._note_received(session, packet_id, checksum)
@@ -280,11 +288,12 @@ class StoredSessions:
         claim = call.claim
         if not self._free_session(claim, now_ms):
             return mq.BUSY
-        session = old = self.by_key.get(claim.key)
+        session = self.by_key.get(claim.key)
+        is_new = session is None
         # Sizes count twice here and below, because a session is also kept encoded.
-        added_bytes = 2 * len(claim.will.record) + (0 if old else SESSION_BYTES + 2 * len(claim.key))
+        added_bytes = 2 * len(claim.will.record) + (SESSION_BYTES + 2 * len(claim.key) if is_new else 0)
         # A session that exists may return to a full cluster, unless it brings a large will.
-        if added_bytes >= SESSION_BYTES and not self._has_room(claim.key, added_bytes, count=int(old is None)):
+        if added_bytes >= SESSION_BYTES and not self._has_room(claim.key, added_bytes, count=int(is_new)):
             return mq.FULL
         if session is None:
             session = StoredSession(claim.key, SessionBacklog(end_offset))
@@ -298,7 +307,7 @@ class StoredSessions:
         session.user_deleted_ms = max(session.user_deleted_ms, claim.user_deleted_ms)
         session.expiry_seconds = claim.expiry_seconds
         hub.connections[call.connection] = claim.key
-        return mq.DONE if old is None else mq.RESUMED
+        return mq.DONE if is_new else mq.RESUMED
 
     def _free_session(self, claim: mq.Claim, now_ms: int) -> bool:
         """Evict the session's previous connection, and end the session if the claim must not resume it.
@@ -314,6 +323,7 @@ class StoredSessions:
             self._release(session, now_ms)
         session = self.by_key.get(claim.key)  # the release may have removed it
         if session is not None:
+            # If a user of this name was deleted since the session began, the session belongs to that former user.
             is_of_deleted_user = claim.user_deleted_ms > session.user_deleted_ms
             if claim.clean or is_of_deleted_user:
                 session.expiry_seconds = 0
@@ -333,9 +343,9 @@ class StoredSessions:
         if session is None:
             return
         if ending.HasField("left_ms") and (session.hub or session.left_ms != ending.left_ms):
-            return
+            return  # its client has been back since the leader decided
         if ending.HasField("user_deleted_ms") and session.user_deleted_ms >= ending.user_deleted_ms:
-            return
+            return  # it belongs to a new user with the deleted one's name
         session.expiry_seconds = 0
         if session.hub:
             self._evict(session)
@@ -345,15 +355,16 @@ class StoredSessions:
             self._apply_deadline(session, now_ms)
 
     def _has_room(self, key: bytes, size_bytes: int, *, count: int) -> bool:
-        rule = self.usage.has_room if self.serves_fleets else self.usage.had_room
+        rule = self.usage.has_room if self.serves_fleets else self.usage.has_room_before_fleets
         return rule(key, size_bytes, count)
 
     def _may_begin_shares(self, user: bytes, count: int) -> bool:
+        """Whether a user may begin `count` more shared subscriptions."""
         own = count + sum(one.user == user for one in self.shares.values())
         if not self.serves_fleets:
             return not user or own <= USER_SHARES_MAX
-        own = own if self.usage.has_own_limit(user) else 0
-        return leaves_reserve(total=len(self.shares) + count, own=own, limit=SHARES_MAX)
+        own_limited = own if self.usage.has_own_limit(user) else 0
+        return leaves_reserve(total=len(self.shares) + count, own=own_limited, limit=SHARES_MAX)
 
     def _change_filters(
         self, session: StoredSession, change: mq.ChangeFilters, end_offset: int

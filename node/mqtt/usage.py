@@ -97,7 +97,7 @@ class Usage:
             return False
         return leaves_reserve(total=total_bytes, own=own_bytes, limit=self.size_bytes_max)
 
-    def had_room(self, key: bytes, size_bytes: int, count: int) -> bool:
+    def has_room_before_fleets(self, key: bytes, size_bytes: int, count: int) -> bool:
         """`has_room` below the feature level MQTT_FLEETS, where replicas must decide like those of 0.6."""
         user = user_of(key)
         own_count = self._counts.get(user, 0) + count if user else 0

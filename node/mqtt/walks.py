@@ -35,26 +35,39 @@ class Walk:
     subscription: Filter
     """Its `walk` is this walk's number, or 0 if the session does not store the walk."""
     since: int
-    """The log offset at which the walk takes its turn. It skips newer messages, which the client gets from the log."""
+    """The walk runs once the client has been sent the log up to this offset.
+
+    It skips retained messages from this offset on, because the client gets those from the log.
+    """
     after: bytes = b""
     """The last topic that an earlier connection has sent, if any."""
     is_resumed: bool = False
-    """Whether an earlier connection has subscribed."""
+    """Whether the walk was requested by an earlier connection of the session, which did not finish it."""
     resend: mq.SentRetained | None = None
     """Set if the job is only to resend this message."""
     messages: Iterator[Kept | None] | None = None
-    """The messages still to look at; None until the walk begins."""
+    """The messages still to look at; None until the walk begins. An item that is None lets a long search pause."""
 
 
-def unfinished_walks(session: mq.Session, stored: mq.Progress) -> list[Walk]:
+def unfinished_walks(session: mq.Session, progress: mq.Progress) -> list[Walk]:
     """The walks that a resumed session still has to do, in order. Their `since` never decreases."""
-    resends = sorted(stored.retained, key=lambda one: one.since)
-    walks = [Walk(Filter(one.topic, one.qos, one.subscription_id, since=0), one.since, resend=one) for one in resends]
+    # First come the retained messages that were sent, but not acknowledged.
+    unacknowledged = sorted(progress.retained, key=lambda sent: sent.since)
+    walks = []
+    for sent in unacknowledged:
+        subscription = Filter(name=sent.topic, options=sent.qos, subscription_id=sent.subscription_id, since=0)
+        walks.append(Walk(subscription, since=sent.since, resend=sent))
+
     # The client is past this offset in the log, so retained messages below it can only come from a walk.
-    passed = max([session.cursor, *stored.done_bounds[-1:], *(one.since for one in resends)])
-    for one in sorted(session.filters, key=lambda one: one.walk):
-        is_begun = one.walk == stored.walk and bool(stored.walk_topic)
-        if is_begun or one.walk > stored.walk:
-            after = stored.walk_topic if is_begun else b""
-            walks.append(Walk(Filter.of(one), max(one.walk_since, passed), after, is_resumed=True))
+    # The last of `done_bounds` is the offset after the newest message that it has acknowledged.
+    acknowledged_end = progress.done_bounds[-1] if progress.done_bounds else session.cursor
+    passed = max(session.cursor, acknowledged_end, *(sent.since for sent in unacknowledged))
+
+    # Then come the walk that was interrupted, and those that had not begun.
+    for stored in sorted(session.filters, key=lambda stored: stored.walk):
+        was_interrupted = stored.walk == progress.walk and bool(progress.walk_topic)
+        if was_interrupted or stored.walk > progress.walk:
+            after = progress.walk_topic if was_interrupted else b""
+            since = max(stored.walk_since, passed)
+            walks.append(Walk(Filter.of(stored), since=since, after=after, is_resumed=True))
     return walks

@@ -34,8 +34,9 @@ _KEY_TAG: Final = KEY_TAG.encode()
 def can_share_scan(queue: pb.Queue) -> bool:
     """Whether a queue can use the shared scan: it selects only by key, and need not see the other records."""
     policy = queue.policy
-    has_only_key_filters = 0 < len(policy.tags) == len(key_filters(policy))
-    return has_only_key_filters and policy.follows_retention and not (policy.max_priority or queue.tags_version)
+    has_only_key_filters = bool(policy.tags) and len(policy.tags) == len(key_filters(policy))
+    tags_were_altered = queue.tags_version > 0
+    return has_only_key_filters and policy.follows_retention and not (policy.max_priority or tags_were_altered)
 
 
 class KeyMatches:

@@ -30,7 +30,7 @@ class Report(NamedTuple):
     state: str
     """RUNNING, FAILING or FINISHED."""
     path: str
-    """Of the partition's newest file in the store; empty if there is none."""
+    """The path of the partition's newest file in the store; empty if there is none."""
 
     @classmethod
     def from_metadata(cls, metadata: str) -> Self:

@@ -109,9 +109,12 @@ async def group_queue(
     if find() is None:
         if not is_current:
             raise Refused(no_leader())
+        # The queue is stored with the user who creates it. That is empty for an administrator, or without permissions.
         user = api.access.maker(context)
         if user:
-            check(await Callback(partial(api.tokens.users.record, context)))
+            # The cluster must have a record of a user with a token before anything is stored in that user's name.
+            refusal = await Callback[pb.Error | None](partial(api.tokens.users.record, context))
+            check(refusal)
         at_end = first.start == mp.START_LATEST
         await broker.parts.share_groups.start_for_streams(group, topic, user, at_end=at_end, temporary=first.temporary)
         await metadata.current()
