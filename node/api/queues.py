@@ -66,7 +66,8 @@ class WorkStream:
         """Handle a message of the worker."""
         with self._working():
             if first := self._queue is None:
-                self._queue, self._partition = request.open.source.queue, request.open.source.partition
+                self._queue = request.open.source.queue
+                self._partition = request.open.source.partition
                 self._guard.verify()
             if self._guard.failed:
                 return
@@ -246,7 +247,8 @@ class QueuesApi:
                     return writes  # release 0.2 permits this; as its maker, the caller would look like a former reader
         into_topic = dead in queues and not queues[dead].owns_topic
         if (named or attached or into_topic) and (maker := access.maker(context)):
-            request.maker, request.maker_only_creates = maker, not access.allows(context, "produce", dead)
+            request.maker = maker
+            request.maker_only_creates = not access.allows(context, "produce", dead)
         elif attached and chosen:
             request.by_administrator = bool(access.maker(context, even_administrator=True))
         return steps + writes

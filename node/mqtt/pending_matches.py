@@ -42,7 +42,8 @@ class PendingMatches:
         """Note that the filter `name` matches the record at `offset`. Offsets must ascend."""
         ranges = self._by_filter.get(name)
         if ranges is None:
-            ranges = self._by_filter[name] = OffsetRanges()
+            ranges = OffsetRanges()
+            self._by_filter[name] = ranges
             self.size_bytes += FILTER_BYTES
         ranges.append(offset, offset + 1)
         self.size_bytes += RANGE_BYTES

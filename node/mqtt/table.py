@@ -38,7 +38,8 @@ class SessionTable(Mapping[bytes, StoredSession]):
 
     def __getitem__(self, key: bytes) -> StoredSession:
         if (session := self._decoded.get(key)) is None:
-            session = self._decoded[key] = StoredSession.of(mq.Session.FromString(self._encoded[key]))
+            session = StoredSession.of(mq.Session.FromString(self._encoded[key]))
+            self._decoded[key] = session
             self._on_decoded(session)
         return session
 
@@ -48,7 +49,8 @@ class SessionTable(Mapping[bytes, StoredSession]):
 
     def add(self, session: StoredSession) -> None:
         self._encoded[session.key] = b""
-        self._decoded[session.key] = self._changed[session.key] = session
+        self._decoded[session.key] = session
+        self._changed[session.key] = session
 
     def remove(self, key: bytes) -> None:
         del self._encoded[key], self._decoded[key]

@@ -309,7 +309,8 @@ class Backlogs:
         if count > len(sizes):
             self.missed += count - len(sizes)
             self._count(backlog, block, len(sizes) - count, sum(sizes) - size_bytes)
-            backlog.head, backlog.cursor = None, min(max(backlog.cursor, self._log.start), self.scanned)
+            backlog.head = None
+            backlog.cursor = min(max(backlog.cursor, self._log.start), self.scanned)
             self.new_fronts.add(backlog.priority)
 
     def recount(self, block: int, found: Iterable[QueueMessage]) -> None:
@@ -356,7 +357,8 @@ class Backlogs:
         """Move the cursor past the head of its backlog."""
         backlog = self.by_priority[head.priority]
         assert backlog.head is head
-        backlog.head, backlog.cursor = None, head.offset + 1
+        backlog.head = None
+        backlog.cursor = head.offset + 1
         self._count(backlog, head.offset // BLOCK_OFFSETS, -1, -head.size_bytes)
         self.reached = max(self.reached, backlog.cursor)
         self.taken += 1
@@ -399,7 +401,8 @@ class Backlogs:
         if messages:
             block = backlog.cursor // BLOCK_OFFSETS
             size_bytes = sum([message.size_bytes for message in messages])
-            backlog.head, backlog.cursor = None, messages[-1].offset + 1
+            backlog.head = None
+            backlog.cursor = messages[-1].offset + 1
             self._count(backlog, block, -len(messages), -size_bytes)
             self.reached = max(self.reached, backlog.cursor)
             self.taken += len(messages)
@@ -414,7 +417,8 @@ class Backlogs:
     def retag(self, queue: pb.Queue) -> None:
         """Go back to the first record that was not reached. Scan only once that is committed, and holds the log."""
         self._remember_tags()
-        self._policy, self._options = copy(queue.policy), OptionReader(queue.policy)
+        self._policy = copy(queue.policy)
+        self._options = OptionReader(queue.policy)
         self.tags_version = queue.tags_version
         self._has_new_tags = True
         self._index = self._index and PriorityIndex(BLOCK_OFFSETS)
@@ -454,7 +458,8 @@ class Backlogs:
     def purge(self) -> int:
         """Drop everything, and return how much. Unscanned records count even if the tag filter would exclude them."""
         purged = self.count + self._log.end - self.scanned
-        self.scanned = self.reached = self._log.end
+        self.scanned = self._log.end
+        self.reached = self.scanned
         self.taken += purged
         for backlog in self.by_priority.values():
             self._empty(backlog, self.scanned)
@@ -468,7 +473,8 @@ class Backlogs:
         if self._has_new_tags:
             update.new_tags.tags.extend(self._policy.tags)
             update.new_tags.earlier.extend(one for one, _ in self._earlier)
-            update.new_tags.tags_version, self._has_new_tags = self.tags_version, False
+            update.new_tags.tags_version = self.tags_version
+            self._has_new_tags = False
         for one in self._changed.values():
             stored = update.backlogs.add(
                 priority=one.priority,

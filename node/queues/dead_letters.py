@@ -102,7 +102,8 @@ class DeadLetterMover:
         """The letters that have failed, including those that are being retried."""
         self._round: deque[QueueMessage] = deque()
         self._next_round: deque[QueueMessage] = deque()
-        self._round_at = self._active_at = -inf
+        self._round_at = -inf
+        self._active_at = -inf
         self._pause = RETRY_SECONDS
         self._problem = ""
 

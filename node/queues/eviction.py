@@ -47,7 +47,8 @@ class Eviction:
         table.on_blocked.append(self._watch_blocked)
 
     def configure(self, queue: pb.Queue) -> None:
-        before, self.ttl_ms = self.ttl_ms, queue.policy.ttl_ms if queue.policy.HasField("ttl_ms") else inf
+        before = self.ttl_ms
+        self.ttl_ms = queue.policy.ttl_ms if queue.policy.HasField("ttl_ms") else inf
         self._keeps_restored = queue.keeps_restored
         self._expiry_ms = -inf
         if self.ttl_ms != before:

@@ -34,8 +34,10 @@ class KeyOrder:
 
     def insert(self, message: QueueMessage, after: QueueMessage) -> None:
         following = self._next.get(after, after)
-        self._next[message], self._previous[following] = following, message
-        self._next[after], self._previous[message] = message, after
+        self._next[message] = following
+        self._previous[following] = message
+        self._next[after] = message
+        self._previous[message] = after
 
     def remove(self, message: QueueMessage) -> bool:
         """Returns whether its key has other messages."""
@@ -44,14 +46,16 @@ class KeyOrder:
         if following is message:
             del self.first[message.key_hash]
             return False
-        self._next[previous], self._previous[following] = following, previous
+        self._next[previous] = following
+        self._previous[following] = previous
         if self.first[message.key_hash] is message:
             self.first[message.key_hash] = following
         return True
 
     def messages(self, key_hash: int) -> Iterator[QueueMessage]:
         """Messages may be added during the iteration, but not removed."""
-        message = first = self.first.get(key_hash)
+        first = self.first.get(key_hash)
+        message = first
         while message is not None:
             yield message
             message = None if self._next.get(message, first) is first else self._next[message]

@@ -125,7 +125,8 @@ class Leases:
         """Give LEASED messages to a holder, and describe the leases."""
         term = self._log.term
         now = self._clock.now()
-        deliveries.leader_epoch, deliveries.first_serial = term, self._next_serial
+        deliveries.leader_epoch = term
+        deliveries.first_serial = self._next_serial
         deliveries.attempts.extend([message.failures + 1 for message in messages])
         deliveries.redelivered.extend([message.redelivered for message in messages])
         for serial, message in enumerate(messages, self._next_serial):
@@ -177,13 +178,16 @@ class Leases:
         assert message.lease is not None
         left_ms = min(message.lease.ends_ms - self._clock.earlier_wall_ms(), message.lease.length_ms)
         self._table.move(message, Status.LEASED)
-        message.holder, message.leased_at, holder.held[message.offset] = holder, self._clock.now(), message
+        message.holder = holder
+        message.leased_at = self._clock.now()
+        holder.held[message.offset] = message
         self._watch(message, message.leased_at + left_ms / 1000)
 
     def expire_stored(self) -> tuple[dict[LeaseHolder, list[int]], float]:
         """Like `expire`, for all leases with a custom duration."""
         self._deadlines.run(self._clock.now())
-        expired, self._expired, due = self._expired, defaultdict(list), self._deadlines.next_due()
+        expired, self._expired = self._expired, defaultdict(list)
+        due = self._deadlines.next_due()
         return expired, inf if due is None else due
 
     def _ask_for_starts(self, messages: list[QueueMessage], deliveries: pb.Deliveries, *, only: bool) -> None:
@@ -258,7 +262,8 @@ class Leases:
         if (message := self._valid(lease)) is not None:
             lease_ms = lease_ms or (holder.lease_ms if message.lease is None else message.lease.length_ms)
             self._table.move(message, Status.LEASED)
-            message.holder, message.token = holder, (lease.leader_epoch, lease.serial)
+            message.holder = holder
+            message.token = (lease.leader_epoch, lease.serial)
             message.leased_at = self._clock.now()
             message.not_before_ms = 0
             holder.held[message.offset] = message

@@ -30,7 +30,8 @@ class LengthLimits:
         self._table = table
         self._backlogs = backlogs
         self._name = ""
-        self._max_length = self._max_bytes = inf
+        self._max_length = inf
+        self._max_bytes = inf
         self._overshoots = False
         """RabbitMQ's quorum queues refuse messages only once they are over a limit."""
         self._admitted: list[int] = []
@@ -40,7 +41,8 @@ class LengthLimits:
 
     def configure(self, queue: pb.Queue) -> None:
         """Take the limits from a policy."""
-        self._name, policy = queue.name, queue.policy
+        self._name = queue.name
+        policy = queue.policy
         self._max_length = policy.max_length if policy.HasField("max_length") else inf
         self._max_bytes = policy.max_bytes if policy.HasField("max_bytes") else inf
         self._overshoots = policy.quorum_priorities and not policy.drop_head

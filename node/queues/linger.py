@@ -27,7 +27,8 @@ class AckLinger:
     def on_proposed(self, now: float) -> None:
         """All acks so far are in an update."""
         self._proposed_at = now
-        self._settled, self._settled_bytes = self._table.counts[Status.SETTLED], self._table.sizes[Status.SETTLED]
+        self._settled = self._table.counts[Status.SETTLED]
+        self._settled_bytes = self._table.sizes[Status.SETTLED]
 
     def commit_at(self, now: float) -> float:
         """When the table's changes, which include lingering acks, must be proposed."""

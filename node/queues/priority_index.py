@@ -23,7 +23,8 @@ class PriorityIndex:
         """A record was read. None: it is not for this queue."""
         number, position = divmod(offset, self._block_offsets)
         if (block := self._blocks.get(number)) is None:
-            block = self._blocks[number] = bytearray([_UNREAD]) * self._block_offsets
+            block = bytearray([_UNREAD]) * self._block_offsets
+            self._blocks[number] = block
         block[position] = _NO_MESSAGE if priority is None else priority % _NO_MESSAGE
 
     def note_all(self, offsets: Sequence[int], priorities: Sequence[int | None]) -> None:

@@ -92,7 +92,8 @@ class Removals:
         end = log.start if log.passes == self._passes else max(log.start, log.compacted_end)
         # The previous leader may have moved a cursor to the log start, and not yet have counted that block.
         overtaken = backlogs.floor() < end + BLOCK_OFFSETS
-        self._start, self._passes = log.start, log.passes
+        self._start = log.start
+        self._passes = log.passes
         self._end = max(self._end, end)
         self._is_gone = {}
         self._open = deque(

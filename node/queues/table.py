@@ -239,7 +239,8 @@ class MessageTable:
     def _unpack_first(self, carrier: QueueMessage) -> None:
         first = packing.take_first(carrier)
         first.status = Status.BLOCKED  # as which it is counted already
-        self._repacked[carrier.offset], self._repacked[first.offset] = carrier, first
+        self._repacked[carrier.offset] = carrier
+        self._repacked[first.offset] = first
         self.open[first.offset] = first
         self._keys.insert(first, carrier)
         if self._by_age.built:
@@ -343,7 +344,8 @@ class MessageTable:
         size_bytes = 0
         first_of_key = self._keys.first
         for message in messages:
-            opened[message.offset] = changed[message.offset] = message
+            opened[message.offset] = message
+            changed[message.offset] = message
             message.status = leased
             size_bytes += message.size_bytes
             if message.key_hash:
@@ -368,7 +370,9 @@ class MessageTable:
         settled = Status.SETTLED
         size_bytes = 0
         for message in messages:
-            message.holder, message.status, offset = None, settled, message.offset
+            message.holder = None
+            message.status = settled
+            offset = message.offset
             size_bytes += message.size_bytes
             del opened[offset]
             forget(offset)
@@ -472,7 +476,8 @@ class MessageTable:
         if self.keeps_dead_letters:
             whole = self.counts[Status.DYING] < LONG_ERRORS_MAX and self._log.feature_level >= FeatureLevel.LONG_ERRORS
             error = cut_error(error) if whole else error[:SHORT_ERROR_CHARACTERS]
-            message.reason, message.error = reason, error.encode()
+            message.reason = reason
+            message.error = error.encode()
             self.moves.begin(message.offset)
             self._enqueue_after_commit(message, Status.DYING)
         else:
@@ -600,7 +605,10 @@ class MessageTable:
             message.stored = True
         update.settled.extend(self._settled)
         update.totals.update(self.totals)
-        self._changed, self._settled, self.totals, self.lingering = {}, [], Counter(), 0
+        self._changed = {}
+        self._settled = []
+        self.totals = Counter()
+        self.lingering = 0
         if (finish_moves := self.moves.write_changes(update)) is not None:
             self.after_commit.append(finish_moves)
         if self._postponed:

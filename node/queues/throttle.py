@@ -35,7 +35,8 @@ class Throttle:
         if not self._rate:
             idle_ms = max(0, self._clock.earlier_wall_ms() - self.delivered_ms)
             self._tokens = min(1, rate * idle_ms / 1000) if self.delivered_ms else 1
-        self._rate, self.max_running = rate, policy.max_running if policy.HasField("max_running") else UNLIMITED
+        self._rate = rate
+        self.max_running = policy.max_running if policy.HasField("max_running") else UNLIMITED
         self.active = bool(rate) or self.max_running != UNLIMITED
 
     def _refill(self) -> float:

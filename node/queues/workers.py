@@ -193,8 +193,10 @@ class Workers:
         assert message.lease is not None
         holder = self.polled
         if worker_id := message.lease.worker_id:
-            holder = self._absent[worker_id] = self._absent.get(worker_id) or LeaseHolder(worker_id)
-            holder.cooperative, holder.renewed_at = True, self._clock.now() + reconnect_seconds
+            holder = self._absent.get(worker_id) or LeaseHolder(worker_id)
+            self._absent[worker_id] = holder
+            holder.cooperative = True
+            holder.renewed_at = self._clock.now() + reconnect_seconds
         self._leases.resume(holder, message)
 
     def lease_ms(self, worker: Worker) -> int:

@@ -48,8 +48,10 @@ class QueueLoad:
         self._sending = False
         self._workers: list[SimWorker] = []
         # Queues that follow retention, and leases of their own length, came with release 0.3.
-        self._current = world.founding.feature_level >= FeatureLevel.RELEASE_0_3
-        self._worker_queues = [queue for queue in WORKERS if self._current or queue != FOLLOWING]
+        self._has_share_groups = world.founding.feature_level >= FeatureLevel.SHARE_GROUPS
+        """Whether a queue can follow retention and change its tags."""
+        self._has_lease_lengths = world.founding.feature_level >= FeatureLevel.LEASE_LENGTHS
+        self._worker_queues = [queue for queue in WORKERS if self._has_share_groups or queue != FOLLOWING]
         common = partial(
             pb.QueuePolicy,
             lease_ms=round(LEASE_SECONDS * 1000),
@@ -67,7 +69,7 @@ class QueueLoad:
             self._create(pb.CreateQueueRequest(name=DEAD, policy=pb.QueuePolicy(dead_letters=""), replicas=replicas))
             first = pb.CreateQueueRequest(name=TOPIC, policy=own, topic=TOPIC)
         queues = [self._create(first), self._create(pb.CreateQueueRequest(name=TAGGED, policy=tagged, topic=TOPIC))]
-        if self._current:
+        if self._has_share_groups:
             queues.append(self._create(pb.CreateQueueRequest(name=FOLLOWING, policy=following, topic=TOPIC)))
         self.checks = QueueChecks(world, queues)
         self._log = SharedLog(world, self.checks, rng)
@@ -112,7 +114,7 @@ class QueueLoad:
         self._produce([pb.Record(key=CRON, value=CRON)], pb.DelayedBatch(schedule=schedule))
 
     def _new_worker(self, queue: str) -> SimWorker:
-        return SimWorker(self._world, self.checks, queue, self._rng, own_leases=self._current)
+        return SimWorker(self._world, self.checks, queue, self._rng, own_leases=self._has_lease_lengths)
 
     def end(self) -> None:
         """Send no more, and fail no more jobs."""
@@ -134,7 +136,7 @@ class QueueLoad:
             return
         if rng.random() < 0.5:
             self._log.step()
-        if rng.random() < 0.05 and self._current:
+        if rng.random() < 0.05 and self._has_share_groups:
             policy = pb.QueuePolicy(tags=rng.sample(("eu", "us", "asia"), rng.randrange(3)))
             alter = pb.AlterQueueRequest(name=FOLLOWING, policy=policy, fields=["tags"])
             self._call(lambda api, reply: QueuesApi(api).change_queue(CALLER, alter, reply), lambda _: None)

@@ -90,30 +90,33 @@ class Reading:
     def last_delivered(self) -> Record | Mark | None:
         """The last record that has reached the program."""
         # Read `last_taken` before `commit_limit`, because the user's thread writes them in the opposite order.
-        handed, withheld = self.last_taken, self.commit_limit
-        return handed if withheld is None else withheld[0]
+        taken = self.last_taken
+        limit = self.commit_limit
+        return taken if limit is None else limit[0]
 
     @property
     def last_committable(self) -> Record | Mark | None:
         """Like `last_processed`, without the records that are withheld."""
-        done, withheld = self.last_processed, self.commit_limit  # in this order, as in `last_delivered`
-        if withheld is None or done is None:
-            return done
-        (given,) = withheld
-        return given if given is None or given.offset <= done.offset else done
+        processed = self.last_processed
+        limit = self.commit_limit  # read second, as in `last_delivered`
+        if limit is None or processed is None:
+            return processed
+        (delivered,) = limit
+        return delivered if delivered is None or delivered.offset <= processed.offset else processed
 
     def take_back(self) -> bool:
         """Mark the unprocessed records as undelivered. Return whether there were any."""
-        handed, done = self.last_taken, self.last_processed
-        if handed is None or (done is not None and done.offset >= handed.offset):
+        taken = self.last_taken
+        processed = self.last_processed
+        if taken is None or (processed is not None and processed.offset >= taken.offset):
             return False
-        self.last_taken = done
+        self.last_taken = processed
         return True
 
     def next_offset(self) -> int:
         """Return the offset of the next record to hand out."""
-        handed = self.last_taken
-        return handed.offset + 1 if handed is not None else self.position.offset
+        taken = self.last_taken
+        return taken.offset + 1 if taken is not None else self.position.offset
 
 
 class Cursor:
@@ -333,7 +336,8 @@ class Cursor:
 
     def rewind(self) -> None:
         """Fetch again what was fetched but not handed out."""
-        reading, start = self.reading, self.start
+        reading = self.reading
+        start = self.start
         handed = reading.last_taken
         self.move(reading.position if handed is None else Offset(handed.offset + 1, handed.leader_epoch))
         self.reading, self.start = reading, start
@@ -383,7 +387,9 @@ class Chunk:
 
     def begin_turn(self, clock: Callable[[], float], seconds: float) -> None:
         """Deliver for this long, and at least one record or list."""
-        self._clock, self._taken_before, self.turn_ends = clock, self._reading.last_taken, clock() + seconds
+        self.turn_ends = clock() + seconds
+        self._clock = clock
+        self._taken_before = self._reading.last_taken
 
     @property
     def turn_is_over(self) -> bool:
@@ -413,8 +419,11 @@ class Chunk:
 
     def records(self) -> Iterator[Record]:
         """Deliver records one at a time. Asking for the next record marks the previous one as processed."""
-        cursor, reading = self.cursor, self._reading
-        generation, clock, turn_ends = self._generation, self._clock, self.turn_ends
+        cursor = self.cursor
+        reading = self._reading
+        generation = self._generation
+        clock = self._clock
+        turn_ends = self.turn_ends
         while self._fill():
             for record in self._pending():
                 if cursor.generation != generation:
@@ -506,7 +515,9 @@ class Chunk:
 
         Without `max_records`, all the rest of the first batch is taken, even if that is more than LIST_RECORDS.
         """
-        opened, number, size_bytes = self._opened[0], 0, 0
+        opened = self._opened[0]
+        number = 0
+        size_bytes = 0
         first = bisect_left(opened.offsets, self._reading.next_offset())
         left = max(LIST_RECORDS, len(opened.offsets) - first) if max_records is None else index(max_records)
         while True:
@@ -520,7 +531,8 @@ class Chunk:
             size_bytes += opened.size_bytes(first)
             if size_bytes >= LIST_BYTES or not (is_open or self._open_ahead(opened.offsets[-1] + 1)):
                 return
-            position, opened = opened.offsets[-1] + 1, self._opened[number]
+            position = opened.offsets[-1] + 1
+            opened = self._opened[number]
             first = bisect_left(opened.offsets, position)  # compaction may have made this batch overlap the last
 
     def _open_ahead(self, position: int) -> bool:
@@ -571,7 +583,8 @@ class Chunk:
         columns = with_plain_headers(columns)
         if not self.valid:  # opening takes long enough for another thread to seek
             return columns, offsets, 0, 0
-        first, last = bisect_left(offsets, position), len(offsets)
+        first = bisect_left(offsets, position)
+        last = len(offsets)
         if cursor.stop is not None and offsets[-1] >= cursor.stop:
             last = bisect_left(offsets, cursor.stop)
             # Compaction may have removed the records just before the stop offset, and the position would then never
@@ -581,7 +594,8 @@ class Chunk:
 
     def _skip(self, batch: Batch) -> None:
         """Move past a batch that has nothing to deliver, such as a transaction marker."""
-        reading, stop = self._reading, self.cursor.stop
+        reading = self._reading
+        stop = self.cursor.stop
         end = batch.base_offset + batch.last_offset_delta + 1
         mark = Mark((end if stop is None else min(end, stop)) - 1, batch.leader_epoch)
         if mark.offset >= reading.next_offset():

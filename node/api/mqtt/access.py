@@ -76,7 +76,8 @@ class TopicAccess:
         context = self._context
         access.check(context, OPERATION)
         if not access.enabled or context.login == RECOVERY_LOGIN:
-            self.read = self.write = ALL
+            self.read = ALL
+            self.write = ALL
         else:
             principal = context.principal or ""
             self.read = rights_of(access.state.policy, principal, "read", MQTT_MESSAGES, self._client_id)

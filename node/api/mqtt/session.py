@@ -142,7 +142,8 @@ class MqttSession:
 
     def _on_login_ended(self, error: pb.Error) -> None:
         """Close the connection. Its will is still sent, unless `close` finds that the user was deleted."""
-        self.client.access.read = self.client.access.write = NONE
+        self.client.access.read = NONE
+        self.client.access.write = NONE
         if self.publisher is not None:
             self.publisher.check_permissions()
         self.client.end(from_error(error))

@@ -35,7 +35,8 @@ class ServedQueue:
         self.had_consumer = queue.definition.had_consumer
         self.deleting = False
         self._clock = clock
-        self._used_at = self._kept_until = clock.now()
+        self._used_at = clock.now()
+        self._kept_until = self._used_at
         if self.had_consumer or dispatcher.log.term > 1:
             self.await_consumers()
 
@@ -109,7 +110,8 @@ class ServedConsumer:
         self._worker.holder.name = request.holder
         served.streams[self] = None
         if request.consuming:
-            served.had_consumer = self._workers.credit_follows = True
+            served.had_consumer = True
+            self._workers.credit_follows = True
             if self._single and request.was_active and served.consumers and not served.consumers[0]._delivered:
                 served.consumers.insert(0, self)
                 served.consumers[1]._apply(pb.WorkRequest())

@@ -359,7 +359,8 @@ class Subscription:
             # Any sooner, the next single active consumer would start, or auto-delete would drop rejected messages.
             self._consuming = False
         consume.consuming = self._consuming
-        consume.limit = self._limit = self._next_limit()
+        self._limit = self._next_limit()
+        consume.limit = self._limit
         self._spare = self._next_spare()
         if self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT:
             consume.spare = self._spare
@@ -401,8 +402,10 @@ class Subscription:
                     consume.suspects.append(delivery.offset)
         work.acks.extend(acks)
         awaited = self._needs_commit or self._cancelled or (self._waiters and not self._getting)
-        work.linger = self._lingers = len(acks) == len(some) < SETTLEMENTS_MAX and not awaited
-        work.sequence = self._sequence = self._sequence + 1
+        self._lingers = len(acks) == len(some) < SETTLEMENTS_MAX and not awaited
+        work.linger = self._lingers
+        self._sequence += 1
+        work.sequence = self._sequence
         self._uncommitted.append(_SentRequest(self._sequence, some))
         self._needs_commit = False
         if len(some) == SETTLEMENTS_MAX:

@@ -141,7 +141,8 @@ class Publishing:
     def _end_run(self) -> None:
         if (run := self._run) is None:
             return
-        self._run = self._client.end_run = None
+        self._run = None
+        self._client.end_run = None
         if run.records:
             done = partial(self._on_run_stored, run.tags_and_sizes)
             self._client.session.publish_run(run.targets[0], run.records, self._channel, run.permit, done)

@@ -171,13 +171,18 @@ class QueueMessage:
         message = cls(offset, *fields)
         rest = row[_ROW.size :]
         if reason & _PACKED:
-            message.packed, rest, reason = rest, b"", reason ^ _PACKED
+            message.packed = rest
+            rest = b""
+            reason ^= _PACKED
         if reason & _LEASED:
             term, serial, *lease = _LEASE.unpack_from(rest)
-            message.token, message.lease, rest = (term, serial), StoredLease(*lease), rest[_LEASE.size :]
+            message.token = (term, serial)
+            message.lease = StoredLease(*lease)
+            rest = rest[_LEASE.size :]
         message.reason = REASONS[reason & ~(_LEASED | _SUSPECT | _INTERRUPTED)]
         message.error = rest
-        message.suspect, message.interrupted = bool(reason & _SUSPECT), bool(reason & _INTERRUPTED)
+        message.suspect = bool(reason & _SUSPECT)
+        message.interrupted = bool(reason & _INTERRUPTED)
         message.stored = True
         message.redelivered = True
         return message

@@ -65,7 +65,8 @@ def take_first(carrier: QueueMessage) -> QueueMessage:
         packed.ttls_ms.pop(0),
         carrier.key_hash,
     )
-    carrier.packed, first.packed = b"", packed.SerializeToString()
+    carrier.packed = b""
+    first.packed = packed.SerializeToString()
     return first
 
 

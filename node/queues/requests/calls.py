@@ -154,7 +154,8 @@ def _reopen(dispatcher: Dispatcher, lease: pb.Lease) -> bool:
 
 def describe(dispatcher: Dispatcher, partition: int, reply: Callable[[pb.QueueStats], None]) -> None:
     """Reply with the counts. The totals are committed ones, so lingering acks are committed first."""
-    call, deadline = DispatcherCall(dispatcher, pb.QueueStats(), reply), dispatcher.clock.now() + DESCRIBE_WAIT_SECONDS
+    call = DispatcherCall(dispatcher, pb.QueueStats(), reply)
+    deadline = dispatcher.clock.now() + DESCRIBE_WAIT_SECONDS
 
     def answer() -> None:
         if not call.response.HasField("source"):
@@ -177,7 +178,8 @@ def describe(dispatcher: Dispatcher, partition: int, reply: Callable[[pb.QueueSt
 
 def purge(dispatcher: Dispatcher, reply: Callable[[pb.PurgeQueueResponse], None]) -> None:
     """Drop the messages that wait, and the dead letters that are stuck. It waits for those that can move."""
-    table, mover = dispatcher.table, dispatcher.mover
+    table = dispatcher.table
+    mover = dispatcher.mover
     call = DispatcherCall(dispatcher, pb.PurgeQueueResponse(), reply)
     call.repeat(None)
     if (purged := dispatcher.guard(table.purge)) is None:
@@ -213,9 +215,14 @@ def _state_of(message: QueueMessage) -> pb.MessageState:
 
 def peek(dispatcher: Dispatcher, request: pb.PeekQueueRequest, reply: Send) -> None:
     """Read unsettled messages in offset order."""
-    call, table, backlogs = DispatcherCall(dispatcher, pb.WorkResponse(), reply), dispatcher.table, dispatcher.backlogs
-    found, count = call.response.deliveries, min(request.max_messages or 1, STEP_MAX)
-    offset, end, size_bytes = request.offset, dispatcher.log.end, 0
+    call = DispatcherCall(dispatcher, pb.WorkResponse(), reply)
+    table = dispatcher.table
+    backlogs = dispatcher.backlogs
+    found = call.response.deliveries
+    count = min(request.max_messages or 1, STEP_MAX)
+    offset = request.offset
+    end = dispatcher.log.end
+    size_bytes = 0
     found.end_offset = end
 
     def step() -> None:

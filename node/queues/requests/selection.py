@@ -126,7 +126,8 @@ class SelectionStep:
         if not (chosen := table.waiting(chosen)):  # some may have expired meanwhile
             self._finish()
             return
-        self._unanswered, hold = len(chosen), table.moves.hold
+        self._unanswered = len(chosen)
+        hold = table.moves.hold
         self._move([Letter(self._read[one], partial(self._on_moved, one.offset), hold(one.offset)) for one in chosen])
 
     def _discard_stuck(self) -> None:

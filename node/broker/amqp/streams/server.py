@@ -160,7 +160,8 @@ class StreamServer(Service):
         error = fetched.error
         size_bytes = fetched.ByteSize()
         if error.code == pb.OUT_OF_RANGE and offset < error.log_start_offset:
-            answer.seek, stream.missed_at = error.log_start_offset, self._tasks.clock.now()
+            answer.seek = error.log_start_offset
+            stream.missed_at = self._tasks.clock.now()
             stream.missed += answer.seek - offset
         elif error.code in (pb.OUT_OF_RANGE, pb.DIVERGED):  # a recovery has shortened the log
             answer.seek = error.end_offset if error.code == pb.DIVERGED else error.log_end_offset
@@ -170,7 +171,8 @@ class StreamServer(Service):
             reader.refused_bytes = size_bytes
         elif fetched.batches:
             last = fetched.batches[-1]
-            reader.refused_bytes, reader.fetched_to = 0, last.base_offset + last.last_offset_delta + 1
+            reader.refused_bytes = 0
+            reader.fetched_to = last.base_offset + last.last_offset_delta + 1
             reader.set_sent(size_bytes)
             self._delivered[stream.leader.replica.descriptor.topic] += reader.fetched_to - offset
             answer.fetched.CopyFrom(fetched)
