@@ -28,7 +28,7 @@ _ITEM_BYTES: Final = 16
 
 _CREATION_CONFIGS: Final = {"retention.ms": "-1", "max.message.bytes": str(BATCH_BYTES_MAX)}
 _NEEDED_CONFIGS: Final = {"cleanup.policy": "delete", "message.timestamp.type": "CreateTime"}
-"""What an existing topic must have, as it does by default. Otherwise it would drop records or replace their timestamps."""
+"""What an existing topic must have. With other values, it would drop records or replace their timestamps."""
 
 
 async def create_target(source: Source, name: str, partitions: int, replicas: int | None) -> TopicDescription:

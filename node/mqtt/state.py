@@ -197,7 +197,7 @@ class StoredSessions:
             if key in self.due_wills:
                 del self.due_wills[key]
                 self._set_will(self.by_key[key], mq.Will())
-        # They may have waited only for that to end. The others have reached the time of their will or their expiry.
+        # A session whose will is sent may end now. Those in `due` have reached the time of their will or their expiry.
         for key in (*step.wills_sent, *step.due):
             if (session := self.by_key.get(key)) is not None and not session.hub:
                 self._apply_deadline(session, step.now_ms)
