@@ -421,7 +421,8 @@ class NodeFields:
     )
     keepalive_seconds: float = _setting(
         "Keepalive interval and timeout: a silent connection is pinged after this long, and closed if the reply takes "
-        "as long again. Allow for pings queued behind data on slow links. The Kafka and AMQP ports use TCP probes.",
+        "as long again. Allow for pings queued behind data on slow links. "
+        f"The ports of {', '.join(one.title for one in TCP_LISTENERS)} use TCP probes.",
         120.0,
         unit="seconds",
         between=(1, 86_400),
