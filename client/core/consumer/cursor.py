@@ -73,6 +73,7 @@ class Reading:
         self.position = position
         self.looked_up = looked_up
         self.sought = False
+        """Whether `position` comes from a seek by the program."""
         self.chosen: tuple[Offset, Record | Mark | None] | None = None
         """The position of an explicit commit, and the value of `last_processed` at that time.
 
