@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from typing import Any
 
 from quorumlog.errors import ArchiveDamaged, ArchiveError
@@ -62,9 +63,34 @@ def parse_footer(text: bytes, where: str) -> Footer:
     fields = parse_versioned(text, where)
     try:
         row_groups = tuple(RowGroup(**group) for group in fields.pop("row_groups"))
-        return Footer(**fields, row_groups=row_groups)
+        footer = Footer(**fields, row_groups=row_groups)
     except (KeyError, TypeError):
         raise damaged(where, "its footer has the wrong fields") from None
+    if not _has_valid_numbers(footer):
+        raise damaged(where, "its footer has invalid numbers")
+    return footer
+
+
+def _has_valid_numbers(footer: Footer) -> bool:
+    """Readers rely on the order of the offsets. With an `end` that is too low, they would go round in a circle."""
+    numbers = [footer.partition, footer.name_offset, footer.start, footer.end, footer.records]
+    numbers += [footer.append_time_ms, footer.chain_max_timestamp_ms, footer.leader_epoch or 0]
+    for group in footer.row_groups:
+        numbers += [group.end, group.min_timestamp_ms, group.max_timestamp_ms, group.size_bytes]
+    if not all(map(is_int64, numbers)):
+        return False
+    bounds = [footer.start, *(group.end for group in footer.row_groups)]
+    return (
+        0 <= footer.name_offset <= footer.start
+        and footer.name_offset < footer.end
+        and all(start < end for start, end in pairwise(bounds))
+        and bounds[-1] <= footer.end
+    )
+
+
+def is_int64(value: object) -> bool:
+    """Whether a JSON value is a whole number that fits 64 bits."""
+    return type(value) is int and -(2**63) <= value < 2**63
 
 
 def parse_versioned(text: bytes, where: str) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from zlib import crc32
 
-from quorumlog.archive.footer import FORMAT_VERSION, damaged, parse_versioned
+from quorumlog.archive.footer import FORMAT_VERSION, damaged, is_int64, parse_versioned
 from quorumlog.archive.names import ChainId, parse_chain_id
 from quorumlog.archive.store import Store
 
@@ -29,6 +29,11 @@ class Link:
     """The chain is no new life: `continues` has used offsets again, and only the partitions in `offsets` go on here."""
 
 
+def link_path(chain: ChainId) -> str:
+    """Return where the link of `chain` is stored."""
+    return f"{chain.folder}/{_FILE_NAME}"
+
+
 def write_link(store: Store, chain: ChainId, link: Link) -> bool:
     """Store the link of `chain`, before its first file. Return False if it has another link, which then stays."""
     older = link.continues
@@ -39,27 +44,33 @@ def write_link(store: Store, chain: ChainId, link: Link) -> bool:
     if link.recovery:
         fields["recovery"] = True
     text = json.dumps({"version": FORMAT_VERSION, **fields, "crc": _crc(fields)}, sort_keys=True)
-    return store.put_if_absent(f"{chain.folder}/{_FILE_NAME}", text.encode() + b"\n")
+    return store.put_if_absent(link_path(chain), text.encode() + b"\n")
 
 
 def read_link(store: Store, chain: ChainId) -> Link | None:
     """Return the link of `chain`; None if it has none, like a topic's first life. Raises ArchiveDamaged."""
-    path = f"{chain.folder}/{_FILE_NAME}"
-    where = f"{store.location}/{path}"
-    text = store.read(path, 0, _FILE_BYTES_MAX)
-    if text is None:
-        return None
+    text = store.read(link_path(chain), 0, _FILE_BYTES_MAX)
+    return None if text is None else parse_link(text, f"{store.location}/{link_path(chain)}")
+
+
+def parse_link(text: bytes, where: str) -> Link:
+    """Parse what `write_link` has stored. `where` names the file in errors."""
     fields = parse_versioned(text, where)
     if fields.pop("crc", None) != _crc(fields):
         raise damaged(where, "it does not match its checksum")
-    if fields["continues"] is None:
-        return Link(None)
-    topic, _, name = fields["continues"].partition("/")
+    try:
+        if fields["continues"] is None:
+            return Link(None)
+        topic, _, name = fields["continues"].partition("/")
+        offsets = {int(partition): offset for partition, offset in fields["offsets"].items()}
+    except (KeyError, AttributeError, ValueError):
+        raise damaged(where, "it has the wrong fields") from None
     older = parse_chain_id(topic, name)
     if older is None or topic in ("", ".", ".."):
         raise damaged(where, "it names no chain")
-    offsets = {int(partition): offset for partition, offset in fields["offsets"].items()}
-    return Link(older, offsets, fields.get("recovery", False))
+    if not all(is_int64(number) and number >= 0 for number in [*offsets, *offsets.values()]):
+        raise damaged(where, "it has an invalid partition or offset")
+    return Link(older, offsets, fields.get("recovery") is True)
 
 
 def _crc(fields: Mapping[str, object]) -> int:

@@ -108,6 +108,8 @@ def decode_metadata(metadata: bytes, file_bytes: int, where: str) -> tuple[Foote
         raise damaged(where, "its metadata does not match its checksum")
     crcs = [int(checksums[at : at + _CRC_DIGITS], 16) for at in range(0, len(checksums), _CRC_DIGITS)]
     bounds = _row_group_bounds(parsed, file_bytes - len(metadata))
+    if not len(footer.row_groups) == len(bounds) == len(crcs) - 1:
+        raise damaged(where, "its footer does not match its row groups")
     if any(start >= end for start, end in bounds):
         raise damaged(where, "it is shorter than its metadata says")
     return footer, [Extent(start, end, crc) for (start, end), crc in zip(bounds, crcs, strict=False)]

@@ -73,6 +73,7 @@ from quorumlog.proto.kafka_records import (
 )
 from quorumlog.proto.rows import BatchRows, batch_to_rows, rows_to_batch
 from quorumlog.proto.text import TextInvalid, decode_text
+from tests.fuzz.archive_target import archive
 from tests.fuzz.http2_targets import client_http2, peer_dialling, peer_listening
 from tests.fuzz.mqtt_target import mqtt
 from tests.fuzz.rocketmq_target import rocketmq
@@ -390,5 +391,6 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         mqtt,
         rocketmq,
         token,
+        archive,
     )
 }

@@ -1,0 +1,31 @@
+"""The JSON that describes an archive's files and links. Parquet itself is parsed by pyarrow."""
+
+import json
+from contextlib import suppress
+from zlib import crc32
+
+from quorumlog.archive.footer import parse_footer
+from quorumlog.archive.links import parse_link
+from quorumlog.errors import ArchiveError
+
+
+def archive(data: bytes) -> None:
+    """The input is refused, or is a footer that leads a reader forward, or a link with offsets."""
+    with suppress(ArchiveError):
+        footer = parse_footer(data, "a file")
+        assert footer.name_offset < footer.end
+        assert footer.gap.stop <= footer.end
+        assert parse_footer(footer.to_json().encode(), "a file").row_groups == footer.row_groups
+    with suppress(ArchiveError):
+        link = parse_link(_with_checksum(data), "a link")
+        assert all(range(offset).stop >= 0 for offset in link.offsets.values())
+
+
+def _with_checksum(data: bytes) -> bytes:
+    try:
+        fields = json.loads(data)
+        covered = {name: value for name, value in fields.items() if name not in ("version", "crc")}
+        crc = crc32(json.dumps(covered, sort_keys=True, separators=(",", ":")).encode())
+        return json.dumps(fields | {"crc": crc}).encode()
+    except (ValueError, AttributeError, RecursionError):
+        return data
