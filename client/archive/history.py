@@ -40,6 +40,15 @@ class Absence(NamedTuple):
     """Whether they were lost. Otherwise they have expired, or were gone before archiving began."""
 
 
+class TimeMatch(NamedTuple):
+    """The result of a search by time."""
+
+    offset: int | None = None
+    """Of the first record that has this timestamp or a later one; None without any."""
+    gap_start: int | None = None
+    """Of an accepted gap that no record separates from `offset`, or from the search's end. The time may lie in it."""
+
+
 class _Span(NamedTuple):
     """The offsets from `start` up to `end`, which are read from `chain`."""
 
@@ -83,16 +92,16 @@ class History:
         newest = span.chain.newest()
         return span.start if newest is None else newest.footer.end
 
-    def offset_at(self, timestamp_ms: int, below: int) -> int | None:
-        """Return the first offset under `below` whose record has this timestamp or a later one; None without any."""
+    def search(self, timestamp_ms: int, below: int) -> TimeMatch:
+        """Find a time among the offsets under `below`."""
         # With one chain, its listing leaves the expired files out, and that saves a listing here.
         first = 0 if len(self._spans) == 1 else self.first_offset() or 0
+        match = TimeMatch()
         for span in self._spans:
             offsets = range(max(span.start, first), min(span.end, below))
-            found = _search(span.chain, timestamp_ms, offsets) if offsets else None
-            if found is not None:
-                return found
-        return None
+            if offsets and match.offset is None:
+                match = _search(span.chain, timestamp_ms, offsets)
+        return match
 
     def read(
         self, offset: int, below: int, last_file: ArchiveFile | None = None, times_ms: range = ALL_TIMES
@@ -161,8 +170,8 @@ def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -
     return Stretch(rows, end, end_epoch, group.size_bytes * len(rows.offsets) // len(all_rows.offsets), file)
 
 
-def _search(chain: Chain, timestamp_ms: int, offsets: range) -> int | None:
-    """Return the first of `offsets` whose record is at or after a time. Takes one listing, and bisects the footers."""
+def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
+    """Find a time among `offsets`. Takes one listing, and bisects the footers."""
     first, names = chain.names_below(offsets.stop)
     open_file = cache(chain.open)
 
@@ -181,24 +190,37 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> int | None:
 
     earlier_count = bisect_left(range(len(names)), True, key=reaches_time)
     last_earlier = readable_from(earlier_count - 1) if earlier_count else None
-    name_offset = first if last_earlier is None else last_earlier.footer.end
+    if last_earlier is None:
+        name_offset = first
+    elif last_earlier.footer.records:
+        name_offset = last_earlier.footer.end
+    else:  # it may record a gap
+        name_offset = last_earlier.footer.name_offset
+    gap_start = None
     # Usually the first file has the answer. Not so if the record that had set the chain's maximum has expired.
     while name_offset < offsets.stop:
         file = open_file(name_offset) or chain.follow(name_offset)
         if file is None:
-            return None
-        found = _search_file(file, timestamp_ms, offsets)
-        if found is not None:
-            return found
-        name_offset = file.footer.end
-    return None
+            break
+        footer = file.footer
+        if footer.gap and footer.name_offset > first:  # one before the oldest record counts as expired
+            gap_start = footer.gap.start
+        match = _search_file(file, timestamp_ms, offsets, gap_start)
+        if match.offset is not None:
+            return match
+        if footer.records:
+            gap_start = None
+        name_offset = footer.end
+    return TimeMatch(None, gap_start)
 
 
-def _search_file(file: ArchiveFile, timestamp_ms: int, offsets: range) -> int | None:
+def _search_file(file: ArchiveFile, timestamp_ms: int, offsets: range, gap_start: int | None) -> TimeMatch:
+    """`gap_start` is of a gap directly before the file's first record."""
     for number, group in enumerate(file.footer.row_groups):
         if group.max_timestamp_ms >= timestamp_ms and group.end > offsets.start:
             rows = file.read_row_group(number) or Rows.empty()  # it may have expired just now
             for offset, record_ms in zip(rows.offsets, rows.columns.timestamps_ms, strict=True):
                 if record_ms >= timestamp_ms and offset in offsets:
-                    return offset
-    return None
+                    is_first_record = number == 0 and offset == rows.offsets[0]
+                    return TimeMatch(offset, gap_start if is_first_record else None)
+    return TimeMatch()

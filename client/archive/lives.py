@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from quorumlog.archive.links import Link, read_link
+from quorumlog.archive.links import Link, link_path, read_link
 from quorumlog.archive.names import ChainId, list_chains
 from quorumlog.archive.store import Store
+from quorumlog.errors import ArchiveDamaged
 
 
 class Stage(NamedTuple):
@@ -37,6 +38,18 @@ class Lives(NamedTuple):
     def is_undecided(self, life: ChainId) -> bool:
         """Whether an operator has yet to say how a life relates to the others."""
         return bool(self.links) and life not in self.links
+
+    def check_links(self, store: Store) -> None:
+        """Raise ArchiveDamaged if a link is missing, since a reader would then leave out an older chain.
+
+        Only the chain with which the topic's archive began has none.
+        """
+        unlinked = [chain for chain, link in self.links.items() if link is None]
+        if len(unlinked) > 1:
+            raise ArchiveDamaged(
+                f"{store.location}/{link_path(unlinked[-1])} is missing",
+                hint=f"put it back from a copy; to do without the older chain, move {unlinked[0].folder} away",
+            )
 
     def stages(self, life: ChainId, partition: int) -> Iterator[Stage]:
         """Yield the stages of a partition's history, newest first. The archiver extends the first one."""

@@ -41,9 +41,12 @@ def select(history: History, wanted: Selection, end: int) -> Iterator[Rows | Lac
         yield Lacking(range(wanted.offsets.start, min(first, end)), is_gap=False)
     offset = max(first, wanted.offsets.start)
     if wanted.times_ms.start > 0:
-        first_match = history.offset_at(wanted.times_ms.start, end)
+        match = history.search(wanted.times_ms.start, end)
+        first_match = match.offset if match.gap_start is None else match.gap_start
         if first_match is None:
             return
+        if 0 < first == first_match and wanted.offsets.start == 0:  # the time may lie before the oldest record
+            yield Lacking(range(first), is_gap=False)
         offset = max(offset, first_match)
     last_file = None
     while offset < end:

@@ -102,6 +102,8 @@ class Restore:
         if not lives.all():
             message = f"the archive {self._store.location} has no topic {name}"
             raise ArchiveError(message, hint="see quorumlog archive status")
+        if self._request.chain is None:
+            lives.check_links(self._store)
         present = await self._present_topic()
         present_life = None
         if present is not None:

@@ -136,3 +136,16 @@ def test_missing_files_and_gaps_stop_it(client, new_topic, restore, capsys):
     assert "20 to 29" in capsys.readouterr().err
     assert restore(topic, "--skip-gaps") == 0
     assert numbers(client, f"{topic.name}.copy") == [*range(20), *range(30, 35)]
+
+
+def test_a_range_that_begins_among_lost_or_expired_records_says_so(client, new_topic, restore, capsys):
+    topic = new_topic().fill(10, 10)
+    topic.send(20)
+    topic.archive(start=30)
+    assert restore(topic, "--from", f"@{EPOCH + 25}") == 1
+    assert "20 to 29" in capsys.readouterr().err
+    assert restore(topic, "--from", f"@{EPOCH + 31}") == 0
+    assert topic.chain().expire(topic.chain().open(10).footer.append_time_ms) == 1
+    assert restore(topic, "--from", f"@{EPOCH + 5}", "--to", 15, target=f"{topic.name}.2") == 0
+    assert "0 to 9" in capsys.readouterr().err
+    assert numbers(client, f"{topic.name}.2") == [*range(10, 15)]

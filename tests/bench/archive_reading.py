@@ -84,7 +84,7 @@ def seek_among(store, files):
         previous = file.footer
     history = History(store, [Stage(chain.id, 0)], 0)
     target = previous.end * 2 // 3
-    assert history.offset_at(target, previous.end) == history.read(target, previous.end).rows.offsets[0] == target
+    assert history.search(target, previous.end).offset == history.read(target, previous.end).rows.offsets[0] == target
     return {
         "listing_ms": best_ms(all_names, store, f"{chain.id.folder}/0"),
         "by_offset_ms": best_ms(history.read, target, previous.end),

@@ -95,16 +95,22 @@ class ArchiveFetcher(Fetcher):
             log_starts = await list_offsets(connection, pb.ListOffsetsRequest(partitions=earliest))
         answer_of = {(listed.topic_id, listed.partition): listed for listed in response.offsets}
         log_start_of = {(listed.topic_id, listed.partition): listed for listed in log_starts.offsets}
+        is_start = request is lookup.starts
         corrections = []
         for question in questions:
             key = (question.topic_id, question.partition)
             if key in answer_of and key in log_start_of and answer_of[key].error.code == pb.OK:
-                corrections.append(self._correct(lookup, question, answer_of[key], log_start_of[key]))
+                corrections.append(self._correct(lookup, question, answer_of[key], log_start_of[key], is_start))
         await asyncio.gather(*corrections)
         return response
 
     async def _correct(
-        self, lookup: Lookup, question: pb.ListOffsetsPartition, answer: pb.ListedOffset, log_start: pb.ListedOffset
+        self,
+        lookup: Lookup,
+        question: pb.ListOffsetsPartition,
+        answer: pb.ListedOffset,
+        log_start: pb.ListedOffset,
+        is_start: bool,
     ) -> None:
         """Lower the node's `answer` if the archive has an earlier one. On an error, the partition leaves the lookup."""
         tp = TopicPartition(question.topic, question.partition)
@@ -118,7 +124,9 @@ class ArchiveFetcher(Fetcher):
             if question.earliest:
                 offset = await self._in_thread(partial(self._source.first_offset, *place))
             else:
-                search = partial(self._source.offset_at, *place, question.timestamp_ms, answer.offset)
+                search = partial(
+                    self._source.offset_at, *place, question.timestamp_ms, answer.offset, is_start=is_start
+                )
                 offset = await self._in_thread(search)
         except Exception as error:  # noqa: BLE001 - as above
             del lookup.wanted[tp]

@@ -53,15 +53,25 @@ class ArchiveSource:
             raise history.ends_early(log_start)
         return min(first, log_start)
 
-    def offset_at(self, topic: ChainId, partition: int, log_start: int, timestamp_ms: int, local_offset: int) -> int:
-        """Return the first offset at or after a time. `local_offset` is the answer of the log alone."""
+    def offset_at(
+        self, topic: ChainId, partition: int, log_start: int, timestamp_ms: int, local_offset: int, *, is_start: bool
+    ) -> int:
+        """Return the first offset at or after a time. `local_offset` is the answer of the log alone.
+
+        If the time may lie in an accepted gap, a start is put before the gap and a stop after it. So the reader learns
+        of the gap.
+        """
         history = self._history(topic, partition)
         if history is None:
             return local_offset
-        found = history.offset_at(timestamp_ms, log_start)
-        if found is not None:
-            return min(found, local_offset)
-        if local_offset <= log_start and history.end_offset() < log_start:  # the answer may be in between
+        match = history.search(timestamp_ms, log_start)
+        if match.offset is None and local_offset > log_start:
+            return local_offset
+        if is_start and match.gap_start is not None:
+            return match.gap_start
+        if match.offset is not None:
+            return min(match.offset, local_offset)
+        if history.end_offset() < log_start:  # the answer may be in between
             raise history.ends_early(log_start)
         return local_offset
 
@@ -98,6 +108,7 @@ class ArchiveSource:
             lives = read_lives(self._store, name)
             if not lives.links:
                 self._report_absent(name)
+            lives.check_links(self._store)
             self._lives[name] = (lives, monotonic())
             return lives
 
