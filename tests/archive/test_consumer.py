@@ -206,6 +206,21 @@ def test_expired_offsets_and_accepted_gaps_follow_reset(new_topic, read):
     assert read(topic, reset="latest") == span(10, 20)
 
 
+def test_a_time_within_an_accepted_gap_does_not_pass_over_it(new_topic, read):
+    topic = new_topic().fill(10)
+    topic.send(20)
+    topic.trim(before=20)
+    chain = topic.chain()
+    assert chain.append(writing.FileBuilder(topic.id, 0, chain.newest().footer, 20).build())
+    for _ in ("the later records are in the log", "they are in a file"):
+        for bounds in ({"start": EPOCH + 15}, {"stop": EPOCH + 15}):
+            with pytest.raises(OffsetOutOfRange, match="10 to 19"):
+                read(topic, **bounds)
+        assert read(topic, start=EPOCH + 15, reset="earliest") == span(20, topic.sent)
+        assert read(topic, start=EPOCH + 21) == span(21, topic.sent)
+        topic.fill(1)
+
+
 def test_a_link_leads_to_the_older_life_up_to_its_offset(client, new_topic, read):
     old = new_topic().fill(10, 10)
     client.topics.delete(old.name)
@@ -221,6 +236,11 @@ def test_a_link_leads_to_the_older_life_up_to_its_offset(client, new_topic, read
     new.fill(5, 5)
     assert read(new, group=new.name, stop=12) + read(new, group=new.name) == span(0, 15) + span(115, 140)
     assert read(new, start=EPOCH + 17) == span(115, 140)
+    link = new.lake / new.id.folder / "_link.json"
+    saved = link.rename(new.lake / "saved")
+    with pytest.raises(ArchiveDamaged, match=link.name):
+        read(new)
+    saved.rename(link)
     assert new.chain().expire(new.chain().open(30).footer.append_time_ms) == 1
     assert read(new) == read(new, start=1.0) == span(130, 140)
 
@@ -292,6 +312,25 @@ def test_the_command(node, new_topic, tmp_path, capfd):
     topic.chain().expire(2**62)
     assert consume("-o", "-100", "--until", "end") == span(10, 23)
     assert consume("-o", "2", "--skip-gaps", "--until", "end") == span(10, 23)
+
+
+def test_a_group_is_reset_into_the_files(node, new_topic, read, tmp_path):
+    topic = new_topic().fill(10, 10)
+    topic.send(3)
+
+    def reset(to):
+        place = ["-t", topic.name, "-b", node.bootstrap, "--archive", str(tmp_path)]
+        return main(["group", "reset", topic.name, *place, "--to", to])
+
+    for to, first in [("start", 0), (f"@{EPOCH + 8}", 8), ("15", 15), (f"@{EPOCH + 21}", 21), ("end", 23)]:
+        assert reset(to) == 0
+        assert read(topic, group=topic.name) == span(first, 23)
+    topic.path(0).unlink()
+    assert reset("start") == 1
+    assert reset("10") == 0
+    assert read(topic, group=topic.name) == span(10, 23)
+    topic.fill(5).chain().expire(2**62)
+    assert reset("10") != 0
 
 
 def test_a_partition_that_retention_emptied_before_archiving_began_lacks_no_file(node, client, new_topic, read):

@@ -21,11 +21,12 @@ def add_restore(verbs: Any) -> None:
     """Add the subcommand."""
     parser = verbs.add_parser(
         "restore",
-        help="bring a range of the archive back as a topic, which every protocol can read",
-        description="Bring a range of the archive back as a new topic, which every protocol can read. Records keep "
-        "their partition, order, key, headers and timestamp; offsets count from 0. A time selects by each record's "
-        "timestamp. Records that are not archived yet are left out. The new topic keeps its records until you delete "
-        "it. If the command is interrupted, run it again with the same range: it goes on, and stores nothing twice.",
+        help="bring a range of the archive back as a topic, for clients that cannot read the files",
+        description="Bring a range of the archive back as a new topic, for clients that cannot read the files. "
+        "Records keep their partition, order, key, headers and timestamp; offsets count from 0. A time selects by "
+        "each record's timestamp. Records that are not archived yet are left out. The new topic keeps its records "
+        "until you delete it. If the command is interrupted, run it again with the same range: it goes on, and stores "
+        "nothing twice.",
     )
     add_place(parser)
     add = parser.add_argument

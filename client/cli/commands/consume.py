@@ -9,8 +9,8 @@ from contextlib import closing, nullcontext
 from functools import partial
 from itertools import islice
 
-from quorumlog.archive.location import parse_location
-from quorumlog.cli.arguments import add_bootstrap, argument_type, open_client, position, positive, positive_32, whole_32
+from quorumlog.cli.archive.offsets import add_archive_option, offsets_with_archive
+from quorumlog.cli.arguments import add_bootstrap, open_client, position, positive, positive_32, whole_32
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.filters import add_filter, filter_parts, note_unreadable, reader_of
 from quorumlog.cli.formats import FORMAT_HELP
@@ -57,11 +57,8 @@ def consume(parser: argparse.ArgumentParser) -> None:
         default="read_committed",
         help="read_uncommitted also shows open and aborted transactions (default read_committed)",
     )
-    parser.add_argument(
-        "--archive",
-        type=argument_type(parse_location),
-        metavar="FOLDER|s3://BUCKET/PREFIX",
-        help="read what the cluster no longer has from the files of `archive run`; start and @TIME reach into them",
+    add_archive_option(
+        parser, "read what the cluster no longer has from the files of `archive run`; start and @TIME reach into them"
     )
     parser.add_argument(
         "--skip-gaps",
@@ -191,17 +188,8 @@ def _start_offsets(client: Client, topic: str, arguments: argparse.Namespace, of
     ends, starts = client.offsets(topic, at="latest"), client.offsets(topic, at="earliest")
     if arguments.archive is not None:
         short = [number for number in partitions if number in ends and ends[number] + offset < starts[number]]
-        starts = {**starts, **_archived_starts(client, topic, short, str(arguments.archive))}
+        starts = {**starts, **offsets_with_archive(client, arguments.archive, topic, short, "earliest", None)}
     return {number: max(starts.get(number, 0), ends.get(number, 0) + offset) for number in partitions}
-
-
-def _archived_starts(client: Client, topic: str, partitions: list[int], archive: str) -> dict[int, int]:
-    """The earliest offsets with the archive. A consumer that stops at offset 0 looks them up, and reads nothing."""
-    if not partitions:
-        return {}
-    with client.consumer(partitions={topic: partitions}, stop=0, archive=archive) as consumer:
-        consumer.poll(timeout=None)
-        return {tp.partition: offset for tp, offset in consumer.positions().items()}
 
 
 def _batches(

@@ -2,11 +2,13 @@
 
 import argparse
 
+from quorumlog.archive.location import Location
+from quorumlog.cli.archive.offsets import add_archive_option, offsets_with_archive
 from quorumlog.cli.arguments import add_common, open_client, position, whole_32
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import GroupDescription
-from quorumlog.errors import UnknownGroup
+from quorumlog.errors import ArchiveDamaged, UnknownGroup
 from quorumlog.forms.positions import Position, choose_offsets, lookup_for
 from quorumlog.proto.text import printable
 from quorumlog.records import TopicPartition
@@ -35,6 +37,7 @@ def group(parser: argparse.ArgumentParser) -> None:
         help="the new position; @TIME is like @-1h or @2026-01-31",
     )
     reset.add_argument("-p", "--partition", type=whole_32, action="append", help="only this partition; repeatable")
+    add_archive_option(reset, "let --to reach into the files of `archive run`, for consumers that read them")
     reset.add_argument("-d", "--dry-run", action="store_true", help="show the offsets without setting them")
     reset.set_defaults(run=run_reset)
 
@@ -88,7 +91,7 @@ def run_reset(arguments: argparse.Namespace) -> int:
     """Set a group's offsets."""
     with open_client(arguments) as client:
         with needing("read", arguments.group):
-            offsets = resolve_offsets(client, arguments, arguments.to)
+            offsets = resolve_offsets(client, arguments, arguments.to, arguments.archive)
         is_new = not _exists(client, arguments)
         if not arguments.dry_run:
             client.groups.reset(arguments.group, arguments.topic, to=offsets, timeout=arguments.timeout)
@@ -119,9 +122,19 @@ def _exists(client: Client, arguments: argparse.Namespace) -> bool:
     return True
 
 
-def resolve_offsets(client: Client, arguments: argparse.Namespace, to: Position) -> dict[int, int]:
+def resolve_offsets(
+    client: Client, arguments: argparse.Namespace, to: Position, archive: Location | None = None
+) -> dict[int, int]:
     """Return the offset that a position means in each chosen partition of the topic."""
     known = client.offsets(arguments.topic, at=lookup_for(to), timeout=arguments.timeout)
+    if archive is not None:
+        chosen = [number for number in known if number in (arguments.partition or known)]
+        try:
+            known |= offsets_with_archive(client, archive, arguments.topic, chosen, lookup_for(to), arguments.timeout)
+        except ArchiveDamaged:
+            if to.offset is None:
+                raise
+            known |= dict.fromkeys(chosen, 0)  # an offset is how a group gets past a damaged oldest file
     ends = {} if to.offset is None else client.offsets(arguments.topic, at="latest", timeout=arguments.timeout)
     return choose_offsets(arguments.topic, to, arguments.partition or (), known, ends)
 

@@ -1,0 +1,32 @@
+"""Looks up offsets that may lie in an archive, for `consume` and `group reset`."""
+
+import argparse
+from collections.abc import Sequence
+
+from quorumlog.archive.location import Location, parse_location
+from quorumlog.cli.arguments import argument_type
+from quorumlog.core.consumer.positions import Where
+from quorumlog.errors import TimedOut
+from quorumlog.sync import Client
+
+
+def add_archive_option(parser: argparse.ArgumentParser, help_text: str) -> None:
+    """Add `--archive`."""
+    parser.add_argument(
+        "--archive", type=argument_type(parse_location), metavar="FOLDER|s3://BUCKET/PREFIX", help=help_text
+    )
+
+
+def offsets_with_archive(
+    client: Client, archive: Location, topic: str, partitions: Sequence[int], at: Where, timeout: float | None
+) -> dict[int, int]:
+    """Return where a consumer with this archive would start in each partition."""
+    if not partitions:
+        return {}
+    # One that stops at offset 0 looks its start up, and reads nothing.
+    with client.consumer(partitions={topic: partitions}, start=at, stop=0, archive=str(archive)) as consumer:
+        consumer.poll(timeout=timeout)
+        offsets = {tp.partition: offset for tp, offset in consumer.positions().items()}
+    if any(offsets.get(partition, -1) < 0 for partition in partitions):
+        raise TimedOut(f"the offsets were not found in {archive} in time", hint="check the store, or raise --timeout")
+    return offsets
