@@ -484,8 +484,10 @@ class Dispatcher:
                     self.wake()
                     return False
                 if message.key_hash and message is backlog.head and table.must_pass(message):
-                    if table.update_full or self._awaits_keys(backlog):
+                    if table.update_full:
                         return False
+                    if self._awaits_keys(backlog):
+                        return True  # under load every run may end here, so expiry and overflow cannot wait
                     steps += table.pass_heads(backlog, min(STEP_MAX, open_max - len(table.open), capacity.blocked_room))
                     open_max = open_max if capacity.blocked_room > 0 else 0
                     continue
@@ -548,6 +550,8 @@ class Dispatcher:
             self._search_at = now + SEARCH_PAUSE_SECONDS
         if now >= self._search_at or backlog.count < BUSY_STRETCH:
             return False
+        if self.workers.has_waiting_poll:
+            return False  # it may be answered as empty only after a full search
         idle_credit = sum(worker.credit for worker in self.workers.waiting) - table.releasing
         if idle_credit > IDLE_CREDIT_SHARE_MAX * (table.counts[Status.LEASED] + table.releasing):
             return False

@@ -140,8 +140,8 @@ def test_a_key_holds_up_only_itself_and_every_message_is_accounted_for(seed, mon
 class Stream:
     """A worker of a queue whose commits wait for `commit`. It checks the order of each key."""
 
-    def __init__(self, keys, credit):
-        self.queue = Attached(ordered_by_key=True, max_attempts=0)
+    def __init__(self, keys, credit, **policy):
+        self.queue = Attached(ordered_by_key=True, max_attempts=0, **policy)
         self.credit = credit
         self.unacked = dict(enumerate(keys))
         for key in keys:
@@ -226,6 +226,32 @@ def test_only_a_little_idle_credit_waits_and_only_while_keys_are_being_freed(idl
     while queue.log.held:
         stream.commit()
     assert stream.held[-1].key == b"free"
+
+
+def test_a_queue_keeps_its_length_while_some_keys_always_wait_for_a_commit():
+    names = [b"%d" % number for number in range(200)]
+    stream = Stream(names * 5, credit=200, max_length=1000, drop_head=True)
+    queue = stream.queue
+    stream.ack(100)
+    for _ in range(6):
+        stream.ack(100)  # while the acks of the other half are being committed
+        for name in names:
+            queue.log.append(pb.Record(value=b"", key=name), queue.clock.wall_ms())
+        stream.commit()
+        check_invariants(queue)
+        assert queue.dispatcher.table.length <= 1000
+
+
+def test_receive_finds_a_free_key_behind_those_that_wait_for_a_commit():
+    stream = Stream([b"%d" % number for number in range(100)] * 2 + [b"free"], credit=100)
+    queue = stream.queue
+    queue.dispatcher.workers.on_request(stream.worker, pb.WorkRequest(acks=range(100)))
+    replies = []
+    calls.receive(queue.dispatcher, pb.ReceiveRequest(max_messages=1), replies.append)
+    queue.run()
+    while queue.log.held:
+        stream.commit()
+    assert [record.key for record in replies[0].deliveries.records] == [b"free"]
 
 
 def behind_a_key(count, **policy):
