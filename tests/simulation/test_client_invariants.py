@@ -2,8 +2,10 @@
 
 import pytest
 
+from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.cluster.failures import Violation
 from tests.simulation.helpers.amqp import with_queue
+from tests.simulation.scenes import with_topic
 
 pytestmark = pytest.mark.slow
 
@@ -56,3 +58,12 @@ def test_a_stream_cursor_that_skips_ahead_of_its_fetch_is_caught():
     (cursor,) = client.broker.parts.subscriptions.readers
     cursor._buffer.offset += 1
     expect_violation(world, "stream cursor")
+
+
+def test_a_consumers_cursor_that_miscounts_its_buffer_is_caught():
+    world, _ = with_topic(partitions=1)
+    member = SimMember(world, 0, "g", ["t"], [])
+    world.run(5)
+    (cursor,) = member.core.cursors.values()
+    cursor.buffered_bytes -= 1
+    expect_violation(world, "consumer's cursor")

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from quorumlog.chaos.sim.clients.producers import Metadata
 from quorumlog.chaos.sim.cluster.channel import Channel, Stream
+from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.swarm import BRIEF
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.decoded_batch import memory_bytes
 from quorumlog.core.consumer.fetcher import Fetch, FetchCore, FetchSettings, Lookup
 from quorumlog.core.consumer.group_member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.errors import ConnectionFailed, QuorumlogError
@@ -39,6 +41,18 @@ class Delivery(NamedTuple):
     at: float
 
 
+def _broken_invariants(cursor: Cursor) -> Iterator[str]:
+    """Describe how a cursor's offsets and buffer break the invariants in the docstring of `Cursor`."""
+    if cursor.resolved and not cursor.position <= cursor.next_offset() <= cursor.fetch_offset:
+        yield f"is at {cursor.next_offset()}, outside {cursor.position} to {cursor.fetch_offset}"
+    starts = [batch.base_offset for batch in cursor.buffered if isinstance(batch, pb.RecordBatch)]
+    if starts != sorted(set(starts)) or any(start >= cursor.fetch_offset for start in starts):
+        yield f"buffers batches at {starts}, and fetches from {cursor.fetch_offset}"
+    parked_bytes = 0 if cursor.parked is None else cursor.parked_bytes
+    if cursor.buffered_bytes != parked_bytes + sum(map(memory_bytes, cursor.buffered)):
+        yield "miscounts its buffered bytes"
+
+
 class Fetcher(ABC):
     """The client's real fetch core, driven over a simulated channel."""
 
@@ -63,6 +77,9 @@ class Fetcher(ABC):
         leaderless, self.core.leaderless = self.core.leaderless, set()
         self.metadata.refresh(leaderless, self.pump)
         self._handle()
+        for cursor in self.core.cursors.values():
+            for broken in _broken_invariants(cursor):
+                raise Violation(f"seed {self.world.seed}: the consumer's cursor of {cursor.tp} {broken}")
         due = self.core.next_wakeup(now)
         if due is not None and (self._wake_at is None or due < self._wake_at):
             self._wake_at = due
