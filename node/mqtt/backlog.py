@@ -108,7 +108,10 @@ class OffsetRanges:
         return sum(self.ends[first:stop]) - sum(self.starts[first:stop]) - outside
 
     def as_offsets(self, key: bytes) -> mq.Matches:
-        """Encode a non-empty set for the session `key` as single offsets, for feature levels below MQTT_FLEETS."""
+        """Encode a non-empty set for the session `key` as single offsets, for feature levels below MQTT_FLEETS.
+
+        If they are too many, only the first and the last are given, and `dense` says that any between them may match.
+        """
         if self.count(0, self.ends[-1]) > OFFSETS_MAX:
             return mq.Matches(key=key, offsets=(self.starts[0], self.ends[-1] - 1), dense=True)
         ranges = map(range, self.starts, self.ends)
@@ -123,7 +126,7 @@ class SessionBacklog:
     """Where in the log one session's undelivered messages are.
 
     From `cursor` to `scan_end` any record may be one, so a reader must scan. After that, they are only in `ranges`. The
-    methods take `matched`: the offset up to which the keeper has compared the log with the session's filters. Beyond
+    methods take `matched`: the offset up to which the leader has compared the log with the session's filters. Beyond
     it, a reader must scan again.
 
     Invariant: `ranges` has no offset below `cursor` or `scan_end`.
@@ -200,7 +203,7 @@ class SessionBacklog:
         if not self.scan_end <= offset < matched:
             return None
         run = self.ranges.range_from(offset)
-        # An unfinished checkpoint may have stored some later ranges, but not all.
+        # Ranges from `matched` on may be incomplete, because the leader stores them in several log entries.
         return run if run is not None and run.start < matched else range(matched, matched)
 
     def next_from(self, offset: int, matched: int) -> int:

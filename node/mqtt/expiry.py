@@ -25,7 +25,8 @@ class ExpiryLimits(NamedTuple):
     def of(cls, config: NodeConfig) -> ExpiryLimits:
         before_v5 = config.mqtt_session_expiry_seconds
         if not config.mqtt_address and before_v5 == MQTT_SESSION_EXPIRY_SECONDS:
-            # The operator may have raised the setting only on the nodes that serve MQTT. Do not impose the default.
+            # This node serves no MQTT clients and has the default, but may still lead the sessions. The operator may
+            # have raised the setting only on the other nodes, so the default must not end sessions.
             before_v5 = NEVER
         return cls(before_v5, config.mqtt_session_expiry_seconds_max or NEVER)
 

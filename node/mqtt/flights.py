@@ -1,7 +1,8 @@
 """Tracks the messages in flight to one MQTT client: sent with QoS 1 or 2, and not yet fully acknowledged.
 
 A persistent session stores this state as a `Progress`, so that the client's next connection, on any node, resends the
-same messages with the same packet ids. See "Unacknowledged messages" in docs/design/mqtt.md.
+same messages with the same packet ids. Its *cursor* is the log offset below which the client needs no message any more.
+Feature level 12 is that of release 0.6, which stores less. See "Unacknowledged messages" in docs/design/mqtt.md.
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class Flights:
 
     @property
     def is_overfull(self) -> bool:
-        """At feature level 12: whether a session cannot list all that was acknowledged out of order with QoS 2."""
+        """At feature level 12: whether more messages were acknowledged out of order than a session may list."""
         return self._acked_offsets is not None and len(self._acked_offsets) > LISTED_MAX + self._window
 
     def is_done(self, offset: int) -> bool:
@@ -147,7 +148,7 @@ class Flights:
         if not self.room:
             return 0
         if delivery.retained is not None and delivery.retained.packet_id:
-            return delivery.retained.packet_id
+            return delivery.retained.packet_id  # a resend keeps its id
         if delivery.retained is not None and self._topics_bytes >= RETAINED_TOPICS_BYTES_MAX:
             return 0
         if delivery.offset == NOT_IN_LOG:
@@ -219,7 +220,10 @@ class Flights:
         return (one.offset for one in self._unacked.values() if one.offset != NOT_IN_LOG)
 
     def abandon(self, retained: mq.SentRetained) -> None:
-        """Stop waiting to resend an inherited retained message. If it was not resent, `give_up_below` then ends it."""
+        """Note that an earlier connection's retained message will not be resent, unless it has been already.
+
+        The next `give_up_below` then frees its packet id.
+        """
         flight = self.inherited.get(retained.packet_id)
         if flight is not None:
             self.inherited[retained.packet_id] = flight._replace(retained=None)
@@ -245,6 +249,7 @@ class Flights:
         cursor = min(unacked_offsets, default=next_offset)
         progress = mq.Progress(cursor=cursor, releasing=self.releasing)
         flights = self._unacked | self.inherited
+        # `sending` has every packet id of QoS 2. `displaced`, below, has those of QoS 1 that are not the usual id.
         progress.sending.update({packet_id: one.offset for packet_id, one in flights.items() if one.qos == 2})
         if self._acked_offsets is not None:
             self._acked_offsets = {one for one in self._acked_offsets if one >= cursor}
@@ -255,7 +260,8 @@ class Flights:
                 progress.retained.append(flight.retained)
             elif flight.qos == 1 and flight.offset != NOT_IN_LOG and packet_id != usual_id(flight.offset):
                 progress.displaced[packet_id] = flight.offset
-        # Done are the gaps between unacknowledged messages, and what earlier connections finished further ahead.
+        # The client has finished with the gaps between unacknowledged messages, and with what earlier connections
+        # finished further ahead. `done_bounds` stores these ranges as start, end, start, end and so on.
         done = RangeSet((start, stop) for start, stop in self._done_earlier if stop > next_offset)
         for offset, following in zip(unacked_offsets, [*unacked_offsets[1:], next_offset], strict=False):
             done.add(offset + 1, following)

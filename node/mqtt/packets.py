@@ -38,7 +38,9 @@ QOS: Final = 3
 NO_LOCAL: Final = 4
 RETAIN_AS_PUBLISHED: Final = 8
 RETAINED_IF_NEW: Final = 16
+"""Retain Handling 1: send the retained messages only if the subscription did not exist yet."""
 NO_RETAINED: Final = 32
+"""Retain Handling 2: send no retained messages on subscribing."""
 
 # The bit masks of CONNECT's flags.
 _RESERVED_FLAG: Final = 0x01
@@ -135,7 +137,7 @@ class Connect:
     user: str | None = None
     password: bytes | None = field(default=None, repr=False)
     is_bridge: bool = False
-    """Whether a broker speaks MQTT 3, and wants No Local and Retain As Published on all its filters."""
+    """Whether the client is a bridging broker on MQTT 3. It wants No Local and Retain As Published on all filters."""
 
 
 class Ack(NamedTuple):
@@ -302,6 +304,7 @@ def _decode_filters(reader: PacketReader, version: int, *, adds: bool) -> Subscr
     packet_id = reader.packet_id()
     allowed = (_P.SUBSCRIPTION_ID,) if adds else ()
     properties = reader.properties(allowed) if version == V5 else {}
+    # In MQTT 5, Retain Handling 3 and all higher bits are invalid. MQTT 3 has only the QoS, from 0 to 2.
     lowest_invalid_options = (RETAINED_IF_NEW | NO_RETAINED) if version == V5 else 3
     filters: list[tuple[bytes, int]] = []
     while reader.left_bytes:

@@ -1,7 +1,8 @@
 """Collects which records match the filters of stored sessions, until a checkpoint writes that to the replicated state.
 
 The leader of the topic `mqtt` does the matching (broker/mqtt/matcher.py). Matches are kept once for each distinct
-filter, however many sessions have it. See "Backlogs" in docs/design/mqtt.md.
+filter, however many sessions have it. The stored offsets of a session's or a filter's matches are its *backlog*.
+See "Backlogs" in docs/design/mqtt.md.
 """
 
 from __future__ import annotations
@@ -77,9 +78,11 @@ class PendingMatches:
         by_session: dict[StoredSession, OffsetRanges] = {}
         free_backlogs = FILTER_BACKLOGS_MAX - len(state.filter_backlogs)
         for name, ranges in self._by_filter.items():
+            # The sessions that have the filter, each with the offset at which it subscribed.
             owners: dict[StoredSession, int] = state.index.get(name) or {}
             is_stored = name in state.filter_backlogs
             sessions_min = 2 if free_backlogs > 0 else MANY_SESSIONS
+            # Store the matches once under the filter if possible, and otherwise in each of its sessions.
             if as_ranges and (is_stored or len(owners) >= sessions_min):
                 if not is_stored:
                     free_backlogs -= 1
@@ -93,7 +96,7 @@ class PendingMatches:
                     by_session[session] = owed
                 yield None
         for session, owed in by_session.items():
-            if state.by_key.get(session.key) is session:
+            if state.by_key.get(session.key) is session:  # it may have ended during a pause
                 owed.coarsen(RANGES_MAX, log_start=0)
                 yield owed.as_ranges(session.key) if as_ranges else owed.as_offsets(session.key)
 

@@ -22,7 +22,7 @@ LEVEL_BYTES: Final = 260
 SMALL_BYTES: Final = 512
 """A payload up to this size always stays in memory."""
 PAYLOADS_PER_MEMORY: Final = 8
-"""All payloads, also those on disk, may take this multiple of the budget. A starting hub has to read them all."""
+"""All payloads, also those on disk, may take this multiple of the budget. A starting node has to read them all."""
 WILLS_PER_MEMORY: Final = 1.5
 """Retained wills are accepted up to this multiple of the budget."""
 KEPT_PER_MEMORY: Final = 2
@@ -111,10 +111,10 @@ class Retained:
         self._left_out: set[int] = set()
         """The hashes of the topics that were left out for lack of memory. `mqtt.retained` still has their messages."""
         self._forgotten = 0
-        """How many more were left out while `_left_out` was full. Only a new hub loads those."""
+        """How many more were left out while `_left_out` was full. Those return only when this whole copy is rebuilt."""
         self._payload_bytes_max = PAYLOADS_PER_MEMORY * size_bytes_max
         self._by_owner: dict[bytes, RetainedUsage] = {}
-        """By user. The empty name stands for release 0.6, clients without a login, and other protocols."""
+        """By user. The empty name has the messages from release 0.6, clients without a login, and other protocols."""
         self._oversized: dict[bytes, RetainedUsage] = {}
         """The entries of `_by_owner` that exceed USER_SHARE_MAX, through messages that cannot be refused."""
         self._messages = Trie[Kept]()

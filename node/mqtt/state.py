@@ -6,6 +6,7 @@ Terms (see docs/design/mqtt.md, and mqtt.proto for the messages):
 - A *call* is a connection's request within a step: claim a session, change filters, report progress or release.
 - A *match* is the offset of a message that a session's filter matches. The leader finds them, and logs them in steps.
 - A *backlog* holds the matches that a session has not received yet (backlog.py).
+- A *walk* sends the retained messages of a new subscription (walks.py).
 - An *ending* is the leader's order to end a session: for an operator, a lowered expiry, or the deletion of its user.
 
 A connection owns its session until it releases it, another claims it by force, or its hub is lost.
@@ -59,7 +60,7 @@ class HubState:
     ended: set[int] = field(default_factory=set)
     """Those of `evicted` whose session was ended, not taken over."""
     evictions: int = 0
-    """How many were ever added to `evicted`. It tells the hub that there is news."""
+    """How many were ever added to `evicted`. When it grows, the hub is sent `evicted` again."""
     connections: dict[int, bytes] = field(default_factory=dict)
     """By connection number: the key of the session that the connection owns."""
 
@@ -363,6 +364,8 @@ class StoredSessions:
         own = count + sum(one.user == user for one in self.shares.values())
         if not self.serves_fleets:
             return not user or own <= USER_SHARES_MAX
+        # With 0, only the total limits the user. That is for clients without a login, while no other user has a
+        # session.
         own_limited = own if self.usage.has_own_limit(user) else 0
         return leaves_reserve(total=len(self.shares) + count, own=own_limited, limit=SHARES_MAX)
 

@@ -1,8 +1,8 @@
 """Writes retained MQTT messages to the topic `mqtt.retained`, so that a late write never replaces a newer one.
 
 A write may be held up in the network, or come from a deposed leader. So each gets a fencing number that begins with the
-leader's term. The check is the one that queues use to move a message only once (queues/moves.py): the target partition
-refuses every number that the sender has declared finished.
+leader's term. Each write declares all lower numbers finished, and the target partition refuses a finished number from
+then on. This reuses the check with which queues move a message only once (queues/moves.py).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ class _Fence:
 
     def __init__(self, group_id: int, number: int) -> None:
         self.source = (NO_QUEUE, group_id)
+        """Identifies the sender to the target: no queue, but the Raft group of the topic `mqtt`."""
         self._number = number
 
     def finished(self) -> bytes:

@@ -1,4 +1,11 @@
-"""A node's side of MQTT: one reader of the log for all its clients, its retained messages, and its uplink."""
+"""The *hub* is a node's side of MQTT. It reads the log of the topic `mqtt` once for all the node's clients.
+
+It *offers* each message to the subscribers whose filters match, and then *wakes* them to send it. It also holds the
+retained messages in memory.
+
+Sessions are stored by the *keeper*, which runs on the leader of that log. A connection *claims* its session and changes
+it with *calls*. The hub's *uplink* sends calls and published messages to the keeper, in batches called *steps*.
+"""
 
 from __future__ import annotations
 
@@ -42,14 +49,18 @@ FORCE_SECONDS: Final = 1.0
 """How long a claim waits for the previous connection to store its last messages."""
 CLAIM_RETRY_SECONDS: Final = 0.02
 UNMATCHED_MAX: Final = 2048
-"""A resumed session waits for the keeper's matcher if it would otherwise have to scan more records than this."""
+"""The keeper notes where in the log each session's messages are. If it has more records than this left to match, a
+resumed session waits for it: up to MATCH_WAITS_MAX times, for MATCH_WAIT_SECONDS each.
+"""
 MATCH_WAIT_SECONDS: Final = 0.5
 MATCH_WAITS_MAX: Final = 8
 PROGRESS_SECONDS: Final = 0.25
 HEARTBEAT_SECONDS: Final = 2.0
+"""How often an idle hub contacts the keeper, which gives up on silent hubs."""
 STEP_OFFERS: Final = 4096
+"""The hub lets the event loop run after this many offers, so that Raft's heartbeats get through."""
 STEP_WAKES: Final = 256
-"""A broadcast pauses after so many offers, and after so many wake-ups, so that Raft's heartbeats get through."""
+"""It also lets the event loop run after waking this many subscribers."""
 RECORD_OFFERS: Final = 8
 """Looking at one record costs about as much as this many offers."""
 
@@ -171,8 +182,12 @@ class Hub:
         return await Callback[Answer](partial(self.uplink.call, lambda: call))
 
     async def claim(self, number: int, claim: mq.Claim, is_wanted: Callable[[], bool]) -> Answer:
-        """Make a connection the owner of a session. The outcome is never BUSY. Raises MqttError."""
-        await self.reach(0)
+        """Make the connection `number` the owner of a session. Raises MqttError.
+
+        While the session is BUSY with its previous connection, the claim is repeated: after FORCE_SECONDS, by force.
+        It ends with NOT_OWNER if `is_wanted` turns false.
+        """
+        await self.reach(0)  # wait until the retained messages are loaded
         busy_seconds = 0.0
         while True:
             await self._claims.take(number)
@@ -196,12 +211,14 @@ class Hub:
             if answer.session is None or end_offset - max(answer.matched, answer.session.cursor) <= UNMATCHED_MAX:
                 break
             await self.context.tasks.sleep(MATCH_WAIT_SECONDS)
-            answer = await self.call(mq.Call(connection=number))
+            answer = await self.call(mq.Call(connection=number))  # only fetches the session again
         return answer._replace(end_offset=end_offset)
 
     async def _run(self) -> None:
         try:
-            start = (await self.call(mq.Call())).copied  # registers the hub
+            start = (await self.call(mq.Call())).copied
+            # The empty call above has registered the hub. The retained messages below `start` are in `mqtt.retained`,
+            # so the log is needed only from there on.
             await self._load_retained(partial(self._retain, self.retained))
             self._advance(start)
             await self._follow()
@@ -212,7 +229,7 @@ class Hub:
         """Pass each message of `mqtt.retained` to `keep`. Those that the keeper has not copied yet are in `mqtt`."""
         clock = self.context.clock
         offset = 0
-        end = 1
+        end = 1  # not known yet; this makes the loop read once
         heard_at = clock.now()
         while offset < end and self.error is None:
             fetched = await read(self.context, self.retained_topic, offset)
@@ -230,7 +247,7 @@ class Hub:
                     await pause()
                 offset = batch.end
             if clock.now() >= heard_at + HEARTBEAT_SECONDS:
-                await self.call(mq.Call())
+                await self.call(mq.Call())  # a heartbeat
                 heard_at = clock.now()
 
     async def _load_left_out(self) -> None:
@@ -245,7 +262,8 @@ class Hub:
                 if message.retain and message.offset < self.position:
                     keep(message)
 
-        loaded = Retained(self.retained.size_bytes_max // 2)  # apart, so that no subscriber gets an outdated one
+        # Collect them separately: until the log is read too, some may be outdated, and no subscriber may get those.
+        loaded = Retained(self.retained.size_bytes_max // 2)
         start = (await self.call(mq.Call())).copied
         await self._load_retained(keep)
         if self.error is None:
@@ -261,7 +279,7 @@ class Hub:
     async def _follow(self) -> None:
         """Read the log from `position` on, and close the connections that have lost their sessions."""
         topic = self.messages_topic
-        evictions = 0
+        evictions = 0  # how many orders to close a connection this hub has heard of
         while self.error is None:
             if self.retained.can_load_more:
                 await self._load_left_out()

@@ -1,7 +1,12 @@
-"""The leader of the message log. It appends the steps of all hubs, and its own for lost hubs, wills and expiry.
+"""The *keeper* runs on the leader of the topic `mqtt`, and appends all MQTT messages and session changes to its log.
 
-The replicated state decides each call when it is applied. The keeper itself only leaves out the records of connections
-that own no session. It judges that by the applied state, so no step begins while one that takes sessions away is open.
+A *hub* is one node's side of MQTT. It sends what its clients do as numbered *steps*. A step holds messages, and *calls*
+that claim, change or release a session. The keeper adds steps of its own for lost hubs, wills and expiry. A step is
+*open* while it is being appended. It *evicts* if it may take a session away from its connection.
+
+The replicated state decides each call when it is applied. The keeper itself only leaves out the messages of connections
+that own no session. It judges that by the applied state, which is out of date while a step that evicts is open. So no
+hub's step begins during that time.
 """
 
 from __future__ import annotations
@@ -144,14 +149,14 @@ class Keeper:
 
     @property
     def serves_fleets(self) -> bool:
-        """See `Matcher.serves_fleets`."""
+        """Whether the cluster has reached the feature level MQTT_FLEETS."""
         return self.matcher.serves_fleets
 
     def start(self) -> None:
         self.context.tasks.spawn(self.matcher.run(lambda: self.is_active))
 
     def close(self) -> None:
-        """Send all hubs to the next keeper."""
+        """Stop, and fail all pending steps and reads, so that the hubs repeat them at the next keeper."""
         self._is_closed = True
         replies = [step.reply for step in self._open.values()] + [step.reply for step in self._waiting]
         self._open = {}
@@ -162,7 +167,10 @@ class Keeper:
             end()
 
     def news_for(self, read: mq.ReadRequest) -> mq.ReadResponse:
-        """Tell a reading hub whether it was given up, and which connections were evicted. It counts as alive."""
+        """Tell a reading hub whether it was given up, and which connections it must close.
+
+        The read also proves that the hub is alive.
+        """
         if (hub := self.state.hubs.get(read.hub)) is None or hub.lost:
             return mq.ReadResponse(lost=True)
         self._silent_ticks[hub.hub] = 0
@@ -171,6 +179,7 @@ class Keeper:
         return mq.ReadResponse(evicted=sorted(hub.evicted), ended=sorted(hub.ended), evictions=hub.evictions)
 
     def has_news(self, read: mq.ReadRequest) -> bool:
+        """Whether the reading hub was given up, or has had evictions since those that it knows of."""
         hub = self.state.hubs.get(read.hub)
         return hub is None or hub.lost or hub.evictions != read.evictions
 
@@ -191,6 +200,7 @@ class Keeper:
                 return
 
     def _begin(self, request: mq.StepRequest, reply: Reply) -> None:
+        """Append a step without the messages of connections that own no session. A repeat is only answered."""
         sent = request.step
         hub = self.state.hubs.get(sent.hub) or HubState(sent.hub, sent.node_id)
         if hub.lost or sent.sequence != hub.sequence + 1:
@@ -199,6 +209,8 @@ class Keeper:
         step = mq.Step()
         records = []
         step.CopyFrom(sent)
+        # Only messages with QoS 2 have a packet id and a checksum here. The step takes both to the sender's session,
+        # which can then recognize a resend.
         checksums = iter(request.checksums)
         for position, record in enumerate(request.records):
             sender = request.senders[position]
@@ -219,8 +231,11 @@ class Keeper:
         self._append(step, records, partial(self._on_step, step, evicts), Exempt.NONE)
 
     def _on_step(self, step: mq.Step, evicts: bool, error: pb.Error | None) -> None:
+        """Answer the hub once the append of its step has succeeded or failed."""
         is_refusal = error is not None and error.code not in _TEMPORARY and error.outcome != pb.OUTCOME_UNKNOWN
-        if error is not None and is_refusal and not step.HasField("refusal"):  # a full disk must not stop the calls
+        if error is not None and is_refusal and not step.HasField("refusal"):
+            # The messages were refused, for example by a full disk. The calls must still take effect, so append the
+            # step again without the messages.
             step.refusal.CopyFrom(error)
             del step.receivers[:], step.received[:], step.checksums[:]
             self._append(step, [], partial(self._on_step, step, evicts), Exempt.NONE)
@@ -231,6 +246,7 @@ class Keeper:
         self._after_step()
 
     def _after_step(self) -> None:
+        """Pass news to the hubs' waiting reads, begin waiting steps, and send the wills that have become due."""
         for end in [end for end, read in self.polls.items() if self.has_news(read)]:
             end()
         self._begin_waiting()
@@ -238,6 +254,7 @@ class Keeper:
             self._tidy_soon()
 
     def _answer(self, step: mq.Step) -> Response:
+        """The result of an applied step, with the sessions that it resumed; or the news that its hub is given up."""
         state = self.state
         if (hub := state.hubs.get(step.hub)) is None or hub.lost or hub.sequence != step.sequence:
             return Response(mqtt_step=mq.StepResponse(lost=True))
@@ -276,7 +293,10 @@ class Keeper:
         check(await Callback[pb.Error | None](partial(self._append, step, wills or [], exempt=Exempt.ALL)))
 
     def tick(self, now: float) -> None:
-        """Silence is counted in ticks, so that a pause of this node is not held against the hubs."""
+        """Count each hub's silence, and start the periodic work.
+
+        Silence is counted in ticks, so that a pause of this node is not held against the hubs.
+        """
         if now >= self._tick_at:
             self._tick_at = now + TICK_SECONDS
             self._silent_ticks = {hub: self._silent_ticks.get(hub, 0) + 1 for hub in self.state.hubs}
@@ -284,6 +304,7 @@ class Keeper:
             self._tidy_soon()
 
     def _is_lost(self, hub: HubState) -> bool:
+        """Whether a hub is given up already, or has been silent for so long that it must be."""
         newest = next(one for one in reversed(self.state.hubs.values()) if one.node_id == hub.node_id)
         may_live = hub is newest and self.context.router.is_in_touch(hub.node_id)
         seconds = HUB_SILENT_SECONDS if may_live else NODE_LOST_SECONDS
@@ -315,6 +336,7 @@ class Keeper:
         self._is_tidying = False
 
     async def _release(self, lost: list[int], due: list[bytes]) -> None:
+        """Release sessions of the hubs in `lost`, and apply the will or expiry of the session keys in `due`."""
         try:
             await self._take_sessions(mq.Step(lost_hubs=lost, due=due))
         except Refused:
@@ -335,6 +357,7 @@ class Keeper:
             self._after_step()
 
     async def _send_wills(self) -> None:
+        """Append one batch of due wills. A will that is no longer permitted is dropped, but marked as sent."""
         step = mq.Step()
         wills = []
         size_bytes = 0

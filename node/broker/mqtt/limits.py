@@ -41,7 +41,11 @@ class LimitUse(NamedTuple):
 
 
 def limit_uses(hub: Hub | None, keeper: Keeper | None) -> Iterator[LimitUse]:
-    """The limits that this node knows: its own if it has MQTT clients (`hub`), and the cluster's if it is `keeper`."""
+    """The limits that this node knows.
+
+    It has a `hub`, and limits of its own, if it serves MQTT clients. It has the `keeper`, which knows the limits of the
+    whole cluster, if it leads the topic `mqtt`.
+    """
     if hub is not None:
         yield LimitUse("retained", hub.retained.total.count, hub.retained.fullness, hub.retained.largest_owners)
         filters = hub.filter_memory
@@ -59,7 +63,7 @@ def user_name(user: bytes) -> str:
 
 def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iterator[pb.Finding]:
     """Warn the operator of limits that are nearly reached. MQTT has no way to warn the clients."""
-    left_out = 0 if hub is None else hub.retained.left_out
+    left_out = 0 if hub is None else hub.retained.left_out  # retained messages that did not fit into memory
     for use in limit_uses(hub, keeper):
         if use.fullness <= NEARLY_FULL and not (use.name == "retained" and left_out):
             continue
@@ -92,7 +96,7 @@ def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iter
 
 
 def _more_memory_helps(filters: FilterMemory) -> bool:
-    """False if only one client is near CLIENT_BYTES_MAX, which no setting raises."""
+    """Whether more memory would help. It does not if the only limit in reach is the fixed one for a single client."""
     return filters.client_bytes_max < CLIENT_BYTES_MAX or filters.size_bytes > NEARLY_FULL * filters.size_bytes_max
 
 

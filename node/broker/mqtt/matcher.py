@@ -1,8 +1,9 @@
 """Follows the log `mqtt` on its leader, on behalf of the persistent sessions.
 
-It notes which offsets match each session's filters, so that a returning device need not scan the log. It also copies
-retained messages to `mqtt.retained`, so that they outlive the log's retention. Every few seconds a *checkpoint* stores
-both, and the offset from which the next leader continues. See docs/design/mqtt.md.
+It notes which offsets match each session's filters, so that a returning device need not scan the log. Such a list of
+offsets is a *backlog*. It also copies retained messages to `mqtt.retained`, so that they outlive the log's retention.
+Every few seconds a *checkpoint* stores both, and the offset `matched` from which the next leader continues.
+See docs/design/mqtt.md.
 """
 
 from __future__ import annotations
@@ -111,6 +112,7 @@ class Matcher:
     async def run(self, is_active: Callable[[], bool]) -> None:
         """Follow the log until the term ends."""
         context = self._context
+        # The index of filters is complete only once all sessions of the snapshot are decoded.
         while is_active() and not self._state().by_key.is_decoded:
             self._state().prepare_some()
             await pause()
@@ -134,7 +136,7 @@ class Matcher:
 
     def _seconds_to_checkpoint(self) -> float:
         if self.position <= self._state().matched:
-            return CHECKPOINT_SECONDS
+            return CHECKPOINT_SECONDS  # nothing new to store
         if self._is_full:
             return 0.0
         due = self._stored_at + (RETAINED_SECONDS if self._retained else CHECKPOINT_SECONDS)
@@ -166,7 +168,7 @@ class Matcher:
         self._work += _WORK_PER_RECORD + len(found)
         if not (retain or found) or not is_topic(topic):
             return
-        if retain:
+        if retain:  # an empty payload clears the retained message, so its copy is a tombstone
             copy = pb.Record(key=topic, value=record.value or None, headers=record.headers)
             copy.timestamp_ms = record.timestamp_ms
             self._retained[topic] = copy
@@ -190,7 +192,10 @@ class Matcher:
         self._stored_at = clock.now()
 
     async def _store(self, changes: Iterable[mq.Matches | None], step: mq.Step) -> mq.Step:
-        """Add changes to `step`, and commit it whenever it is full. Returns the step with the rest."""
+        """Add changes to `step`, and commit it whenever it is full. Returns the last step, which is not committed.
+
+        A None among the changes only gives a chance to let the event loop run.
+        """
         offset_count = 0
         for number, matches in enumerate(changes, 1):
             if matches is not None:

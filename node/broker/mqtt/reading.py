@@ -63,7 +63,7 @@ class Batch(NamedTuple):
 def batches_of(fetched: pb.FetchedPartition, offset: int) -> Iterator[Batch]:
     """The batches in the answer to a read at `offset`. Each starts where the last ends, so they leave no gaps."""
     for one in fetched.batches:
-        has_records = one.count and not one.flags & CONTROL  # the leader sends aborted batches as markers too
+        has_records = one.count and not one.flags & CONTROL  # an aborted batch is flagged CONTROL too
         end = one.base_offset + one.last_offset_delta + 1
         yield Batch(min(offset, one.base_offset), end, BatchRows(one, OPEN_LIMITS) if has_records else None)
         offset = end

@@ -19,7 +19,7 @@ PAGE_MESSAGES: Final = 1000
 PAGE_BYTES: Final = 256 << 10
 """A page also ends once its topic names take this much."""
 STEP_NODES: Final = 1024
-"""How much of the trie is walked before yielding to the event loop."""
+"""How many nodes of the retained messages' trie are visited before yielding to the event loop."""
 
 
 class _RetainedPage(NamedTuple):
@@ -74,7 +74,7 @@ async def list_retained(hub: Hub, request: ma.ListRetainedRequest) -> ma.ListRet
 async def clear_retained(
     hub: Hub, producer: InternalProducer, request: ma.ClearRetainedRequest
 ) -> ma.ClearRetainedResponse:
-    """Publish empty retained messages as a client would, so that all hubs learn of it. Raises Refused."""
+    """Clear one page of retained messages by publishing empty ones, so that all nodes learn of it. Raises Refused."""
     page = await _select(hub, request.selector, request.after, PAGE_MESSAGES)
     if page.messages and not request.dry_run:
         retain = pb.Header(name=RETAIN_HEADER, value=b"1")

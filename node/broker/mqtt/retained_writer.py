@@ -102,7 +102,7 @@ class RetainedWriter:
         sweep = _Sweep(context.clock.earlier_wall_ms())
         try:
             end = await read_to_end(context, topic, 0, sweep.take)
-            await self._turns.take(1)
+            await self._turns.take(1)  # waiting copies, which pass 0, get the lock first
             try:
                 await read_to_end(context, topic, end, sweep.take)  # what was copied during the first read
                 await self._write_tombstones(sweep.expired)

@@ -1,4 +1,11 @@
-"""Runs this node's MQTT hub from its first client on, and the keeper while the node leads the message log."""
+"""Starts and stops this node's two parts of MQTT, and serves the requests that nodes send to MQTT's leaders.
+
+- The *hub* serves the node's own MQTT clients. It starts with the first of them.
+- The *keeper* runs while the node leads the topic `mqtt`. It appends the *steps* of all hubs: batches of their clients'
+  messages and session changes.
+
+MQTT uses the topics `mqtt` and `mqtt.retained` only if they are *marked* as its own, by the config MQTT_MARK.
+"""
 
 from __future__ import annotations
 
@@ -44,11 +51,13 @@ from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED
 from quorumlog.proto.relay_pb2 import Request, Response
 
 SWEEP_SECONDS: Final = 2.0
+"""How often the unused queues of shared subscriptions are deleted."""
 REPORTED_SECONDS: Final = 3600
+"""How long the warning about missed messages lasts."""
 
 
 class MqttService(Service):
-    """Without the topic `mqtt` and without clients, it does nothing."""
+    """Owns the hub and the keeper. It is idle until the topic `mqtt` exists or a client connects."""
 
     def __init__(
         self,
@@ -63,7 +72,7 @@ class MqttService(Service):
         self.hub: Hub | None = None
         self.keeper: Keeper | None = None
         self._review: SessionReview | None = None
-        """Set together with `keeper`."""
+        """Ends the sessions of deleted users, and those past a lowered expiry. It exists while `keeper` does."""
         self.shares = shares
         self._context = context
         self._make_keeper = partial(Keeper, context, producing, self._copy_retained)
@@ -73,11 +82,15 @@ class MqttService(Service):
         self._forwarder = forwarder
         self._part = context.supervisor.part("MQTT's topics", drop=lambda: self._on_created(not_the_keeper()))
         self._awaiting_topics: list[Callable[[pb.Error | None], None]] = []
+        """The callbacks that wait for the creation of MQTT's topics. They share one attempt."""
         self._failed: LeaderTerm | None = None
-        """The term whose keeper waits for its restart."""
+        """The leader's term in which a bug has stopped the keeper, until the supervisor restarts it."""
         self._sweep_at = 0.0
+        """When unused queues are next deleted, in seconds of the monotonic clock."""
         self._missed = 0
+        """At most how many messages retention has deleted before this node's subscribers got them."""
         self._missed_at = -inf
+        """When `_missed` last grew, on the same clock."""
         servers = context.relay.servers
         servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read, mqtt_lookup=self._serve_lookup)
         servers.update(mqtt_list_sessions=self._serve_operator, mqtt_end_sessions=self._serve_operator)
@@ -88,8 +101,11 @@ class MqttService(Service):
         context = self._context
         try:
             known = [topic for topic in map(context.catalogue.topic, NEW_CONFIGS) if topic is not None]
+            # A topic that a mirror has copied without its mark is marked again by `_create_topics`.
             usable = [topic for topic in known if not has_lost_its_mark(topic)]
-            for usable_topic in usable:  # first, or a client would take the name that a restore or mirror needs next
+            # Check before creating anything. If one topic is being restored or mirrored, creating the other would take
+            # the name that the restore or mirror needs next.
+            for usable_topic in usable:
                 check(refuse_use(usable_topic))
             if len(usable) < len(NEW_CONFIGS):
                 check(await Callback[pb.Error | None](self._create_topics))
@@ -105,7 +121,7 @@ class MqttService(Service):
         return self.hub
 
     async def current_hub(self) -> Hub:
-        """The hub, once it has all that was stored before this call. Raises Refused."""
+        """Return the hub once it has read all messages that were stored before this call. Raises Refused."""
         try:
             hub = await self.open_hub()
             await hub.reach((await hub.call(mq.Call())).end_offset)
@@ -114,12 +130,15 @@ class MqttService(Service):
         return hub
 
     def _why_closed(self) -> MqttError | None:
+        """Why this node cannot serve MQTT clients now; None if it can."""
         contact = self._context.contact
         if contact.is_cut_off:
             return MqttError(Reason.SERVER_UNAVAILABLE, f"{contact.explain()}: connect to another node")
         return None
 
     def _create_topics(self, done: Callable[[pb.Error | None], None]) -> None:
+        """Create MQTT's missing topics, and restore lost marks. Concurrent callers share one attempt."""
+
         async def create() -> None:
             try:
                 for name in NEW_CONFIGS:
@@ -147,7 +166,10 @@ class MqttService(Service):
             done(error)
 
     async def _copy_retained(self, leader: LeaderTerm, records: list[pb.Record]) -> None:
-        """Other producers may write retained messages before the first client has come. Raises Refused."""
+        """Store retained messages in `mqtt.retained`. Raises Refused.
+
+        It creates that topic if necessary: other protocols may write retained messages before any MQTT client connects.
+        """
         catalogue = self._context.catalogue
         if MQTT_RETAINED not in catalogue.topics:
             await self._context.metadata.current()
@@ -175,6 +197,7 @@ class MqttService(Service):
                     hub.uplink.size_bytes_max = size_limit(current)
 
     def _start_keeper(self) -> None:
+        """Start a keeper if none runs, and this node leads a usable topic `mqtt`."""
         context = self._context
         topic = context.catalogue.topics.get(MQTT_MESSAGES)
         if self.keeper is not None or topic is None or refuse_use(topic):
@@ -182,6 +205,7 @@ class MqttService(Service):
         if (leader := context.leaders.serving.get(topic.partitions[0].group_id)) is None or leader is self._failed:
             return
 
+        # The supervisor calls `drop` after an unexpected exception in the keeper, and `restart` later.
         def drop() -> None:
             if self.keeper is not None and self.keeper.part is part:
                 self._failed = leader
@@ -221,7 +245,11 @@ class MqttService(Service):
                 keeper.part.run(self._context.tasks.spawn, self.shares.delete_unused(keeper))
 
     def _reply(self, session: RelaySession, request_id: int, response: Response) -> None:
-        """A deposed keeper does not know the newest hubs, so it confirms its leadership before it gives one up."""
+        """Answer a node's request.
+
+        Before it tells a hub that it is given up, the keeper confirms that it still leads. A deposed keeper does not
+        know the newest hubs, and would take them for lost.
+        """
 
         def send(is_certain: bool) -> None:
             sent = response if is_certain else failure(not_the_keeper())
@@ -243,6 +271,11 @@ class MqttService(Service):
             keeper.part.run(keeper.serve, request.mqtt_step, reply)
 
     def _serve_read(self, session: RelaySession, request: Request) -> None:
+        """Read from one of MQTT's topics.
+
+        If `read.hub` is set, a hub is following the log. That read waits for new records, but ends early when the
+        keeper has *news* for the hub: it was given up, or must close connections.
+        """
         read = request.mqtt_read
         reply = partial(self._reply, session, request.id)
         keeper = self.keeper if read.hub else None
@@ -278,6 +311,8 @@ class MqttService(Service):
         cancel = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
 
     def _serve_operator(self, session: RelaySession, request: Request) -> None:
+        """List or end sessions for an operator."""
+
         async def answer(keeper: Keeper) -> None:
             try:
                 if request.HasField("mqtt_list_sessions"):
@@ -300,7 +335,7 @@ class MqttService(Service):
         Lookup(self._context, self._indexer, request.mqtt_lookup, answer, UNLIMITED).start()
 
     def findings(self) -> Iterator[pb.Finding]:
-        """MQTT has no way to tell a client about any of these in advance."""
+        """Warnings for the operator about missed messages, nearly full limits and slow subscribers."""
         subject = self._context.node_id
         if self._context.clock.now() < self._missed_at + REPORTED_SECONDS:
             text = f"retention has deleted up to {self._missed} messages before their MQTT subscribers got them"

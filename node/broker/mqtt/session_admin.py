@@ -22,6 +22,7 @@ STEP_KEYS: Final = 16_384
 STEP_EXAMINED: Final = 128
 """How many sessions are examined before yielding to the event loop."""
 FILTERS_LISTED: Final = 100
+"""The most filters that are listed for one session."""
 
 
 class _SessionPage(NamedTuple):
@@ -62,6 +63,7 @@ async def end_sessions(keeper: Keeper, request: ma.EndSessionsRequest) -> ma.End
 
 
 async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, count_max: int) -> _SessionPage:
+    """Up to `count_max` sessions that the selector matches, in order, from those after the key `after`."""
     await keeper.leader.confirmed()
     keys = await _next_keys(keeper, selector, after)
     now_ms = keeper.context.clock.wall_ms()

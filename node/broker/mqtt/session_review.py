@@ -64,6 +64,7 @@ class SessionReview:
         if deleted_ms > session.user_deleted_ms:
             return mq.Ending(key=session.key, user_deleted_ms=deleted_ms)
         limits = self._keeper.expiry_limits
+        # The keeper applies a session's own expiry elsewhere. Only one that the settings have shortened counts here.
         if limits.seconds_for(session) < session.expiry_seconds and limits.has_expired(session, now_ms):
             return mq.Ending(key=session.key, left_ms=session.left_ms)
         return None

@@ -60,6 +60,7 @@ class SharedSubscriber:
         self.subscription = subscription
         self.queue_name = queue_name(subscription.name, subscription.since)
         self._window = window
+        """The numbered deliveries that this member has not acknowledged yet, and the limit on how many."""
         self._clock = clock
         self._batch_end = 0
         """While a member may be acknowledging a batch: the number of that batch's last delivery. Otherwise 0."""
@@ -93,11 +94,12 @@ class SharedSubscriber:
         window = self._window
         now = self._clock.now()
         is_full = len(window.unsettled) >= window.size
+        # A full window whose oldest delivery has waited long: the member may be starting to acknowledge a batch.
         if is_full and now >= next(iter(window.unsettled.values())).since + BATCH_WAIT_SECONDS:
             self._batch_end = window.taken
             self._batch_until = now + BATCH_ACK_SECONDS
         window.settle(number, pb.Settlement.ACK)
-        if self._batch_end and next(iter(window.unsettled), inf) > self._batch_end:
+        if self._batch_end and next(iter(window.unsettled), inf) > self._batch_end:  # the whole batch is acknowledged
             self._batch_end = 0
             if now <= self._batch_until:
                 window.size *= BATCH_GROWTH
@@ -170,6 +172,7 @@ class SharedSubscriptions:
 
         self._creating.setdefault(name, []).append(done)
         if len(self._creating[name]) == 1:
+            # This tag makes the queue take only the records whose key matches the subscription's topic filter.
             tag = KEY_TAG + (shared_filter(subscription.name) or b"").decode()
             policy = pb.QueuePolicy(tags=[tag], follows_retention=True, dead_letters="", max_attempts=0)
             request = pb.CreateQueueRequest(

@@ -1,5 +1,7 @@
-"""What one client is owed, in order. While it keeps up, the hub offers it messages. A client that returns or is slow
-reads on from the log by itself, so it holds up nobody and takes little memory.
+"""Queues the messages that one connected MQTT client is *owed*: those that still have to be sent to it, in order.
+
+The *hub* is the node's shared reader of the log. While a client keeps up, the hub offers it each matching message. A
+client that returns or is slow is *behind*: it reads the log by itself, so it holds up nobody and takes little memory.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ STEP_NODES: Final = 512
 class Subscriber:
     """The messages that wait for one connected client: those of the log, and retained ones.
 
-    A *walk* goes through the retained messages that match one new subscription.
+    A *walk* goes through the retained messages that match one new subscription. It waits until the log has been sent up
+    to its offset `since`. A delivery of a retained message has the offset NOT_IN_LOG.
 
     Invariants, until it is closed (the simulator checks them):
 
@@ -89,7 +92,11 @@ class Subscriber:
         hub.lag.readers[self] = hub.context.clock.now()
 
     def resume(self, stored: mq.Session, progress: mq.Progress, matched: int, resumed_at: int) -> None:
-        """Begin with a session's backlog and walks. Messages with QoS 0 from before `resumed_at` are not owed."""
+        """Continue a stored session: its undelivered messages (its backlog), and its unfinished walks.
+
+        The backlog is complete below the offset `matched`. `resumed_at` is where the log ended when the client
+        returned; messages with QoS 0 from before that are not owed.
+        """
         self._backlog = SessionBacklog.of(stored)
         self._behind = stored.cursor
         self._matched = matched
@@ -133,6 +140,7 @@ class Subscriber:
     def offer(self, message: MqttMessage, subscription: Filter) -> None:
         """Take a message from the hub, once for each filter that matches."""
         if self._behind is None:
+            # Even a full queue takes a further match of the message that it has just queued.
             if self.owed_bytes < OWED_BYTES_MAX or self._last_of(message) is not None:
                 self._owe(message, subscription)
             else:
@@ -151,6 +159,7 @@ class Subscriber:
         qos = min(message.qos, options & QOS)
         retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
         ids = (subscription.subscription_id,) if subscription.subscription_id else ()
+        # A message from before the client's return is skipped if it has QoS 0, or was acknowledged earlier.
         is_old = message.offset < self._resumed_at
         if (last := self._last_of(message)) is not None:
             last.qos = max(qos, last.qos)
@@ -174,6 +183,7 @@ class Subscriber:
     def shed(self) -> None:
         """Free the messages that wait. They are read from the log again when the client is ready."""
         if self.owed_bytes and (offset := self.next_offset) < self._hub.position:
+            # Keep what precedes the first message of the log. Walks after it must wait for the log to be read again.
             kept = list(takewhile(lambda one: isinstance(one, Walk) or one.offset == NOT_IN_LOG, self._owed))
             postponed = [one for one in islice(self._owed, len(kept), None) if isinstance(one, Walk)]
             self._later.extendleft(reversed(postponed))
@@ -203,6 +213,7 @@ class Subscriber:
             self._mark(walk, delivery.message.topic)
 
     def _mark(self, walk: Walk, topic: bytes) -> None:
+        """Note the last topic that a walk has sent; empty once it has ended. Only a stored walk has a number."""
         if walk.subscription.walk:
             self.walk_mark = WalkMark(walk.subscription.walk, topic)
 
@@ -222,7 +233,7 @@ class Subscriber:
                 return None
             if visited >= STEP_NODES:
                 break
-        else:
+        else:  # the walk has ended
             self._owed.popleft()
             self.walks -= 1
             self._mark(walk, b"")
@@ -232,6 +243,7 @@ class Subscriber:
         return None
 
     def _begin(self, walk: Walk) -> Iterator[Kept | None]:
+        """The retained messages that a walk must look at. A stored walk needs them sorted, so that it can resume."""
         retained = self._hub.retained
         if walk.resend is not None:
             kept = retained.get(walk.resend.topic)
@@ -241,13 +253,16 @@ class Subscriber:
         return retained.matching(walk.subscription.name)
 
     def _is_owed_by(self, walk: Walk, message: MqttMessage, now_ms: int) -> bool:
-        # No backlog has a message with QoS 0 that replaced the retained one while the client was away.
+        """Whether the walk must send this retained message."""
+        # From `walk.since` on, the client gets messages from the log instead. The exception is one with QoS 0 that was
+        # published while the client was away: the log's copy is skipped, so the walk must send it.
         was_missed = walk.is_resumed and not message.qos and message.offset < self._resumed_at
         if message.offset >= walk.since and not was_missed:
             return False
         return not (message.has_expired(now_ms) or self._is_own(message, walk.subscription.options))
 
     def _owe_retained(self, walk: Walk, message: MqttMessage) -> MqttDelivery:
+        """Queue a retained message in front of its walk, with what the session must store to resend it."""
         subscription_id = walk.subscription.subscription_id
         qos = min(message.qos, walk.subscription.options & QOS)
         delivery = MqttDelivery(message, NOT_IN_LOG, qos, True, (subscription_id,) if subscription_id else ())
@@ -309,6 +324,7 @@ class Subscriber:
     async def _load(self, offset: int) -> None:
         """Read the batch at `offset`. If retention has removed it, skip ahead and count the missed messages."""
         run = self._listed_run(offset)
+        # Do not read ahead if only a few messages are here, and the client's next ones are far away.
         alone = run is not None and len(run) <= STEP_RECORDS and self._next_from(run.stop) > run.stop + STEP_RECORDS
         try:
             batch = await self._hub.cache.load(offset, alone=alone)

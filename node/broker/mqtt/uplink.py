@@ -41,9 +41,9 @@ class HubWrite:
     record: pb.Record
     size_bytes: int
     packet_id: int
-    """0 unless the session must store it, for QoS 2."""
+    """The packet id of a message with QoS 2, if the session must store it to recognize a resend; otherwise 0."""
     checksum: int
-    """Of a message with QoS 2; otherwise 0."""
+    """For QoS 2: the checksum of topic and payload, which tells a resend from a reused packet id. Otherwise 0."""
     done: Callable[[HubWrite, MqttError | None], None]
     refusal: MqttError | None = None
     """Set this to withdraw the write; `done` then gets this error. It has no effect once the write is sent."""
@@ -56,7 +56,7 @@ class Answer(NamedTuple):
     end_offset: int = 0
     """Where the log ended after the call's step."""
     matched: int = 0
-    """The backlog in `session` is complete below this offset."""
+    """Below this offset, `session` says where in the log all its undelivered messages are."""
     copied: int = 0
     """The retained messages below this offset are in `mqtt.retained`."""
     session: mq.Session | None = None
@@ -84,7 +84,7 @@ def given_up() -> MqttError:
 
 
 class Uplink:
-    """One hub's queue of writes and calls.
+    """The queue of writes and calls of one hub (a node's side of MQTT).
 
     If the keeper cannot be reached, or has given the hub up, it calls `fail`. The hub must then `close` it.
     """
@@ -203,6 +203,8 @@ class Uplink:
     def _finish(self, step: mq.Step, response: mq.StepResponse) -> None:
         """Give each write and call of an answered step its result."""
         result = response.result
+        # `refused` has the positions of the writes whose connection no longer owns its session. `refusal` is an error
+        # for all the other writes, such as a full disk.
         refused = set(response.result.refused)
         refusal = None
         if result.HasField("refusal"):
