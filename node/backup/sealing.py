@@ -32,6 +32,7 @@ def being_replaced(name: str) -> pb.Error:
 def refuse_seal(topic: Topic, replica: Replica, request: SealLog) -> pb.Error | None:
     """Return the reason why the leader cannot seal its log, or None. Uncommitted records count as records."""
     assert replica.partition is not None
+    # Only a topic that is marked as MQTT's own can be replaced, and not while a restore or a mirror is filling it.
     if not is_marked(topic) or topic.restoring or topic.mirrored:
         return make_error(pb.INVALID_REQUEST, f"a restore cannot replace topic {topic.name!r}", hint="delete it first")
     if len(replica.partition.timers.table):

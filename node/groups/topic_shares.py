@@ -2,9 +2,10 @@
 
 Each topic is split evenly, and as few partitions as possible change their owner. Each member gets a topic's *base*: its
 partition count divided by the number of members, rounded down. The only choice is who gets the remaining partitions,
-the *extras*: at most one of each topic per member, and about equally many in total. An extra saves a move if its member
-had more than the base of that topic before. This is a minimum-cost flow, solved by successive shortest paths (Ahuja,
-Magnanti, Orlin, "Network Flows", chapter 9).
+the *extras*: at most one of each topic per member, and about equally many in total. A topic's *keepers* are the
+members that had more than its base before. Giving an extra to a keeper saves a move, as it keeps one more partition.
+
+This is a minimum-cost flow, solved by successive shortest paths (Ahuja, Magnanti, Orlin, "Network Flows", chapter 9).
 """
 
 from __future__ import annotations
@@ -129,9 +130,12 @@ class _Extras:
         """
         costs = self._costs(givers)
         least = min(costs[taker] for taker in takers)
+        # Paths may end only at the takers that are cheapest to reach.
         ends = {taker for taker in takers if costs[taker] == least}
+        # Each vertex has one iterator for the whole search, so that no step is taken from it twice.
         untried = {vertex: self._steps(vertex) for vertex in costs}
         for giver in givers:
+            # A giver with a negative cost is skipped: a path from another giver through it is cheaper.
             path = [giver] if costs[giver] == 0 else []
             while path and ends and len(self.links[giver]) > target:
                 vertex = path[-1]
@@ -141,6 +145,7 @@ class _Extras:
                         ends.remove(vertex)
                     path = [giver]
                     continue
+                # Extend the path by a step that lies on a cheapest path. If there is none, go back one vertex.
                 cheapest = (one for one, cost in untried[vertex] if costs.get(one) == costs[vertex] + cost)
                 following = self._end_after(vertex, ends, least - costs[vertex])
                 if following is None:
@@ -153,7 +158,10 @@ class _Extras:
                     path.append(following)
 
     def _end_after(self, vertex: int, ends: set[int], cost: int) -> int | None:
-        """Return one of `ends` that is one step of this cost away. Trying those first keeps the paths short."""
+        """Return a member of `ends` that one step of this `cost` reaches from `vertex`, or None.
+
+        Trying such a step first keeps the paths short.
+        """
         if vertex in self._members:
             return None
         keepers = self._keepers[vertex]
@@ -161,6 +169,7 @@ class _Extras:
 
     def _is_step_possible(self, vertex: int, following: int) -> bool:
         """Whether a step is still possible after the paths that were flipped since it was listed."""
+        # A member can give up only an extra that it has, and a topic can go only to a member without its extra.
         return (following in self.links[vertex]) == (vertex in self._members)
 
     def _flip(self, path: list[int]) -> None:

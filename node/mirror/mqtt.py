@@ -1,4 +1,8 @@
-"""Lets MQTT resume on a standby cluster whose mirrored topics were promoted, from the mirror's last report."""
+"""Lets MQTT resume on a standby cluster whose mirrored topics were promoted, from the mirror's last report.
+
+A *mirror* copies topics from a source cluster to the standby, and reports how far it has come. *Promoting* a topic ends
+the copying. MQTT stores all messages in the topic `mqtt`, and copies the retained ones from there to `mqtt.retained`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,8 @@ def has_lost_its_mark(topic: Topic) -> bool:
 def retained_offset(catalogue: CatalogueState, messages: Topic) -> int:
     """The offset in a promoted `mqtt` below which all retained messages are in `mqtt.retained`; 0 if that is unknown.
 
-    `messages` is the topic `mqtt`. client/mirror/mqtt.py explains the checkpoint.
+    `messages` is the topic `mqtt`. The checkpoint is that offset as it was on the source cluster. It holds here only if
+    the mirror has copied both topics far enough.
     """
     retained = catalogue.topic(MQTT_RETAINED)
     if messages.mirror is None or retained is None or retained.mirror is None:

@@ -1,7 +1,8 @@
 """Paces the storage's garbage collection, so that it frees space as fast as the disk allows without delaying writes.
 
-The collection copies live data out of old files, in *steps*. After a paced step it rests, for a time that follows from
-its share. The share is adapted once in each *window* of time, by how long the syncs of writes took.
+The collection copies live data out of old files, in *steps*. A step is *paced* if the storage asks for a rest after it.
+The rest is so long that copying takes only a certain fraction of the time, its *share*. The share is adapted once in
+each *window* of time, by how long the syncs of writes took.
 """
 
 from __future__ import annotations

@@ -23,7 +23,10 @@ class Rights(NamedTuple):
     denied: tuple[bytes, ...] = ()
 
     def allow(self, name: bytes) -> bool:
-        """Whether a client may use this topic or filter. An allowed filter may still match some denied topics."""
+        """Whether a client may use this topic or filter.
+
+        A filter passes even if some of the topics that it matches are denied; `allow_whole` rules that out.
+        """
         return self is ALL or (_any_covers(self.allowed, name) and not _any_covers(self.denied, name))
 
     def allow_whole(self, name: bytes) -> bool:
@@ -58,6 +61,7 @@ def mqtt_acls(policy: Policy, principal: str, operation: str, client_id: str = "
 
 
 def _is_level(value: str) -> bool:
+    """Whether the value can stand in a filter as exactly one level, with no special meaning."""
     return value not in ("", WILDCARD) and not value.startswith("$") and not set(value) & set("/+#")
 
 

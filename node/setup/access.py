@@ -37,7 +37,7 @@ class AdminAccess:
         self._plan = plan
         self._runner = asyncio.Runner()
         self.uses_first_password = plan.passwords and not plan.cluster_id
-        """Whether to log in with `Folder.first_password`, because the user `admin` may not exist yet."""
+        """Whether to log in with the temporary password that nodes accept until the user `admin` exists."""
         self.bootstrap: list[str] = []
         """The addresses that `call` connects to. `examine` sets them to the members that have answered."""
 
@@ -79,7 +79,7 @@ class AdminAccess:
                 raise SetupFailed(
                     f"the cluster refuses the administrator: {error.message}; {self._login_fix}"
                 ) from error
-            self.uses_first_password = False
+            self.uses_first_password = False  # `admin` may exist by now, so try its real password
             return self.examine(addresses)
         members = {address: answer for address, answer in found.answers.items() if answer.cluster_id}
         expected = self._plan.cluster_id
@@ -120,8 +120,9 @@ class AdminAccess:
             say(note, error=note.startswith("warning"))
         for host in (*corrections.dropped, *corrections.misnumbered):
             self._folder.bundle(host).unlink(missing_ok=True)
-        # A folder that has the password may come from an interrupted `finish`, which has yet to turn permissions on.
-        # `finish` skips that step once `cluster_id` is set, so set it here only in other folders.
+        # Once the plan has a `cluster_id`, `setup finish` no longer creates the administrator or turns permissions on.
+        # If the folder has the administrator's password, an interrupted `finish` may still have those steps to do, and
+        # will set the id itself. Without the password, the folder is being rebuilt for a cluster that is set up.
         if not self._folder.password.exists():
             self._plan.cluster_id = cluster.cluster_id
         return corrections

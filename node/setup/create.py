@@ -1,7 +1,8 @@
 """`quorumlog setup create`: updates the plan (plan.py) from the running cluster and the arguments, and writes bundles.
 
-A bundle is the installer for one host (bundles.py). Without arguments that change anything, the run is a *renewal*: it
-only issues new certificates.
+The *plan* lists the cluster's hosts and nodes, and a *bundle* is the installer for one host (bundles.py). Both are kept
+in a folder on the operator's machine, with the cluster's CA (its *authority*). Without arguments that change anything,
+the run is a *renewal*: it only issues new certificates.
 """
 
 from __future__ import annotations
@@ -90,7 +91,8 @@ class _Creation:
         new_software = _gather_software(options.sources or [_installed_from()]) if needing_software else {}
 
         authority = self._open_authority()
-        # Hosts refuse a lower number. The time keeps it rising in a rebuilt folder, and + 1 if the clock was set back.
+        # A host refuses a bundle with a lower number than its last one. Using the time keeps the number rising even if
+        # the folder was lost and rebuilt. The + 1 keeps it rising if the clock was set back.
         plan.bundle_number = max(plan.bundle_number + 1, int(self._now.timestamp() * 1000))
         folder.save(plan)
         folder.create_passwords(plan)
@@ -144,9 +146,10 @@ class _Creation:
         return authority
 
     def _consult_cluster(self) -> list[Host]:
-        """Correct the plan if the cluster answers. Returns the hosts that this has dropped."""
+        """Correct the plan if the cluster answers. Returns the hosts that were dropped, as they have no node left."""
         plan = self._plan
         self._open_authority()
+        # Also ask the first node of each host in the arguments: a plan that is being rebuilt has no addresses.
         named = [host.slot_address("client", 0) for host in self._options.hosts]
         with closing(AdminAccess(self._folder, plan)) as access:
             try:
@@ -205,7 +208,8 @@ class _Creation:
     def _needs_software(self, host: Host) -> bool:
         """Whether a host's bundle gets newly built software.
 
-        A member's usually does not: it has a release already, and a build needs a package index.
+        It does if --from was given, if the arguments name the host (except to rebuild the plan), or if none of its
+        nodes has joined yet. Other hosts have a release already, and a build would need a package index.
         """
         is_named = not self._is_rebuild and any(given.name in host.names for given in self._options.hosts)
         return bool(self._options.sources) or is_named or set(host.node_ids).isdisjoint(self._plan.joined)
@@ -235,6 +239,7 @@ class _Creation:
                 error=True,
             )
         say("\nNext, copy each bundle to its host, and run it there. It holds that host's keys.")
+        # As the example, prefer a host whose last node has yet to join.
         first = next((host for host in plan.staying if host.node_ids[-1] not in plan.joined), plan.staying[0])
         say(f"  sudo python3 {shlex.quote(folder.bundle(first).name)}\nThen, here:\n  {folder.command('finish')}")
 

@@ -1,5 +1,6 @@
 """`quorumlog setup finish`: once the hosts have run their bundles, forms the cluster that the plan (plan.py) describes.
 
+The *plan* lists the cluster's hosts and nodes; a *bundle* is the installer that `setup create` has written for a host.
 Each step can be repeated, so an interrupted run is simply started again.
 """
 
@@ -100,7 +101,8 @@ class _Finishing:
             failure = found.failures.get(address)
             if answer is not None and answer.node_id != node_id:
                 return f"node {node_id} at {address}: node {answer.node_id} answers there"
-            # NOT_FOUNDED is normal for a node that has yet to join: it can check no password. `_add` checks its id.
+            # A node that has yet to join knows no users, so it refuses a password with NOT_FOUNDED. That is normal if
+            # members have answered (`bootstrap` lists them). `_add` checks that node's id later.
             if failure is not None and not (failure.code == "NOT_FOUNDED" and self._access.bootstrap):
                 return f"node {node_id} at {address}: {failure.message}"
             if failure is None and all(one.node_id != node_id for one in found.answers.values()):
@@ -111,6 +113,7 @@ class _Finishing:
         """Bootstrap the cluster, create its administrator and turn permissions on, unless all that is done."""
         plan = self._plan
         access = self._access
+        # `access.bootstrap` lists the members that have answered. It is empty if no node belongs to a cluster.
         if not access.bootstrap and (plan.cluster_id or plan.joined):
             raise SetupFailed(
                 "the nodes do not have the data of the cluster that they had joined: mount their "
@@ -122,9 +125,9 @@ class _Finishing:
         if not access.bootstrap:
             access.bootstrap = list(plan.addresses("client").values())
             self._call(lambda client: client.cluster.init(plan.addresses("peer")))
-        self._call(lambda client: client.cluster.moving())  # only a leader answers
+        self._call(lambda client: client.cluster.moving())  # waits for a leader, as only a leader answers this
         self._call(lambda client: client.users.create(ADMIN, password, if_not_exists=True))
-        access.uses_first_password = False
+        access.uses_first_password = False  # nodes accept that temporary password only until `admin` exists
         if not self._call(lambda client: client.acls.enabled()):
             self._call(lambda client: client.acls.enable(ADMIN))
         plan.cluster_id = self._status().cluster_id.hex()
@@ -148,7 +151,8 @@ class _Finishing:
         password = read_password(self._folder.backup_password)
         if self._call(lambda client: client.users.create(BACKUP_USER, password, if_not_exists=True)):
             return
-        try:  # setting the same password again would end a running backup
+        # The user exists. Set its password only if a login fails: setting the same one would end a running backup.
+        try:
             self._call(lambda client: client.acls.whoami(), Credentials(BACKUP_USER, password))
         except AuthenticationFailed:
             self._call(lambda client: client.users.set_password(BACKUP_USER, password))

@@ -1,6 +1,7 @@
 """The folder in which `quorumlog setup` keeps a cluster's plan, certificates, passwords and bundles.
 
-It is on the operator's machine. plan.py explains the plan, and bundles.py the bundles.
+It is on the operator's machine. The *plan* (plan.py) lists the cluster's hosts and nodes. A *bundle* (bundles.py) is
+the installer for one host.
 """
 
 from __future__ import annotations

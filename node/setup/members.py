@@ -1,7 +1,8 @@
 """Corrects a set-up folder's plan (plan.py) to match the members of the running cluster.
 
-The operator may work from an old copy of the folder, or rebuild a lost one. Bundles from such a plan could reuse a
-node id, or leave a host out.
+The *plan* lists the cluster's hosts and their node ids; `plan.joined` has the ids that are known to have been members.
+The operator may work from an old copy of the folder, or rebuild a lost one. The hosts' installers (*bundles*) from such
+a plan could reuse a node id, or leave a host out.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Membership:
     answering_at: dict[int, str]
     """The address at which each member has answered, by node id."""
     certified_names: dict[int, list[str]] = field(default_factory=dict)
-    """The host names and addresses in the certificate of each member that has shown it."""
+    """The host names and addresses in each member's certificate, by node id, if that could be read."""
 
 
 def membership_in(answers: Mapping[str, pb.StatusResponse]) -> Membership | None:
@@ -82,6 +83,8 @@ def correct(plan: Plan, cluster: Membership) -> Corrections:
             to_renumber.append(host)
     for member in cluster.members.values():
         is_planned = any(member.node_id in host.node_ids for host in plan.hosts)
+        # A node that has joined but is no longer in the plan was probably removed, and a follower may not know that
+        # yet. So only the leader's answer brings it back.
         if not is_planned and (cluster.is_current or member.node_id not in plan.joined):
             _add_missing_member(plan, member, cluster, corrections)
     for host in to_renumber:
@@ -100,7 +103,10 @@ def correct(plan: Plan, cluster: Membership) -> Corrections:
 
 
 def _remove_wrong_ids(plan: Plan, host: Host, cluster: Membership, corrections: Corrections) -> bool:
-    """Take the ids from a host that the cluster has removed or has elsewhere. Returns whether it needs new ones."""
+    """Remove from `host` each node that the cluster has removed, or that really runs on another host.
+
+    Returns whether the host needs new node ids: one of its nodes has yet to join, and a member elsewhere has its id.
+    """
     needs_ids = False
     for node_id in host.node_ids:
         member = cluster.members.get(node_id)
@@ -126,7 +132,7 @@ def _runs_on(host: Host, member: pb.NodeInfo, cluster: Membership) -> bool:
 
 
 def _add_missing_member(plan: Plan, member: pb.NodeInfo, cluster: Membership, corrections: Corrections) -> None:
-    """Add a member that the plan lacks. Its slot on its host follows from its client port."""
+    """Add a member that the plan lacks. Its slot (its position on its host) follows from its client port."""
     name = _host_of(member.address)
     _, port = split_address(member.address, "client_advertised")
     slot = port - PORTS["client"]

@@ -1,6 +1,7 @@
 """The *plan* of `quorumlog setup`: which hosts and nodes a cluster has, and the settings that follow from that.
 
 It is stored as cluster.json in the set-up folder. A host can run several nodes, each in a *slot*, numbered from 0.
+From the plan, `setup create` writes a *bundle* for each host: an installer with its nodes' settings and keys.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Host:
     aliases: list[str] = field(default_factory=list)
     rack: str = ""
     nodes: list[int] = field(default_factory=list)
-    """The node id in each slot, or VACANT. A node's slot is added to each port, and decides the names of its files."""
+    """The node id in each slot, or VACANT. The node in slot N listens on each port of PORTS plus N."""
     leaving: bool = False
     """Whether `setup finish` is to drain and remove it."""
 
@@ -148,7 +149,8 @@ class Plan:
 
     def settings(self, host: Host, node_id: int) -> dict[str, object]:
         """A node's settings, except the paths, which the installer adds on the host."""
-        # Debian resolves a machine's own name to loopback, where nobody else could reach a listener.
+        # A host with a DNS name listens on all interfaces: Debian resolves a machine's own name to loopback, where
+        # nobody else could reach a listener.
         listen_host = host.name if _is_address(host.name) else "0.0.0.0"
         result: dict[str, object] = {"node_id": node_id, "host": host.name}
         if host.rack:

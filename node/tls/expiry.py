@@ -1,7 +1,8 @@
 """Reports which certificates of clients and CAs expire soon, as findings and as the values of gauges.
 
 in_use.py records the clients' certificates, in *pools*: one for each protocol and issuer. A certificate *ends* when it
-expires.
+expires. In each pool, only the clients whose certificates end first are reported by name; the *unnamed* rest share one
+entry. A *finding* is a warning or problem that `quorumlog doctor` shows.
 """
 
 from __future__ import annotations

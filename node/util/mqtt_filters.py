@@ -60,7 +60,8 @@ def covers(wide: bytes, narrow: bytes) -> bool:
     if narrow.startswith(b"$") and wide.startswith((b"+", b"#")):
         return False
     outer = wide.split(b"/")
-    inner = (b"+/#" if narrow == b"#" else narrow).split(b"/")  # the same topics, as each has at least one level
+    # `#` matches the same topics as `+/#`, since every topic has a first level. So `+/#` must cover `#`.
+    inner = (b"+/#" if narrow == b"#" else narrow).split(b"/")
     for depth, level in enumerate(outer):
         if level == b"#":
             return True
@@ -79,6 +80,7 @@ def overlap(one: bytes, other: bytes) -> bool:
             return True
         if pair[0] != pair[1] and b"+" not in pair:
             return False
+    # The longer filter may have only a `#` left, which also matches no level at all.
     return long[len(short) :] in ([], [b"#"])
 
 
@@ -162,10 +164,10 @@ class Trie(Generic[V]):
     def _walk_in_order(
         self, node: dict[bytes | None, Any], levels: list[bytes], after: list[bytes] | None
     ) -> Iterator[V | None]:
-        """`levels` is what remains of the filter.
+        """Visit `node` and those below it that match `levels`, the rest of the filter, in sorted order.
 
-        While `node` is on the path to the topic to resume after, `after` has that topic's remaining levels. Past that
-        topic it is None.
+        The walk resumes after a given topic. While it descends toward that topic, `after` has the topic's levels below
+        `node`, and no value is yielded. In the branches that sort after that topic, `after` is None.
         """
         is_match = after is None and levels in ([], [b"#"])
         yield node.get(None) if is_match else None
@@ -210,7 +212,7 @@ class Owners(dict[K, V]):
 
 
 class FilterIndex(Trie[Owners[K, V]]):
-    """A trie of filters that keeps several owners, such as subscribers, for each. A filter goes with its last owner."""
+    """A trie of filters, each with its owners, such as subscribers. A filter is deleted when it has no owner left."""
 
     __slots__ = ()
 

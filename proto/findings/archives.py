@@ -1,7 +1,8 @@
 """How an archiver tells the cluster whether it works: through the commits of its consumer group.
 
-It writes a file only now and then, so its lag says little. Instead, it commits the end of each partition's files
-again every `REPORT_SECONDS`, with a `Report` as the metadata. Nodes warn of a failure, and when the commits stop.
+It writes a file only now and then, so its lag says little. Instead, every `REPORT_SECONDS` it commits the offset at
+which each partition's archived files end, even if that is unchanged, with a `Report` as the metadata. Nodes warn of a
+reported failure, and when the commits stop.
 """
 
 from typing import Final, NamedTuple, Self
@@ -42,7 +43,7 @@ class Report(NamedTuple):
         return f"{self.state} {self.path}"
 
     def is_stalled(self, age_seconds: float) -> bool:
-        """Whether the partition needs attention, if this is its latest report, and that old."""
+        """Whether the partition needs attention, given that this is its latest report and is `age_seconds` old."""
         if self.state == FINISHED:
             return age_seconds > _FINISHED_SILENCE_SECONDS_MAX
         return self.state == FAILING or age_seconds > _RUNNING_SILENCE_SECONDS_MAX

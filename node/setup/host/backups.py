@@ -1,4 +1,8 @@
-"""Installs the systemd timer for nightly backups on the host whose bundle has it, and turns it off on the others."""
+"""Installs the systemd timer for nightly backups on the host whose bundle has it, and turns it off on the others.
+
+A *bundle* is the installer for one host, and its *manifest* says what to set up. There, "backup_host" names the host
+that is to have the timer, and "backup" has the timer's settings, or None in the bundles of other hosts.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +30,8 @@ def provide_timer(
 ) -> dict[str, str] | None:
     """Install, update or turn off the timer, as the bundle's manifest says.
 
-    Returns the timer's environment variables as bundles have set them, or None if no bundle's timer is here. The caller
-    stores that, and passes it as `recorded` with the next bundle.
+    Returns the environment variables that the latest bundle with a timer has given it, or None if this host has no
+    timer from a bundle. The caller stores that result, and passes it as `recorded` when the next bundle runs.
     """
     if manifest["backup"] is not None:
         return _install(machine, release, manifest, recorded)

@@ -1,7 +1,10 @@
 """Installs a bundle on its host: the software if there is none, and each node's certificate and settings.
 
-A bundle is the file that `quorumlog setup create` writes for one host; ../bundles.py builds its manifest. Installing
-one deletes no data, and can be repeated.
+A *bundle* is the file that `quorumlog setup create` writes for one host. Its *manifest* (built in ../bundles.py) has
+the settings and keys of the host's nodes. Installing a bundle deletes no data, and can be repeated.
+
+The host keeps a *record* of what the last bundle has installed, to tell the operator's own changes from it. A *release*
+is a virtual environment with quorumlog. `Patience` holds the options --timeout and --force.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class _Wanted:
 
     @property
     def tls_folder(self) -> Path:
-        """The folder that the node uses now, which the operator may have moved; otherwise the bundle's."""
+        """The TLS folder that the node uses now, which the operator may have moved; otherwise the bundle's."""
         in_use = None if self.before is None else self.node.path("tls")
         return in_use or Path(self.settings["tls"])
 
@@ -67,7 +70,7 @@ class _Wanted:
     def needs_restart(self) -> bool:
         if self.before is None:
             return False
-        ignored = {"peers": None}  # a node does not use it once the cluster exists
+        ignored = {"peers": None}  # a node does not use `peers` once the cluster exists
         return (tomllib.loads(self.before) | ignored) != (tomllib.loads(self.after) | ignored)
 
 
@@ -90,10 +93,11 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
             f"{path} is older than the bundle that is installed here: copy the latest one. If one of them was written "
             "with a wrong clock, pass --force"
         )
+    # Former nodes are set up on this host, but are not in the bundle. With --rejoin, their files are moved aside.
     former = former_nodes(machine, {one.node.file: one.settings["node_id"] for one in describe()})
     if former:
         check_may_set_aside(former, manifest["members"], path, asked=rejoin, force=patience.force)
-    # A host returns if it was removed from the cluster, and so all the nodes that it has are former ones.
+    # If it has only former nodes, the whole host was removed from the cluster, and is now joining it again.
     is_returning = bool(former) and all(node in former for node in nodes_of(machine))
     is_new_host = is_returning or Releases(machine).current is None
     release = _install_software(machine, path, manifest, choice) if is_new_host else None
@@ -133,7 +137,11 @@ def _drop_unknown_settings(manifest: dict[str, Any], release: Path) -> None:
 
 
 def _wanted(machine: Machine, manifest: dict[str, Any], described: dict[str, Any], recorded: dict[str, Any]) -> _Wanted:
-    """`described` is the node's entry in the manifest. `recorded` has the previous bundle's settings, by file name."""
+    """Work out a node's paths and its new settings file, without writing anything.
+
+    `described` is the node's entry in the manifest. `recorded` has the previous bundle's settings, by file name.
+    A node's *slot* is its position on the host, from 0. The paths of all slots but the first contain the node id.
+    """
     count = manifest["slots"]
     suffix = f"-{described['settings']['node_id']}" if described["slot"] else ""
     file = machine.settings / f"node{suffix}.toml"
@@ -208,7 +216,7 @@ def _use_software(machine: Machine, installed: Path | None, choice: SoftwareChoi
     """
     releases = Releases(machine)
     if installed is not None:
-        releases.adopt()
+        releases.adopt()  # an installation by hand may occupy the place of the link to the current release
     elif releases.current is not None and not works(releases.current):
         repair(machine, choice, patience)
     elif choice.sources or choice.requirements or choice.newest:
@@ -217,6 +225,7 @@ def _use_software(machine: Machine, installed: Path | None, choice: SoftwareChoi
     assert release is not None
     if release != machine.current:
         releases.use(release)
+    # The program is the command `quorumlog-host`, for later upgrades.
     if installed is not None or not releases.has_program:
         releases.install_program(release)
     if installed is not None:

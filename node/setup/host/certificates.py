@@ -1,4 +1,7 @@
-"""Writes the TLS files from a bundle into a host's TLS folder, and keeps the CAs that the operator has added there."""
+"""Writes the TLS files from a bundle into a host's TLS folder, and keeps the CAs that the operator has added there.
+
+A *bundle* is the installer that `quorumlog setup create` writes for a host. An *authority* is a CA.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,8 @@ A package's version is the first of these that exists:
 3. the installed version, unless quorumlog itself is being replaced;
 4. the version with which that quorumlog was tested.
 
-A release (releases.py) keeps the wheels of 1 and 2, so that the operator need not name them again for a later change.
+A *release* (releases.py) is a virtual environment with quorumlog. It keeps the wheels of 1 and 2, so that the operator
+need not name them again for a later change.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class SoftwareChoice:
     requirements: Sequence[str] = ()
     """Patches from the index, such as `cryptography==51.0.2`."""
     newest: bool = False
-    """Whether pip may choose each version that is not named now."""
+    """Whether pip chooses the newest version of each package that `sources` and `requirements` do not name."""
 
 
 class Dependencies:
@@ -75,17 +76,21 @@ class Dependencies:
         for requirement in choice.requirements:
             self._fetch(requirement)
         self._new_patches = wheels_in(self._patches)
+        # What is left in the folder is either a full set of dependencies, or nothing.
         given = _highest_versions(self._other_wheels())
         if not choice.newest:
+            # Pin the installed or tested versions, except for the packages whose wheels were given.
             preferred = (tested | installed) if keeps_quorumlog else tested
             self._versions = {name: preferred[name] for name in preferred if name not in (*given, "quorumlog")}
         if base is not None and not choice.newest:
             self._keep_patches(base, given if keeps_quorumlog else tested | given)
+            # Reuse the full set of wheels that the old release has kept, if they fit this version of Python.
             if keeps_quorumlog and not given and python_series(base) == python_series(self._tools):
                 _copy(wheels_in(base / _KEPT_WHEELS), self._wheels)
         self._versions |= _highest_versions(wheels_in(self._patches))
 
     def _other_wheels(self) -> list[Path]:
+        """The wheels in the scratch folder, except quorumlog's own."""
         return [wheel for wheel in wheels_in(self._wheels) if not wheel.match(software.OWN_WHEELS)]
 
     def _fetch(self, requirement: str) -> None:
@@ -101,7 +106,10 @@ class Dependencies:
         run(failure, python_of(self._tools), "-I", "-m", "pip", "wheel", *options, requirement)
 
     def _keep_patches(self, base: Path, offered: Mapping[str, str]) -> None:
-        """Keep each earlier patch, unless it is patched again, or a later version is offered anyway."""
+        """Carry over the patches of the release `base`, except those that a new patch or a later version replaces.
+
+        `offered` has the versions that the new release would get without patches, by package.
+        """
         patched_again = set(map(package_of, self._new_patches))
         for wheel in wheels_in(base / _KEPT_PATCHES):
             package = package_of(wheel)

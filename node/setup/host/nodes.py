@@ -43,8 +43,9 @@ def read_settings(path: Path) -> str:
 
 
 def read_record(machine: Machine) -> Any:
-    """Return what the last bundle has installed: its "number", and under "nodes" its settings by file name.
+    """Return the record of the last bundle (the installer from `quorumlog setup create`) that ran on this host.
 
+    It has the bundle's serial "number", and under "nodes" the settings that it gave each node, by file name.
     A setting that now differs from this record was changed by the operator.
     """
     path = machine.settings / _RECORD
@@ -73,7 +74,7 @@ class Node:
         return f"node {self.setting('node_id')}"
 
     def setting(self, name: str) -> Any:
-        """The value that the node uses; None for a default. A variable overrides the file, unless that forbids it."""
+        """The value that the node uses; None for a default. Variables win, unless `environment = false`."""
         table = tomllib.loads(read_settings(self.file))
         variable = self.variables.get(f"QUORUMLOG_{name.upper()}") if table.get("environment") is not False else None
         return variable or table.get(name)
@@ -85,7 +86,7 @@ class Node:
 
     @property
     def identity(self) -> Path | None:
-        """The identity file in its data folder, if that exists."""
+        """The file in its data folder that says which cluster the data belongs to; None if there is none yet."""
         data = self.path("data")
         return data / "identity" if data and (data / "identity").exists() else None
 

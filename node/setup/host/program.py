@@ -46,5 +46,6 @@ def program(bundled: Mapping[str, bytes] | None = None) -> bytes:
     with zipfile.ZipFile(result, "w") as archive:
         for name, content in sorted({**contents, **(bundled or {})}.items()):
             archive.writestr(name, content)
-    # The archive's offsets do not count these first lines, so `Releases.install_program` can replace the first.
+    # The offsets inside the archive do not depend on what precedes it. So `Releases.install_program` can replace the
+    # `#!` line with a longer shell script.
     return b"#!/usr/bin/env python3\n" + _CUT_SHORT + result.getvalue()

@@ -29,8 +29,9 @@ _DOCTOR: Final = "run `quorumlog doctor` on your own machine"
 _UNINITIALIZED: Final = "belongs to no cluster"
 """What /readyz says for a node that has yet to join."""
 _UNHEALTHY: Final = re.compile(r"(?m)^quorumlog_raft_(?:underreplicated|repairing)(?:\{.*\})? [1-9]")
-# Prints each member's client address by node id. Its arguments are a node's address and TLS folder: a node's own
-# certificate may ask for that. It runs in a release's Python, which has grpcio, and works with every release.
+# Prints each member's client address by node id. Its arguments are a node's address and TLS folder. It logs in with
+# that node's own certificate, which is allowed to list the members. It runs in the Python of an installed quorumlog
+# (a `release` folder), because that has grpcio, and it works with every release.
 _LIST_MEMBERS_SCRIPT: Final = """
 import grpc, json, pathlib, sys
 from quorumlog.proto.client_pb2 import MetadataRequest
@@ -111,6 +112,7 @@ def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seco
             problem = _first(pool.map(_not_ready, others))
         if problem:
             return problem
+        # The answers count only if this host's turn has not ended while it waited for them.
         return None if own_turn() == turn else "the other nodes answer slowly"
 
     fix = f"nothing was stopped. To see why, {_DOCTOR}; or pass --force to stop this machine's nodes all the same"
@@ -141,8 +143,8 @@ def is_ready(node: Node) -> bool:
 def _probe_addresses(release: Path, node: Node) -> list[str]:
     """The HTTP address of each member, this node's first.
 
-    The cluster knows only client or peer addresses. So this assumes that on each member, the HTTP port is as far from
-    that port as on this node.
+    Only the members' client addresses (or, failing that, their peer addresses) can be looked up. So this assumes that
+    ports are spaced alike on all members: if this node's HTTP port is its client port + 200, so is everyone's.
     """
     if not node.setting("http_address"):
         raise SetupFailed(f"{node.name} has no http_address to tell when it is ready: set it, or pass --force")

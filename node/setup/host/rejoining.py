@@ -1,6 +1,7 @@
 """Lets a host that was removed from its cluster join again (`--rejoin`): its old nodes' files are moved aside.
 
 Nothing is deleted. The host gets new node ids and keys, because an old id would make its old certificates valid again.
+They come in a new *bundle*: the installer that `quorumlog setup create` writes for a host.
 """
 
 from __future__ import annotations
@@ -72,5 +73,5 @@ def set_aside(machine: Machine, nodes: Sequence[Node]) -> None:
 
 
 def data_set_aside(machine: Machine) -> list[Path]:
-    """The folders of former nodes' data that still exist, unless the operator had moved the data elsewhere."""
+    """The data folders that `set_aside` has left. It finds only those in the default place for a node's data."""
     return sorted([*machine.state.glob(f"{_PREFIX}*"), *machine.state.glob(f"node-*/{_PREFIX}*")])

@@ -1,7 +1,8 @@
 """Installs releases of quorumlog side by side on a host, so that an upgrade or a rollback only changes a link.
 
 A *release* here is a virtual environment with quorumlog, its dependencies and a Python. Its folder's name has a hash of
-all three, and it never changes once it is complete. A *unit* is a systemd unit file.
+all three, and it never changes once it is complete. A *unit* is a systemd unit file. The *program*, or installer, is
+the command `quorumlog-host`: a zip archive that Python runs.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from quorumlog.node.setup.host.machine import UNITS, Machine, SetupFailed, link,
 from quorumlog.node.setup.host.program import program
 
 EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3", "arrow")
+"""The extras (groups of optional dependencies) of quorumlog that every host gets."""
 _OPTIONAL_EXTRAS: Final = {"schemas": "confluent_kafka", "zmq": "zmq", "completion": "shtab"}
 """Further extras, each with a module that it brings. One is installed if the release being replaced has that module."""
 _COMPLETE: Final = "complete"
@@ -59,6 +61,7 @@ def _is_usable(release: Path) -> bool:
 
 
 def _extras(base: Path | None) -> list[str]:
+    """The extras to install: the standard ones, and the optional ones that the release `base` has."""
     kept = (extra for extra, package in _OPTIONAL_EXTRAS.items() if base and (site_of(base) / package).exists())
     return [*EXTRAS, *kept]
 
@@ -86,12 +89,13 @@ class Releases:
     def install(self, choice: SoftwareChoice, base: Path | None = None) -> Path:
         """Install a release without using it, and return its folder. A failure leaves nothing of it.
 
-        What the choice leaves open comes from the release `base`, by default the current one.
+        Whatever `choice` does not name, even quorumlog itself, comes from the release `base`, by default the current
+        one.
         """
         base = base or self.current
         keeps_quorumlog = not software.has_release(choice.sources)
         with tempfile.TemporaryDirectory() as scratch:
-            tools = Path(scratch, "tools")
+            tools = Path(scratch, "tools")  # a temporary environment, to run pip in
             wheels = Path(scratch, "wheels")
             wheels.mkdir()
             self.create_environment(tools)
@@ -121,9 +125,10 @@ class Releases:
         return release
 
     def _folder_for(self, name: str) -> Path:
-        """Return the folder of that name, or of that name with a suffix, to use or to install into.
+        """Return a folder that already has a working release of this name, or else one to install it into.
 
         The current or previous release is never overwritten, even if it is broken, because its replacement may fail.
+        So there are three candidates: the name itself, and the name with -2 or -3.
         """
         needed = self.current, self.previous
         folders = [self._machine.releases / f"{name}{suffix}" for suffix in ("", "-2", "-3")]
@@ -197,7 +202,10 @@ class Releases:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def install_program(self, release: Path) -> None:
-        """Put the release's `quorumlog-host` on the PATH, or the running one if the release's is too old to repair."""
+        """Install the command `quorumlog-host` from this release.
+
+        Before release 0.7, that program has no `repair` command. A copy of the running program is installed instead.
+        """
         path = self._machine.installer
         if (site_of(release) / "quorumlog/node/setup/host/dependencies.py").exists():  # since release 0.7
             with tempfile.NamedTemporaryFile() as file:
@@ -211,7 +219,7 @@ class Releases:
 
     @property
     def has_program(self) -> bool:
-        """Whether `quorumlog-host` is on the PATH with _LAUNCHER, which the one of release 0.6 lacks."""
+        """Whether `quorumlog-host` is installed and begins with _LAUNCHER. Release 0.6 installed it without that."""
         path = self._machine.installer
         return path.exists() and path.read_bytes().startswith(b"#!/bin/sh\n")
 

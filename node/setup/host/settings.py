@@ -1,4 +1,7 @@
-"""Writes a node's TOML settings file, and later updates it without touching what the operator has changed."""
+"""Writes a node's TOML settings file, and later updates it without touching what the operator has changed.
+
+The settings come from a *bundle*: the installer that `quorumlog setup create` writes for a host.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Upgrades, repairs and rolls back a host: restarts its nodes with another release (releases.py) or other settings.
 
-If a node then exits, the change is undone.
+If a node then exits, the change is undone. A *release* is a virtual environment with quorumlog. A *bundle* is the
+installer that has set up the host, and the *record* lists the settings that the last bundle has written.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ def repair(machine: Machine, choice: SoftwareChoice, patience: Patience) -> None
     assert current is not None
     if works(current):
         say(f"{current} needs no repair; to change it, use `quorumlog-host upgrade`")
+        # With the current release, this only starts the nodes, and waits until they are ready.
         _switch(machine, nodes, current, patience, remember=False)
     else:
         say(f"{current} no longer runs: installing it again, for {machine.python}")
@@ -95,6 +97,7 @@ def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Pa
     record = read_record(machine)
     old_texts = {node.file: read_settings(node.file) for node in nodes}
     # Remove the settings that a bundle has written, but that this release does not know. A later bundle restores them.
+    # For `settings.merge`, a value of None means removal.
     removals = dict.fromkeys(settings.unknown_to(version(release)))
     new_texts = {
         file: settings.merge(text, record["nodes"].get(file.name, {}), removals) for file, text in old_texts.items()
@@ -113,7 +116,7 @@ def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Pa
 
     def change() -> None:
         nonlocal old_current
-        releases.adopt()
+        releases.adopt()  # moves a release that was installed by hand to where the others are
         old_current = releases.current  # `adopt` may have moved it
         if remember and old_current is not None:
             releases.remember(old_current)

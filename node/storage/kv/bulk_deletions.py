@@ -63,14 +63,18 @@ class BulkDeletions:
         return abs(now - self._noticed_at) >= GATHER_SECONDS  # the clock may have been set back
 
     def note_garbage(self, garbage_bytes: int) -> None:
-        """Remember the current garbage as a baseline, unless deletions wait already. Measure it before this call."""
+        """Remember how much garbage there is before any deletion waits, so that `begin` can tell what is new.
+
+        Measure `garbage_bytes` before the call, so that it cannot include a deletion that arrives after the check here.
+        """
         if not self.is_waiting():
             self._earlier_garbage_bytes = garbage_bytes
 
     def begin(self, added_bytes: int, garbage_bytes: int) -> None:
         """Turn the waiting deletions into owed garbage, after a compaction has dropped their keys.
 
-        Only the garbage that they have added is owed: the rest of their bytes has gone with whole files.
+        Only the garbage that these deletions have added is owed. Their other bytes were in files that became empty, and
+        are free already.
 
         Args:
             added_bytes: the value of `self.added_bytes` before the compaction.
@@ -89,7 +93,7 @@ class BulkDeletions:
         self._write_mark()  # again, because a `finish` may have removed the mark just as `add` wrote it
 
     def finish(self) -> None:
-        """Record that all space which is worth copying for has come back."""
+        """Record that nothing is owed any more: the collector has freed all garbage that was worth the copying."""
         self.owed_bytes = 0
         if not self.is_waiting() and not self.interrupted:
             with suppress(OSError):

@@ -4,7 +4,11 @@ Producers choose timestamps, so they need not rise along the log. Each index row
 allows a binary search. But after one record from the far future, all later rows have the same maximum. So a row also
 has the maximum of its *span*, the entries since the previous row, and the search goes on span by span.
 
-The functions can run in a thread. A `ReadPlan` gives the part of the log to search.
+A row (`Milestone`) stands between two Raft entries: `next_index` is the entry after it, and `next_offset` the record
+after it. Rows written by release 0.6 or earlier have no span.
+
+The functions can run in a thread. A `ReadPlan` gives the part of the log to search: the entries from `first_index` to
+`last_index`, and in them the records from `offset` to below `limit_offset`.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ class Skipped(NamedTuple):
     """How far a search for a timestamp got without reading entries."""
 
     offset: int
-    """No record from the plan's offset up to this one (exclusive) has the timestamp, or a later one."""
+    """All records from the plan's offset up to this one (exclusive) are earlier than the timestamp that is sought."""
     may_skip_more: bool
     """Whether to call again from `offset`, rather than read there."""
 
@@ -52,7 +56,8 @@ def skip_earlier(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Skipped
     for count in (_FIRST_ROWS, _ROWS_PER_STEP):
         rows = spanned_rows(storage, plan.group_id, index + 1, plan.last_index, count)
         for row, span in rows:
-            # A span that begins after `index` leaves out entries, for example because a row is lost.
+            # Stop at a span that is unknown, or may hold the record. Also stop at one that begins after `index`, for
+            # example because a row is lost: nothing is known of the entries in between.
             if span is None or span.first_index > index or span.max_timestamp_ms >= timestamp_ms:
                 return Skipped(offset, may_skip_more=False)
             index = row.next_index
@@ -84,6 +89,7 @@ def known_maximum(storage: Storage, plan: ReadPlan) -> KnownMaximum:
             largest_ms = max(largest_ms, span.max_timestamp_ms)
     if offset > plan.offset:
         return KnownMaximum(offset, largest_ms)
+    # The index did not help here. Find where the next span begins, which is at the row before the one that has it.
     span_starts = (previous_row.next_offset for (previous_row, _), (_, span) in pairwise(rows) if span is not None)
     read_until = next((one for one in span_starts if one > plan.offset), plan.limit_offset)
     return KnownMaximum(min(read_until, plan.limit_offset), None)
