@@ -12,7 +12,7 @@ from quorumlog.s3.settings import BucketUrl
 
 
 class BucketStore:
-    """A `Store`. `timeout` is as in `Objects`."""
+    """A `Store` whose files are the objects of a bucket. `timeout` is the seconds that one request may take."""
 
     def __init__(self, url: BucketUrl, timeout: float) -> None:
         self.location = str(url)
@@ -49,7 +49,7 @@ class BucketStore:
                 self._objects.delete(paths)
 
     def sync(self, folder: str) -> None:
-        """An object is durable once it is listed."""
+        """Do nothing: an object is durable once it is listed."""
 
 
 @contextmanager

@@ -1,9 +1,12 @@
-"""The files of one partition. Each is named by the offset at which the one before it ends, and the first is named 0.
+"""A chain: the files of one partition. Each is named by the offset at which the one before it ends; the first is 0.
+
+That offset is the file's `name_offset`, or just its name. Expiry deletes the oldest files. A frozen writer is a
+process that was paused for a long time, and then goes on with an outdated idea of the chain's end.
 
 Invariants:
 
 - A file is created only if its name is free, and never changes. So competing writers extend the same chain.
-- Expiry first stores a mark with the name of the oldest file that stays, and never deletes the newest file.
+- Expiry first stores a *mark*, an empty file that names the oldest file to stay. It never deletes the newest file.
 - A file named below the highest mark is not part of the chain, even if a frozen writer has created it again.
 - From that mark, or from 0 without one, every file's end names the next file. If not, a file is missing.
 """
@@ -34,6 +37,7 @@ class Listing(NamedTuple):
     expired: list[int]
     """Files below `first`, which an interrupted expiry or a frozen writer has left. `Chain.expire` deletes them."""
     marks: list[int]
+    """The offsets of all expiry marks."""
 
 
 class Chain:
@@ -126,6 +130,7 @@ class Chain:
             first = max(_marks(self._page_from(None).names), default=0)
             if first > name_offset:
                 name_offset = first
+            # The chain ends here, unless a mark names this very file, which must then exist.
             elif not has_later and (first == 0 or first < name_offset):
                 return None
             elif (file := self.open(name_offset)) is not None:  # it was written just now
@@ -159,6 +164,7 @@ class Chain:
             offsets = names.name_offsets(page.names)
         if not offsets or offsets[0] > limit:
             return None
+        # `best` is the highest name found so far. `page_span` is about how many offsets one page of names covers.
         page_span = offsets[-1] - offsets[0] + 1
         stride = page_span
         while True:
@@ -206,6 +212,7 @@ class Chain:
             return file is not None and file.footer.append_time_ms >= appended_before_ms
 
         candidates = listing.files[:-1]
+        # How many files have expired. Append times never fall along a chain, so bisection finds the first to keep.
         due = 0 if not candidates or is_kept(candidates[0]) else bisect_left(candidates, True, 1, key=is_kept)
         first = listing.first
         if due:
@@ -222,4 +229,5 @@ class Chain:
 
 
 def _marks(sorted_names: list[str]) -> list[int]:
+    """Return the offsets of the expiry marks. Their names begin with a dot, and so sort before all digits."""
     return names.expiry_marks(takewhile(lambda name: name < "0", sorted_names))

@@ -74,7 +74,7 @@ class DiskStore:
                     is_stored = True
                 except FileExistsError:
                     is_stored = self.read(path, 0, len(data) + 1) == data
-            # Also after losing: the caller will rely on the winner's file, and the winner may not have synced yet.
+            # Sync even if another writer was first: the caller will rely on its file, which may not be synced yet.
             _sync(target.parent)
         return is_stored
 
@@ -88,9 +88,10 @@ class DiskStore:
             _sync(self._root / folder)
 
     def _make_folder(self, folder: Path) -> None:
+        """Create a folder and its parents, durably."""
         if folder in self._synced_folders and folder.is_dir():
             return
-        # Below the root, a folder that exists may come from a writer that was killed before its sync.
+        # Trust an existing folder only at or above the root. One below it may be from a writer killed before its sync.
         if self._root not in folder.parents and folder.is_dir():
             return
         self._make_folder(folder.parent)
@@ -107,7 +108,7 @@ class DiskStore:
             with path.open("xb") as file:
                 try:
                     fcntl.flock(file, fcntl.LOCK_EX)
-                    if not path.exists():  # another writer took it for abandoned, just before the lock
+                    if not path.exists():  # another writer removed it as abandoned, just before the lock
                         continue
                     file.write(data)
                     file.flush()
@@ -129,6 +130,7 @@ class DiskStore:
 
     @contextmanager
     def _explained(self, action: str, path: str) -> Iterator[None]:
+        """Turn an OSError into an error that names the action, the path and the fix."""
         try:
             yield
         except OSError as error:

@@ -1,4 +1,8 @@
-"""What an archive's file says of itself, as JSON in Parquet's key-value metadata."""
+"""What an archive's file says of itself, as JSON in Parquet's key-value metadata.
+
+The files of a partition form a *chain*: each is named by the offset at which the one before it ends.
+An *accepted gap* is a range of offsets that were lost before they were archived, as an operator has confirmed.
+"""
 
 import json
 from dataclasses import asdict, dataclass
@@ -9,7 +13,7 @@ from quorumlog.errors import ArchiveDamaged, ArchiveError
 
 FORMAT_VERSION = 1
 NO_TIMESTAMP = -(2**63)
-"""The largest timestamp of no records."""
+"""The value of `chain_max_timestamp_ms` while the chain has no records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +45,7 @@ class Footer:
     end: int
     """The next offset to archive, and the name of the next file."""
     leader_epoch: int | None
-    """Of the offset before `end`. None if the file only records a gap."""
+    """The leader epoch of the offset before `end`. None if the file only records a gap."""
     append_time_ms: int
     """The latest append time in the chain up to `end`. Trimming and expiry count from it."""
     chain_max_timestamp_ms: int

@@ -1,4 +1,9 @@
-"""Reads a partition's archived records as one log, across its files and the chains of its topic's earlier lives."""
+"""Reads a partition's archived records as one log, across its files and the chains of its topic's earlier lives.
+
+A chain is a sequence of files in which each begins where the one before it ends. A topic that is restored, promoted or
+created again is a new *life* of its name with a new chain, which may take its lower offsets from an older chain.
+An *accepted gap* is a range of offsets that were lost before they were archived, as an operator has confirmed.
+"""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
@@ -25,7 +30,7 @@ class Stretch(NamedTuple):
     rows: Rows
     end: int
     leader_epoch: int
-    """Of the offset before `end`, or NO_EPOCH."""
+    """The leader epoch of the offset before `end`, or NO_EPOCH."""
     size_bytes: int
     """About how much memory the rows take."""
     file: ArchiveFile
@@ -33,7 +38,7 @@ class Stretch(NamedTuple):
 
 
 class Absence(NamedTuple):
-    """The archive rightly lacks the offsets from the one that was asked for up to `end`."""
+    """The archive lacks the offsets from the one that was asked for up to `end`, and not because of damage."""
 
     end: int
     is_gap: bool
@@ -44,9 +49,12 @@ class TimeMatch(NamedTuple):
     """The result of a search by time."""
 
     offset: int | None = None
-    """Of the first record that has this timestamp or a later one; None without any."""
+    """The offset of the first record that has this timestamp or a later one; None without any."""
     gap_start: int | None = None
-    """Of an accepted gap that no record separates from `offset`, or from the search's end. The time may lie in it."""
+    """Where an accepted gap begins that directly precedes `offset`, or the end of the search if that is None.
+
+    The lost records may have included the one that was searched for.
+    """
 
 
 class _Span(NamedTuple):
@@ -58,7 +66,7 @@ class _Span(NamedTuple):
 
 
 class History:
-    """One partition in an archive. `stages` are as `Lives.stages` yields them, newest first.
+    """One partition in an archive. `stages` are its chains, newest first, each with the offset where it takes over.
 
     Methods block. They raise ArchiveDamaged for a damaged or missing file, and what the store raises.
     """
@@ -66,7 +74,7 @@ class History:
     def __init__(self, store: Store, stages: Iterable[Stage], partition: int) -> None:
         self._store = store
         self._spans: list[_Span] = []
-        """Oldest first. None is empty, and each ends where the next one starts."""
+        """Oldest first. No span is empty, and each ends where the next one starts."""
         end = OFFSET_MAX
         for stage in stages:
             if stage.start < end:
@@ -118,6 +126,7 @@ class History:
                 raise self.ends_early(limit)
             footer = file.footer
             if footer.start > offset:
+                # Offsets are also lost if a chain's first file starts later than where it should take over.
                 is_gap = offset in footer.gap or (footer.name_offset == 0 and span.start > 0)
                 return Absence(min(footer.start, limit), is_gap)
             stretch = _read_stretch(file, offset, limit, times_ms)
@@ -152,6 +161,7 @@ def _file_at(chain: Chain, offset: int, last_file: ArchiveFile | None) -> Archiv
 
 
 def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -> Stretch | None:
+    """Read the row group that holds `offset`, up to `limit` at most. None if the file has been deleted."""
     footer = file.footer
     groups = footer.row_groups
     number = bisect_right(groups, offset, key=lambda group: group.end)
@@ -176,7 +186,7 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
     open_file = cache(chain.open)
 
     def readable_from(index: int) -> ArchiveFile | None:
-        """The next file stands in for a damaged one. If that may hold the answer, the walk below reports it."""
+        """The first readable file from `names[index]` on. The walk below reports a damaged one if it matters."""
         for later in range(index, len(names)):
             for name_offset in name_offsets([names[later]]):
                 with suppress(ArchiveDamaged):
@@ -215,7 +225,7 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
 
 
 def _search_file(file: ArchiveFile, timestamp_ms: int, offsets: range, gap_start: int | None) -> TimeMatch:
-    """`gap_start` is of a gap directly before the file's first record."""
+    """Find a time in one file. `gap_start` is where a gap directly before its first record begins, if there is one."""
     for number, group in enumerate(file.footer.row_groups):
         if group.max_timestamp_ms >= timestamp_ms and group.end > offsets.start:
             rows = file.read_row_group(number) or Rows.empty()  # it may have expired just now

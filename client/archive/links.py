@@ -1,4 +1,8 @@
-"""How a topic's chains relate to older ones, after a restore, a promotion, or a topic that was created again."""
+"""How a topic's chains relate to older ones, after a restore, a promotion, or a topic that was created again.
+
+A chain is the sequence of files that holds a partition's records. Each of those events starts a new *life* of the
+topic, with chains in a new folder. The link is a small JSON file in that folder.
+"""
 
 import json
 from collections.abc import Mapping
@@ -26,7 +30,10 @@ class Link:
     continues: ChainId | None
     offsets: Mapping[int, int] = field(default_factory=dict)
     recovery: bool = False
-    """The chain is no new life: `continues` has used offsets again, and only the partitions in `offsets` go on here."""
+    """Whether the link follows `cluster recover`, which made the same life, `continues`, use offsets again.
+
+    Only the partitions in `offsets` then go on in the new folder. The others stay in the old one.
+    """
 
 
 def link_path(chain: ChainId) -> str:

@@ -1,4 +1,8 @@
-"""Which chains hold the history of a partition, when its topic was restored, promoted, recovered or created again."""
+"""Which chains hold the history of a partition, when its topic was restored, promoted, recovered or created again.
+
+A chain is a sequence of files in which each begins where the one before it ends. Its link, if it has one, is an
+operator's stored decision: which older chain it continues, and from which offset in each partition.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -30,7 +34,7 @@ class Lives(NamedTuple):
         return [chain for chain, link in self.links.items() if link is None or not link.recovery]
 
     def life_of(self, topic: ChainId) -> ChainId:
-        """The life of a cluster's topic. Nodes before 0.7 tell no creation time, so then it is the id's newest."""
+        """The life of a cluster's topic. If its creation time is unknown (before 0.7), the newest life with its id."""
         if topic.created_ms:
             return topic
         return next((life for life in reversed(self.all()) if life.topic_id == topic.topic_id), topic)
@@ -56,6 +60,7 @@ class Lives(NamedTuple):
         seen = set()
         while life not in seen:
             seen.add(life)
+            # First the chains that recoveries have added to this life, then its own, then the life that it continues.
             for chain, link in reversed(self.links.items()):
                 if link is not None and link.recovery and link.continues == life and partition in link.offsets:
                     yield Stage(chain, link.offsets[partition])

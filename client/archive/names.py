@@ -13,7 +13,7 @@ _EXPIRY_MARK = re.compile(r"\.expired-([0-9]{20})")
 
 
 class ChainId(NamedTuple):
-    """One life of a topic, whose partitions each have a chain of files.
+    """One life of a topic, from its creation or restore on. Each of its partitions has a chain: a sequence of files.
 
     A topic that is created again gets another `topic_id`. A full restore keeps that, but changes `created_ms`.
     """
@@ -41,7 +41,7 @@ def parse_chain_id(topic: str, name: str) -> ChainId | None:
 
 
 def list_topics(store: Store) -> list[str]:
-    """Return the names of the folders that may hold a topic. Those of other programs have no `list_chains`."""
+    """Return the names of the folders that may hold a topic. For one that does not, `list_chains` finds nothing."""
     return [name for name in store.folders("") if not name.startswith(".~")]
 
 

@@ -71,6 +71,7 @@ class Encoder:
 
     def finish(self, footer: Footer) -> bytes:
         """Return the file."""
+        # The checksums are known only once the file is written. So write zeros of the same length, and replace them.
         blank = _BLANK_CRC * (len(footer.row_groups) + 1)
         self._writer.add_key_value_metadata({_FOOTER_KEY: footer.to_json(), _CHECKSUMS_KEY: blank})
         self._writer.close()
@@ -102,6 +103,7 @@ def decode_metadata(metadata: bytes, file_bytes: int, where: str) -> tuple[Foote
     if _FOOTER_KEY not in entries:
         raise damaged(where, "it has no footer of an archive")
     footer = parse_footer(entries[_FOOTER_KEY], where)  # first, because a later version may have other checksums
+    # The last checksum is that of the metadata itself, computed with its own digits as zeros.
     checksums = entries.get(_CHECKSUMS_KEY) or _BLANK_CRC
     before, _, after = metadata.rpartition(checksums)
     if checksums[-_CRC_DIGITS:] != b"%08x" % crc32(before + checksums[:-_CRC_DIGITS] + _BLANK_CRC + after):

@@ -1,11 +1,11 @@
-"""Reads one file of an archive, by ranges."""
+"""Reads one Parquet file of an archive, downloading only the byte ranges that are needed."""
 
 from quorumlog.archive.footer import damaged
 from quorumlog.archive.rows import Rows
 from quorumlog.archive.store import Store, Tail
 
 TAIL_BYTES = 32 << 10
-"""The first read of a file. It holds the metadata of all but the largest."""
+"""How much of a file's end is read first. That covers the metadata of all but the largest files."""
 _METADATA_BYTES_MAX = 64 << 20
 
 

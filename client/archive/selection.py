@@ -42,6 +42,7 @@ def select(history: History, wanted: Selection, end: int) -> Iterator[Rows | Lac
     offset = max(first, wanted.offsets.start)
     if wanted.times_ms.start > 0:
         match = history.search(wanted.times_ms.start, end)
+        # If lost offsets directly precede the match, they may have held selected records: start there to report them.
         first_match = match.offset if match.gap_start is None else match.gap_start
         if first_match is None:
             return

@@ -1,4 +1,7 @@
-"""Walks the chains of an archive, counts what they hold, and names each damaged or missing file. Functions block."""
+"""Walks the chains of an archive, counts what they hold, and names each damaged or missing file. Functions block.
+
+A chain is the sequence of one partition's files. Each is named by the offset at which the one before it ends.
+"""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -34,7 +37,7 @@ class ChainSurvey:
 
 
 class Surveyor:
-    """Reads the footer of every file, and whole files until that has taken `verify_bytes`."""
+    """Reads the footer of every file. It also verifies whole files, up to `verify_bytes` over all chains."""
 
     def __init__(self, verify_bytes: float) -> None:
         self._verify_bytes_left = verify_bytes
@@ -76,7 +79,7 @@ class Surveyor:
 
 
 def _check_present(survey: ChainSurvey, name_offset: int) -> None:
-    """A listing beside an archiver may lack a file that was being written or has expired, so look again."""
+    """Record a file that the listing lacks as missing, unless a running archiver has just written or expired it."""
     try:
         survey.chain.follow(name_offset)
     except ArchiveDamaged as error:

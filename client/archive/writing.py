@@ -1,4 +1,7 @@
-"""Collects fetched batches of one partition, and makes the next file of its chain from them."""
+"""Collects fetched batches of one partition, and makes the next file of its chain from them.
+
+A chain is the sequence of a partition's files. Each is named by the offset at which the one before it ends.
+"""
 
 from bisect import bisect_left
 from collections.abc import Iterator
@@ -52,7 +55,7 @@ class FileBuilder:
         self.end = self.start
         """The offset after the last batch."""
         self.leader_epoch: int | None = None
-        """Of the last batch."""
+        """The leader epoch of the last batch."""
         self.append_time_ms = 0 if previous is None else previous.append_time_ms
         """The latest append time in the chain, with these batches."""
         self.size_bytes = 0

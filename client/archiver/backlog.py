@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 RETENTION_SHARE: Final = 4
-"""A file is due when a topic's own retention is a quarter used up."""
+"""A file is due at the latest when the waiting records reach the topic's retention divided by this."""
 UNSAMPLED_RECORD_BYTES: Final = 1024
 """The assumed size of a record while the samples have held only transaction markers."""
 
@@ -37,13 +37,17 @@ class Backlog:
     sampled_end: int
     """The offset up to which `size_bytes` counts. The next sample is taken here."""
     size_bytes: float = 0.0
+    """The estimated size of the waiting records."""
     record_bytes: float = UNSAMPLED_RECORD_BYTES
     """The size of a record in the latest sample."""
     since_ms: int | None = None
     """When the oldest record was appended; None before the first sample."""
 
     def add_sample(self, end_offset: int, appended_ms: int, record_bytes: float | None) -> None:
-        """Count the offsets up to `end_offset` as being like the first of them, which may be a marker without size."""
+        """Add the offsets from `sampled_end` to `end_offset`, assuming that each is as large as the sampled record.
+
+        `record_bytes` is None if the sample was a transaction marker. The size from the previous sample then stays.
+        """
         if record_bytes is not None:
             self.record_bytes = record_bytes
         if self.since_ms is None:

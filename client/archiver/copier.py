@@ -1,4 +1,8 @@
-"""The copying in one round of `archive run`: find the chains' ends, look at the logs, write the files that are due."""
+"""The copying in one round of `archive run`: find the chains' ends, look at the logs, write the files that are due.
+
+A chain is the sequence of files that holds one partition's records; the next file begins at its end.
+`is_last_stretch` means that the run is finishing: it stores what the logs hold now, however little, and then exits.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -28,7 +32,7 @@ class Totals:
 
 
 class Copier:
-    """Methods raise nothing: a failure is recorded in the `copying` duty of its partition."""
+    """Copies records to files. Methods raise nothing: a failure is recorded in its partition's `copying` duty."""
 
     def __init__(self, source: Source, store: Store, group: ArchiveGroup, limits: FileLimits, totals: Totals) -> None:
         self._source = source
@@ -36,6 +40,7 @@ class Copier:
         self._group = group
         self._limits = limits
         self._large_file_turn = asyncio.Lock()
+        """Held while a large file is built, so that only one is in memory."""
         self._totals = totals
 
     def limits_of(self, topic: TopicWork) -> FileLimits:
@@ -43,7 +48,7 @@ class Copier:
         return self._limits.within_retention({} if topic.description is None else topic.description.configs)
 
     async def open_chains(self, topic: TopicWork) -> None:
-        """Give an archiver to each partition that has none."""
+        """Create a PartitionArchiver, placed at the end of its chain, for each partition that has none."""
         closed = [work for work in topic.partitions.values() if work.archiver is None and work.copying.is_due]
         if topic.description is None or not closed:
             return
@@ -56,6 +61,7 @@ class Copier:
         life = lives.life_of(chain_id_of(topic.description))
 
         async def open_chain(work: PartitionWork) -> None:
+            # The newest stage of the partition's history names the chain that new files extend.
             stage = next(lives.stages(life, work.log.partition))
             archiver = PartitionArchiver(self._source, self._store, work.log, stage)
             try:
@@ -69,7 +75,7 @@ class Copier:
         await for_a_round(closed, open_chain)
 
     async def look_at_logs(self, topics: Sequence[TopicWork], is_last_stretch: bool) -> None:
-        """Learn where each log ends, and whether it still has its chain's end."""
+        """Learn where each log ends, and whether it still has the offset at which the next file must begin."""
         works = {log: work for topic in topics for log, work in topic.partitions.items() if work.copying.is_due}
         archivers = {log: work.archiver for log, work in works.items() if work.archiver is not None}
         found = await self._source.bounds({log: archiver.position for log, archiver in archivers.items()})
@@ -94,11 +100,13 @@ class Copier:
         await for_a_round(misplaced, reposition)
         await self._take_samples(answered)
         for archiver in answered:
+            # An answer from the log clears an earlier error, unless a file that has failed is still to be written.
             if not archiver.lag or not works[archiver.log].owes_file:
                 works[archiver.log].copying.succeed()
         self._count_lag(topics)
 
     async def _take_samples(self, archivers: Sequence[PartitionArchiver]) -> None:
+        """Fetch one batch of each log that has grown, to estimate how many bytes wait for a file."""
         grown = {one.log: one for one in archivers if one.backlog.sampled_end < (one.log_end or 0)}
         positions = {log: Offset(archiver.backlog.sampled_end) for log, archiver in grown.items()}
         for log, result in (await self._source.first_batches(positions)).items():

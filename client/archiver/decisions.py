@@ -1,4 +1,9 @@
-"""What an operator decides after archiving has stopped: `archive continue` and `archive accept-gap`."""
+"""What an operator decides after archiving has stopped: `archive continue` and `archive accept-gap`.
+
+A chain is the sequence of files that holds a partition's records. A topic that is restored, promoted or created again
+is a new *life* of its name, with chains of its own. A *link* is a stored file that says which older life it continues,
+and from which offsets. A recovery (`cluster recover`) uses offsets again, so it too needs a new chain and a link.
+"""
 
 from collections.abc import Mapping
 from functools import partial
@@ -22,7 +27,10 @@ from quorumlog.util.threads import in_thread
 
 
 class Joint(NamedTuple):
-    """A partition goes on at `offset`. What the archive has from there to `archived_end` is no longer part of it."""
+    """Where a partition's new chain takes over from the older one, which ends at `archived_end`.
+
+    The older chain's records from `offset` on stay in their files, but are no longer read as part of the topic.
+    """
 
     partition: int
     offset: int
@@ -30,7 +38,7 @@ class Joint(NamedTuple):
 
 
 class Continuation(NamedTuple):
-    """A link that `store_link` would give to `chain`."""
+    """A planned decision: the new `chain`, the `link` to store for it, and where each partition goes on."""
 
     chain: ChainId
     link: Link
@@ -66,7 +74,7 @@ class Decisions:
         return None
 
     async def plan_continuation(self, older_name: str | None, chosen: Mapping[int, int]) -> Continuation | None:
-        """Plan where the topic goes on; None if nothing waits for that.
+        """Plan where the topic goes on in the archive; None if no decision is needed.
 
         It continues the life `older_name`, by default the newest. Each partition does so at its `chosen` offset, or
         else at its first record that the archive lacks.
@@ -81,11 +89,13 @@ class Decisions:
                     hint="add --unrelated if it is a new topic, or name another chain with --chain",
                 )
             return Continuation(life, Link(older, _offsets(joints)), joints)
+        # The archive knows this life, so only a recovery can need a decision. Gaps are left to `accept`.
         refusals = await self._refusals(lives, life)
         diverged = [archiver.log for archiver, refusal in refusals if not _is_overtaken(archiver, refusal)]
         if not diverged:
             return None
         joints = await self._joints(lives, life, diverged, chosen)
+        # Chains are ordered by their creation time, and the new one must come last.
         newest_ms = max(chain.created_ms for chain in lives.links)
         chain = life._replace(created_ms=max(wall_ms(), newest_ms + 1))
         return Continuation(chain, Link(life, _offsets(joints), recovery=True), joints)
@@ -110,7 +120,8 @@ class Decisions:
         """Store a file without records, which tells readers of the gap."""
         chain = gap.archiver.chain
         previous = gap.archiver.newest
-        # A first file cannot tell of a gap, so a linked chain that has none gets an empty one before.
+        # A late start in a chain's first file does not count as a gap. So a chain without files gets two: one that
+        # ends where the gap begins, and one that records the gap.
         for start in [gap.lost.stop] if previous is not None else [gap.lost.start, gap.lost.stop]:
             file = FileBuilder(chain.id, chain.partition, previous, start).build()
             if not await in_thread(partial(chain.append, file)):
@@ -118,6 +129,7 @@ class Decisions:
             previous = file.footer
 
     async def _lives(self) -> tuple[Lives, ChainId]:
+        """Return all lives of the topic that the archive knows, and the one that the cluster has now."""
         lives = await in_thread(partial(read_lives, self._store, self._topic.name))
         if not lives.links:
             raise InvalidRequest(
@@ -139,7 +151,7 @@ class Decisions:
     async def _refusals(
         self, lives: Lives, life: ChainId
     ) -> list[tuple[PartitionArchiver, OffsetOutOfRange | Diverged]]:
-        """The partitions whose log does not go on where their chain ends."""
+        """The partitions whose leader refuses a fetch at the end of their chain, each with that error."""
         refusals = []
 
         async def check(log: Log) -> None:
@@ -158,6 +170,7 @@ class Decisions:
         return sorted(refusals, key=lambda pair: pair[0].log)
 
     async def _joints(self, lives: Lives, older: ChainId, logs: list[Log], chosen: Mapping[int, int]) -> list[Joint]:
+        """Find where each log takes over from the life `older`: at its `chosen` offset, or where the two differ."""
         if unknown := chosen.keys() - {log.partition for log in logs}:
             raise InvalidRequest(
                 f"partition {min(unknown)} of topic {self._topic.name!r} does not wait for a decision",
@@ -190,4 +203,5 @@ def _offsets(joints: list[Joint]) -> dict[int, int]:
 
 
 def _is_overtaken(archiver: PartitionArchiver, refusal: QuorumlogError) -> bool:
+    """Whether the cluster has deleted records that were not archived yet: the log starts after the chain's end."""
     return isinstance(refusal, OffsetOutOfRange) and refusal.log_start_offset > archiver.position.offset

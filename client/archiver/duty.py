@@ -37,7 +37,7 @@ class Duty:
 
     @property
     def is_requested(self) -> bool:
-        """Whether it was never tried, or not since `request`."""
+        """Whether it waits for its first attempt, or for the first one since `request` was called."""
         return self.due_at == 0.0
 
     @property
@@ -49,7 +49,7 @@ class Duty:
         return self.error is not None and not self.error.may_pass and not isinstance(self.error, ArchiveError)
 
     def has_failed_for(self, seconds: float) -> bool:
-        """Whether it has failed for so long, or in a way that a retry will not change."""
+        """Whether it has kept failing for at least `seconds`, or has failed in a way that a retry will not change."""
         return self.error is not None and (not self.error.may_pass or monotonic() - self.failing_since >= seconds)
 
     @contextmanager
@@ -97,7 +97,7 @@ class Failure(NamedTuple):
 
 
 class FailureLog:
-    """Tells of each failure once, and of the moment when all have passed."""
+    """Passes a warning to `note` once for each failure, and a message when nothing fails any more."""
 
     def __init__(self, note: Callable[[str], None]) -> None:
         self._note = note
@@ -105,7 +105,7 @@ class FailureLog:
         """The effect and the error's class of each failure since all was last well."""
 
     def update(self, failures: Sequence[Failure]) -> None:
-        """Take all failures that last at the moment."""
+        """Take the complete list of current failures, and report those that are new."""
         by_key = {(failure.effect, type(failure.error).__name__): failure for failure in failures}
         new = [failure for key, failure in by_key.items() if key not in self._told]
         for failure in new[:FAILURES_SHOWN]:

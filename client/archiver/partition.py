@@ -1,10 +1,11 @@
-"""Archives one partition.
+"""Archives one partition, by adding files to its chain: the sequence of files in which each begins where one ends.
 
 Invariants:
 
-- `position` is where the chain ends in the store, or ended earlier. Nothing is trimmed beyond it.
+- `position` is the chain's end as last seen; another archiver may have gone further. Nothing is trimmed beyond it.
 - A file begins at `position`, and holds what consecutive fetches returned from there.
-- The cluster is asked before the store. So if records are gone and the chain has not moved, no archiver has them.
+- Records count as lost only if the cluster lacks them, and the store, asked afterwards, lacks them too. In the other
+  order, another archiver could store and trim them between the two questions.
 """
 
 import asyncio
@@ -42,17 +43,18 @@ class PartitionArchiver:
         self._linked_start = stage.start
         """Where the chain must begin, because an older one ends there. 0: wherever the log begins."""
         self.newest: Footer | None = None
-        """Of the chain's newest file, as last seen; None if it had none."""
+        """The footer of the chain's newest file, as last seen; None if it had none."""
         self.position = Offset(stage.start)
         """Where the next file begins."""
         self.backlog = Backlog(stage.start)
         self.log_start = 0
+        """The first offset that the cluster had when last seen."""
         self.log_end: int | None = None
         """Where the log's committed records ended when last seen, before any open transaction. None until then."""
 
     @property
     def lag(self) -> int:
-        """The offsets that wait for a file."""
+        """How many offsets wait for a file."""
         return max(0, (self.log_end or 0) - self.position.offset)
 
     @property
@@ -83,7 +85,7 @@ class PartitionArchiver:
         self.log_end = fetched.last_stable_offset
 
     def note_sample(self, fetched: pb.FetchedPartition) -> None:
-        """Take the answer to a fetch at `backlog.sampled_end`."""
+        """Update the estimate of the waiting bytes from the answer to a fetch at `backlog.sampled_end`."""
         if fetched.batches:
             batch = fetched.batches[0]
             record_bytes = None if batch.flags & CONTROL else len(batch.payload) / max(1, batch.count)
@@ -95,13 +97,14 @@ class PartitionArchiver:
             return
         if isinstance(refusal, Diverged):
             raise stops.diverged(self.location, self.log, refusal.end_offset)
+        # If `position` is not before the log's start, it is beyond its end: the log has lost archived records.
         if refusal.log_start_offset <= self.position.offset:
             raise stops.diverged(self.location, self.log, refusal.log_end_offset)
         if self.newest is not None or self._linked_start:
             raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
         self._move_to(Offset(refusal.log_start_offset))  # a first file begins with what the log still has
         if refusal.log_start_offset == refusal.log_end_offset:
-            # No record may ever come. Without a file, readers could not tell this partition from one that lost its own.
+            # The log is empty, and may stay so. An empty file shows readers that no files of it have been lost.
             empty = FileBuilder(self.chain.id, self.log.partition, None, refusal.log_start_offset)
             await in_thread(lambda: self.chain.append(empty.build()))
             await self.find_end()
@@ -146,7 +149,10 @@ class PartitionArchiver:
                     return
 
     async def _note_last_append_time(self, builder: FileBuilder) -> None:
-        """A merged batch tells only its first append time. Trusting that would expire and trim records too early."""
+        """Give the builder the append time of its last record, which takes one more fetch.
+
+        Reads merge small batches, and report only the first one's time. With that, records would be deleted too early.
+        """
         try:
             last = await self._source.batch_at(self.log, Offset(builder.end - 1))
         except OffsetOutOfRange:

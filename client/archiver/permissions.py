@@ -11,7 +11,10 @@ from quorumlog.proto.acls import WILDCARD
 
 
 async def check_may_report(source: Source, group: str) -> None:
-    """Raise NotAuthorized unless the user may commit to the archive's group. Without that, nobody would see it die."""
+    """Raise NotAuthorized unless the user may commit to the archive's consumer group.
+
+    Nodes notice a dead archiver only because its commits stop. An empty commit tests the permission.
+    """
     nothing = pb.CommitOffsetsRequest(group=group)
     coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=group))
     await coordinator.ask(lambda to, t: to.groups.CommitOffsets(nothing, timeout=t), source.timeout)
@@ -20,8 +23,9 @@ async def check_may_report(source: Source, group: str) -> None:
 async def check_sees_all_readers(source: Source) -> None:
     """Raise NotAuthorized unless the user may describe all queues and groups.
 
-    Lists leave out the others without an error, and trimming would then delete what those have not read.
-    Only an ACL on all names covers the name `*`, and a node checks the permission before it looks at the name.
+    Lists silently omit what the user may not describe, so trimming would delete records that those readers need.
+    The test is to describe the name `*`, which only an ACL on all names allows. A node checks the permission first,
+    so "unknown" or "invalid" means that the user has it.
     """
     with suppress(UnknownQueue, InvalidRequest):
         await list_queues(source.cluster, WILDCARD, source.deadline())

@@ -1,4 +1,4 @@
-"""Commits the chains' ends as a consumer group, so that nodes can warn of an archiver that has died or fails.
+"""Commits how far each partition is archived to a consumer group, so that nodes can warn of a dead or failing archiver.
 
 The files alone say where archiving goes on. The commits serve only to notice that all files of a partition are gone.
 """
@@ -27,14 +27,17 @@ def group_at(location: Location) -> str:
 
 
 class ChainEnd(NamedTuple):
-    """Where a chain ends, and the path of its newest file in the store, which is empty if there is none."""
+    """Where a partition's files (its chain) end, and the path of the newest one, which is empty if there is none."""
 
     position: Offset
     path: str
 
 
 class Commit(NamedTuple):
-    """`state` is as in `Report`. `end` is None if the chain could not be opened; the committed one then stays."""
+    """What the archiver reports of one partition.
+
+    `state` is RUNNING, FAILING or FINISHED. `end` is None if it is not known; the end committed earlier then stays.
+    """
 
     state: str
     end: ChainEnd | None
@@ -48,8 +51,9 @@ class ArchiveGroup:
         self._timeout = source.timeout
         self._coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=name))
         self._stored: dict[Log, Commit] = {}
-        """What was committed since the last renewal."""
+        """What was committed since all commits were last repeated."""
         self._renew_at = 0.0
+        """When to repeat all commits, in monotonic seconds."""
 
     async def commit(self, commits: Mapping[Log, Commit]) -> None:
         """Store those that have changed, and every REPORT_SECONDS all of them, as a sign of life."""
@@ -104,6 +108,7 @@ def _partition(log: Log) -> pb.TopicPartition:
 async def check_not_vanished(group: ArchiveGroup, source: Source, archiver: PartitionArchiver) -> None:
     """For a chain without files: raise ArchivingStopped if it had some, whose records the cluster no longer has."""
     path = (await group.committed([archiver.log]))[archiver.log].path
+    # Without a commit that names a file of this chain, there is no sign that it ever had one.
     if not path.startswith(f"{archiver.chain.id.folder}/"):
         return
     try:

@@ -30,7 +30,11 @@ _R = TypeVar("_R")
 
 @dataclass(frozen=True, slots=True)
 class RestoreRequest:
-    """The arguments of `archive restore`. `chain` is the name of a life of `topic`, or None for the present one."""
+    """The arguments of `archive restore`.
+
+    A topic that was restored, promoted or created again has several *lives* in the archive. `chain` names the one to
+    read. None means the life that the cluster has now, or the newest if the archive does not know that one.
+    """
 
     topic: str
     target: str
@@ -55,6 +59,8 @@ class RestoreResult:
 
 @dataclass(slots=True)
 class _Partition:
+    """One partition that is being restored. `history` reads its archived records, which end at `archived_end`."""
+
     number: int
     history: History
     archived_end: int
@@ -97,6 +103,7 @@ class Restore:
     # -- what the archive has
 
     async def _find_partitions(self) -> list[_Partition]:
+        """Choose the life to restore, and find where the archive of each of its partitions ends."""
         name = self._request.topic
         lives = await in_thread(partial(read_lives, self._store, name))
         if not lives.all():
@@ -109,6 +116,7 @@ class Restore:
         if present is not None:
             present_life = lives.life_of(ChainId(name, present.topic_id, present.created_at_ms))
         life = self._choose_life(lives, present_life)
+        # The cluster's logs can be compared with the archive only if they are of the life that is restored.
         logs = logs_of(present) if present is not None and life == present_life else []
         if logs and self._request.target == name:
             raise restore_target.unfit(name, "is the one that was archived")
@@ -124,7 +132,7 @@ class Restore:
         return await _for_each(range(count), look_at)
 
     async def _present_topic(self) -> TopicDescription | None:
-        """The archived topic need not exist in this cluster."""
+        """Describe the archived topic as the cluster has it now; None if it is missing or hidden from the user."""
         try:
             return await self._source.topic(self._request.topic)
         except (UnknownTopic, NotAuthorized):
@@ -141,7 +149,10 @@ class Restore:
         return by_name[name]
 
     async def _compare_with_log(self, partition: _Partition, log: Log) -> None:
-        """Only the log shows that the newest file is missing, or that later records wait for the archiver."""
+        """Check for selected offsets beyond the archive's end, which the files alone cannot show.
+
+        If the log starts after that end, records are missing. If it ends after it, some are not archived yet.
+        """
         if self._request.selection.offsets.stop <= partition.archived_end:
             return
         try:
@@ -191,6 +202,7 @@ class Restore:
         if stored.stop == 0:
             return
         last_stored = await restore_target.record_at(self._source, log, stored.stop - 1) if stored.start == 0 else None
+        # The position of the target's last record among the selected ones, counted from the start of `rows`.
         index = stored.stop - 1
         if last_stored is not None:
             async for rows in self._remaining_rows(partition):

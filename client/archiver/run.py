@@ -1,4 +1,9 @@
-"""`archive run`. Each round looks at the topics and their logs, writes the files that are due, and tidies up."""
+"""`archive run`. Each round looks at the topics and their logs, writes the files that are due, and tidies up.
+
+Tidying up is trimming (deleting archived records from the cluster) and expiring (deleting old files).
+A chain is the sequence of files of one partition. A `Duty` holds the latest error and the next due time of one kind
+of recurring work. `is_last_stretch` means that the run is finishing: it stores what waits, and then returns.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
@@ -30,7 +35,11 @@ PAUSE_SECONDS_MIN: Final = 0.1
 
 
 class Options(NamedTuple):
-    """`local_ms` is None to leave the cluster's records alone, and `keep_ms` None to keep all files."""
+    """The arguments of `archive run`. `group` is the consumer group to which progress is committed.
+
+    Archived records stay in the cluster for `local_ms`, and files in the store for `keep_ms`. With None, the archiver
+    deletes nothing there.
+    """
 
     topics: Sequence[str]
     group: str
@@ -95,6 +104,7 @@ class ArchiveRun:
                     await terminated.wait()
 
     def _duties(self) -> Iterator[tuple[str, Duty]]:
+        """Yield each duty, with what its failure means for the user."""
         yield "nothing is archived", self._describing
         yield f"the progress is not committed to group {self._group.name}", self._committing
         for topic in self._topics:
@@ -104,7 +114,7 @@ class ArchiveRun:
         return [Failure(effect, duty.error) for effect, duty in self._duties() if duty.error is not None]
 
     def _is_finished(self) -> bool:
-        """Whether all work is done, or has failed for as long as a step may take."""
+        """Whether all work is done, or has kept failing for the request timeout, so that the run may give up on it."""
         patience = self._source.timeout
         if self._describing.has_failed_for(patience):
             return True
@@ -120,6 +130,7 @@ class ArchiveRun:
         return [work for topic in self._topics for work in topic.partitions.values()]
 
     def _open_partitions(self) -> list[PartitionWork]:
+        """The partitions for which the end of the chain has been found."""
         return [work for work in self._partitions() if work.archiver is not None]
 
     async def _round(self, is_last_stretch: bool) -> bool:
@@ -135,6 +146,7 @@ class ArchiveRun:
         await self._copier.write_files(self._topics)
         for work in self._partitions():
             if work.copying.needs_operator:
+                # The operator's decision may start another chain, so look the chain up again.
                 work.archiver = None
         await self._tidy_up()
         await self._commit()
@@ -154,9 +166,11 @@ class ArchiveRun:
             raise self._describing.error
 
     async def _follow(self, topic: TopicWork, described: TopicDescription | QuorumlogError) -> None:
+        """Go on with a topic's latest description. Raises QuorumlogError if the topic cannot be archived."""
         if isinstance(described, QuorumlogError):
             raise described
         known = topic.description
+        # The source returns the same object while the cluster's metadata is unchanged.
         if described is known:
             return
         check_not_compacted(described)
@@ -176,8 +190,9 @@ class ArchiveRun:
                 raise stops.owned_by_queue(topic.name, queue.name)
 
     async def _accept(self, topic: TopicDescription) -> None:
+        """Check a topic that is new to this run, and turn its retention off if the archiver is to trim it."""
         await self._check_kind(topic)
-        await decided_lives(self._store, topic)
+        await decided_lives(self._store, topic)  # raises if the operator must first run `archive continue`
         if not topic.created_at_ms:
             self._note(f"warning: nodes before 0.7 do not tell whether topic {topic.name!r} was restored; upgrade them")
         if self._trimmer and _has_retention(topic):
@@ -205,5 +220,5 @@ class ArchiveRun:
 
 
 def _has_retention(topic: TopicDescription) -> bool:
-    """`retention.ms` has a default, and `retention.bytes` has none."""
+    """Whether the cluster deletes records by itself. An unset `retention.ms` has a default limit; bytes have none."""
     return topic.configs.get("retention.ms") != "-1" or topic.configs.get("retention.bytes", "-1") != "-1"

@@ -70,7 +70,7 @@ class Source:
         return described
 
     def _described(self, name: str) -> TopicDescription:
-        """During an upgrade to 0.7, only some nodes tell the creation time. One that was told stays."""
+        """Describe a topic from the cache. Nodes before 0.7 omit its creation time, so keep one learned earlier."""
         topic = self.cluster.cache.topics[name].description
         known = self._topics.get(name)
         if not topic.created_at_ms and isinstance(known, TopicDescription) and known.topic_id == topic.topic_id:
@@ -78,7 +78,7 @@ class Source:
         return topic
 
     async def check_unchanged(self, log: Log) -> None:
-        """Raise if a log's topic was restored. It then has the same id, so a fetch cannot tell."""
+        """Raise if the topic was restored since `log` was made. A restore keeps the id, so fetches do not notice."""
         topic = await self.topic(log.topic)
         if topic.topic_id == log.topic_id and topic.created_at_ms != log.created_at_ms:
             raise NotYetAvailable(f"topic {log.topic!r} was restored while it was being read")
@@ -92,7 +92,10 @@ class Source:
         return await self._ask_leaders(positions, size_bytes=FETCH_BYTES)
 
     async def _ask_leaders(self, positions: Mapping[Log, Offset], size_bytes: int) -> Fetched:
-        """Nothing is retried, so that a partition without a leader does not delay the others."""
+        """Send one fetch to each leader, for at most one batch of each log and `size_bytes` in all.
+
+        Nothing is retried, so that a partition without a leader does not delay the others.
+        """
         results: Fetched = {}
         by_node = defaultdict[str, list[Log]](list)
         for log in positions:
@@ -164,7 +167,8 @@ class Source:
     async def trim(self, log: Log, before_offset: int, stored: Offset) -> int:
         """Delete the records before an offset, and return the log's new start.
 
-        The leader refuses if a restore or a recovery has replaced the records that are `stored` up to that position.
+        `stored` is where the archived records end, with the leader epoch of the last one. The leader compares it with
+        its log, and refuses if a restore or a recovery has replaced those records.
         """
         assert before_offset <= stored.offset
         copied = pb.CopiedLog(

@@ -15,7 +15,7 @@ from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError
 
 @dataclass(slots=True)
 class PartitionStanding:
-    """A partition of the cluster beside its chain. Numbers that could not be learned are None."""
+    """A partition compared with its chain, the sequence of its files. Numbers that could not be learned are None."""
 
     chain: ChainId
     local: range | None = None
@@ -25,7 +25,7 @@ class PartitionStanding:
     waiting_since_ms: int | None = None
     """When the oldest of those was appended."""
     hold: Hold | None = None
-    """What keeps `--local` from trimming archived records."""
+    """The queue or group that still needs archived records, so that `archive run --local` cannot delete them."""
 
 
 @dataclass(slots=True)
@@ -70,6 +70,7 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
 
 
 async def _waiting_since_ms(source: Source, archiver: PartitionArchiver) -> int | None:
+    """When the oldest record that is not archived was appended; None if there is none."""
     while True:
         try:
             batch = await source.batch_at(archiver.log, archiver.position)

@@ -12,7 +12,7 @@ class ArchivingStopped(Fatal):
 
 
 def undecided(location: str, topic: str, older: ChainId) -> ArchivingStopped:
-    """The archive knows another life of this topic."""
+    """The archive has an earlier topic of this name, and nobody has said yet whether this one continues it."""
     return ArchivingStopped(
         f"topic {topic!r} was restored, promoted or created again: the archive has it as {older.name}",
         hint=f"run {_command('continue', location, topic)} to go on from the records that both have, "

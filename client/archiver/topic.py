@@ -1,4 +1,8 @@
-"""The state of one archived topic, and of its partitions."""
+"""The state of one archived topic, and of its partitions.
+
+A chain is the sequence of files that holds one partition's records. Each `Duty` holds the latest error and the next
+due time of one kind of work: copying records to files, trimming them from the cluster, or expiring old files.
+"""
 
 from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
@@ -28,11 +32,11 @@ class PartitionWork:
     archiver: PartitionArchiver | None = None
     """None until the chain's end is found, and again after a stop, since an operator may move it to another chain."""
     final_offset: int | None = None
-    """While the run is finishing: the end of the log when that began."""
+    """The offset to reach before the run exits: the log's end when the run began to finish. None until then."""
     last_write_at: float = 0.0
     """When its latest file was begun, in monotonic seconds. The partition that has waited longest comes first."""
     owes_file: bool = False
-    """Whether its latest file has failed. `copying` then keeps that error, although the log answers."""
+    """Whether the latest attempt to write a file has failed. The write is then retried, even if no file is due."""
     copying: Duty = field(default_factory=Duty)
     trimming: Duty = field(default_factory=Duty)
     expiring: Duty = field(default_factory=Duty)
@@ -67,11 +71,11 @@ class TopicWork:
     """None until the topic is accepted, and while `checking` fails."""
     partitions: dict[Log, PartitionWork] = field(default_factory=dict)
     refused_logs: list[Log] = field(default_factory=list)
-    """Those of a topic that exists, but is not accepted."""
+    """The logs of a topic that exists, but has failed `checking`. They are reported as failing."""
     checking: Duty = field(default_factory=Duty)
     """Makes sure that the topic exists, and may be archived."""
     expiring: Duty = field(default_factory=Duty)
-    """Of the chains that no partition extends any more."""
+    """Deletes old files of the chains from before a restore, a promotion or a recovery."""
 
     def accept(self, description: TopicDescription) -> None:
         """Archive the topic as it is described. Known partitions keep their state."""
@@ -86,8 +90,9 @@ class TopicWork:
         self.refused_logs = logs_of(described) if isinstance(described, TopicDescription) else []
 
     def commits(self, healthy_state: str) -> Iterator[tuple[Log, Commit]]:
-        """Yield what to tell the cluster of each partition."""
-        patience_seconds = 0 if healthy_state == FINISHED else REPORT_SECONDS  # a running one outlasts an election
+        """Yield each partition's progress to commit. Its state is FAILING, or `healthy_state` (RUNNING or FINISHED)."""
+        # A running archiver does not report a brief failure, as during an election. A finished one will not retry.
+        patience_seconds = 0 if healthy_state == FINISHED else REPORT_SECONDS
         for log in self.refused_logs:
             yield log, Commit(FAILING, None)
         for log, work in self.partitions.items():
@@ -105,7 +110,7 @@ class TopicWork:
             yield f"files of {work.log} do not expire", work.expiring
 
     def archivers(self) -> list[PartitionArchiver]:
-        """Those of the partitions whose chain is open."""
+        """The archivers of the partitions for which the end of the chain has been found."""
         return [work.archiver for work in self.partitions.values() if work.archiver is not None]
 
     @property

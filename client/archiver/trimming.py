@@ -16,7 +16,7 @@ from quorumlog.records import Offset
 
 
 class Hold(NamedTuple):
-    """A reader of the cluster needs a log from `offset` on."""
+    """A queue or group needs a log from `offset` on. `reason` says which and why, for the operator."""
 
     offset: int
     reason: str
@@ -81,7 +81,7 @@ def _has_topic(partitions: Collection[pb.TopicPartition], topic: str) -> bool:
 
 
 def _hold_of_group(group: pb.DescribeGroupResponse, log: Log) -> Hold:
-    """A group that has committed nothing may be reading from the log's start."""
+    """A group needs the log from its committed offset on, or all of it if it has committed nothing."""
     commits = (
         one for one in group.offsets if (one.partition.topic, one.partition.partition) == (log.topic, log.partition)
     )

@@ -1,4 +1,7 @@
-"""What follows the copying: trimming the cluster (`--local`), and expiring files (`--keep`)."""
+"""What follows the copying: trimming the cluster (`--local`), and expiring files (`--keep`).
+
+A chain is the sequence of files that holds one partition's records.
+"""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -14,7 +17,10 @@ from quorumlog.util.clock import wall_ms
 from quorumlog.util.threads import in_thread
 
 CHECKS_PER_PERIOD: Final = 20
-"""Records outlive `--local`, and files `--keep`, by at most a twentieth of it, within the limits below."""
+"""How often to look for something to delete within the time that `--local` or `--keep` gives.
+
+The limits below bound the pause between two checks.
+"""
 CHECK_SECONDS_MIN: Final = 5.0
 TRIM_SECONDS_MAX: Final = 300.0
 EXPIRY_SECONDS_MAX: Final = 3600.0
@@ -29,6 +35,7 @@ class Trimmer:
         self._note = note
         self._interval_seconds = _interval_seconds(local_ms, TRIM_SECONDS_MAX)
         self._told: set[str] = set()
+        """The messages that were already passed to `note`."""
 
     async def trim(self, due: Sequence[PartitionWork]) -> None:
         """Trim these partitions, or as many as a round has time for."""
@@ -52,7 +59,7 @@ class Trimmer:
     async def _trim(self, readers: Readers, work: PartitionWork) -> None:
         assert work.archiver is not None
         with work.trimming.attempt(self._interval_seconds):
-            # Without a period, a clock that is behind the cluster's must not hold records back.
+            # With `--local 0`, compare no times: if our clock is behind the cluster's, that would hold records back.
             end = await work.archiver.trimmable_end(wall_ms() - self._local_ms if self._local_ms else None)
             hold = await readers.hold(work.log)
             if hold is not None and hold.offset < end:

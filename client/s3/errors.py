@@ -1,10 +1,10 @@
-"""The error of a store."""
+"""The error that a failed request to an S3 object store raises."""
 
 from quorumlog.errors import Fatal
 
 
 class StoreError(Fatal):
-    """The store has failed, which says nothing about the files in it."""
+    """A request to the object store has failed. That does not mean that its files are damaged or missing."""
 
     transient = False
-    """Whether the request may succeed later. It has been repeated already."""
+    """Whether the request may succeed later, although the retries so far have failed."""

@@ -34,7 +34,10 @@ _log = logging.getLogger("quorumlog")
 
 
 class ArchiveFetcher(Fetcher):
-    """Also reads the offsets below a log's start, and looks for "earliest" and for times there. Threads do that IO."""
+    """A Fetcher that reads offsets below a log's start from the archive, whose IO runs in threads.
+
+    It also consults the archive when it looks up the offset for "earliest" or for a time.
+    """
 
     def __init__(self, cluster: Cluster, core: FetchCore, source: ArchiveSource) -> None:
         super().__init__(cluster, core)
@@ -89,12 +92,14 @@ class ArchiveFetcher(Fetcher):
         """Ask the node first and the archive second: what is trimmed in between is in the archive by then."""
         response = await list_offsets(connection, request)
         questions = [question for question in request.partitions if not question.latest]
+        # The archive is searched below each log's start. An answer to "earliest" is that start; for a time, ask for it.
         log_starts = response
         if any(not question.earliest for question in questions):
             earliest = [list_offsets_partition(one.topic_id, one.topic, one.partition, "earliest") for one in questions]
             log_starts = await list_offsets(connection, pb.ListOffsetsRequest(partitions=earliest))
         answer_of = {(listed.topic_id, listed.partition): listed for listed in response.offsets}
         log_start_of = {(listed.topic_id, listed.partition): listed for listed in log_starts.offsets}
+        # A lookup has one request for where reading starts, and one for where it stops.
         is_start = request is lookup.starts
         corrections = []
         for question in questions:
@@ -112,7 +117,10 @@ class ArchiveFetcher(Fetcher):
         log_start: pb.ListedOffset,
         is_start: bool,
     ) -> None:
-        """Lower the node's `answer` if the archive has an earlier one. On an error, the partition leaves the lookup."""
+        """Lower the node's `answer` if the archive has an earlier one.
+
+        On an error, the partition is removed from `lookup`, and its cursor gets the error.
+        """
         tp = TopicPartition(question.topic, question.partition)
         if tp not in lookup.wanted or (log_start.error.code == pb.OK and log_start.offset == 0):
             return
@@ -128,8 +136,9 @@ class ArchiveFetcher(Fetcher):
                     self._source.offset_at, *place, question.timestamp_ms, answer.offset, is_start=is_start
                 )
                 offset = await self._in_thread(search)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:  # noqa: BLE001 - the cursor gets it, and other partitions go on
             del lookup.wanted[tp]
+            # Another generation means that the cursor was moved meanwhile, so this lookup no longer matters.
             if cursor.generation == generation:
                 cursor.fetching = False
                 self._core.back_off(cursor, self._reported(error), monotonic())
@@ -139,9 +148,10 @@ class ArchiveFetcher(Fetcher):
             answer.ClearField("leader_epoch")
             answer.ClearField("visible_end_epoch")
 
-    # -- for both
+    # -- shared by reading and looking up
 
     async def _life_of(self, cursor: Cursor) -> ChainId:
+        """Identify the cursor's topic as the archive does: by name, id and creation time."""
         name = cursor.tp.topic
         topic = self._cluster.cache.topics.get(name)
         if topic is None or topic.topic_id != cursor.topic_id:

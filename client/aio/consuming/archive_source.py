@@ -1,4 +1,8 @@
-"""Answers a consumer's questions from an archive. Everything here blocks, and runs in threads."""
+"""Answers a consumer's questions from an archive. Everything here blocks, and runs in threads.
+
+A topic that is restored, promoted or created again has several *lives* in the archive, and *links* say which continues
+which. A `ChainId` names one life. An *accepted gap* is a range of offsets that an operator has confirmed as lost.
+"""
 
 import logging
 import threading
@@ -58,13 +62,14 @@ class ArchiveSource:
     ) -> int:
         """Return the first offset at or after a time. `local_offset` is the answer of the log alone.
 
-        If the time may lie in an accepted gap, a start is put before the gap and a stop after it. So the reader learns
-        of the gap.
+        `is_start` says whether the reader will start at this offset, or stop there. If the time may lie in an accepted
+        gap, a start is put before the gap and a stop after it, so that the reader runs into the gap and learns of it.
         """
         history = self._history(topic, partition)
         if history is None:
             return local_offset
         match = history.search(timestamp_ms, log_start)
+        # The log's own first record is too early as well, so the answer lies in the log.
         if match.offset is None and local_offset > log_start:
             return local_offset
         if is_start and match.gap_start is not None:
@@ -113,6 +118,7 @@ class ArchiveSource:
             return lives
 
     def _report_absent(self, name: str) -> None:
+        """Warn once of a topic that is not archived. Raise if none of the consumer's topics is: the place is wrong."""
         message = f"the archive {self._store.location} has no topic {name}"
         if not any(self._is_consumed(other) for other in list_topics(self._store) if other != name):
             raise ArchiveError(message, hint="check the location, and that quorumlog archive run has written there")
@@ -122,7 +128,7 @@ class ArchiveSource:
 
 
 def _batches(stretch: Stretch) -> list[DecodedBatch]:
-    """Cut the rows into batches of one leader epoch each, and of the size of a list."""
+    """Cut the rows into batches of one leader epoch and at most LIST_RECORDS records each."""
     offsets, epochs, columns = stretch.rows
     batches = []
     first = 0

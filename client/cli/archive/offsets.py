@@ -23,7 +23,7 @@ def offsets_with_archive(
     """Return where a consumer with this archive would start in each partition."""
     if not partitions:
         return {}
-    # One that stops at offset 0 looks its start up, and reads nothing.
+    # A consumer that stops at offset 0 looks up where to start, but reads no records.
     with client.consumer(partitions={topic: partitions}, start=at, stop=0, archive=str(archive)) as consumer:
         consumer.poll(timeout=timeout)
         offsets = {tp.partition: offset for tp, offset in consumer.positions().items()}

@@ -28,7 +28,11 @@ VERIFY_BYTES = 32 << 20
 
 @dataclass(slots=True)
 class PartitionStatus:
-    """One partition of one chain, as the JSON shows it. The fields from `local_start` on come from the cluster."""
+    """One partition of one chain, as the JSON shows it.
+
+    `start` and `end` bound the archived offsets, and `gaps` are those that an operator has accepted as lost. The rest
+    comes from the cluster: `local_start` and `local_end` bound its log, and `lag` counts the offsets not yet archived.
+    """
 
     partition: int
     files: int = 0
@@ -43,12 +47,17 @@ class PartitionStatus:
     local_end: int | None = None
     lag: int | None = None
     lag_seconds: float | None = None
+    """How long the oldest record that is not archived has waited."""
     held_by: str | None = None
+    """Which queue or group keeps archived records from being deleted in the cluster, and why."""
 
 
 @dataclass(slots=True)
 class ChainStatus:
-    """One chain of a topic. It is `current` if the cluster's topic is archived to it."""
+    """One chain: a folder of a topic's files. A topic gets a new one when it is restored or created again.
+
+    It is `current` if the cluster's topic is archived to it. `continues` names the chain that has its earlier offsets.
+    """
 
     topic: str
     chain: str
@@ -70,7 +79,7 @@ class Status:
         return self.chains.setdefault(chain_id, ChainStatus(chain_id.topic, chain_id.name))
 
     def distinct_problems(self) -> list[QuorumlogError]:
-        """The survey and the comparison may both have found the same damage."""
+        """Each problem once. Reading the files and comparing them with the cluster may find the same damage."""
         return list({problem.message: problem for problem in self.problems}.values())
 
 
@@ -147,7 +156,7 @@ def _surveyed(survey: ChainSurvey) -> PartitionStatus:
 
 
 async def _compare_with_cluster(arguments: argparse.Namespace, store: Store, topics: list[str], status: Status) -> None:
-    """An archive is of use without its cluster, so a failure of that is only a warning."""
+    """Add what the cluster knows, such as the lag. An archive is of use without it, so a failure only warns."""
     try:
         async with open_source(arguments) as source:
             group = ArchiveGroup(source, group_at(arguments.place))
