@@ -17,7 +17,9 @@ GAP_BYTES_MIN: Final = 8 << 20
 SIZE_RATIO_MIN: Final = 1.5
 """An exchange copies both replicas, which is not worth it for two of nearly the same size."""
 SHIFT_SHARE_MAX: Final = 0.75
-"""An exchange shifts at most this share of the gap between two nodes, so it at least halves a gap that it reverses."""
+"""An exchange shifts at most this share of the gap between two nodes. If the lighter node then becomes the heavier one,
+the new gap is at most half of the old.
+"""
 
 
 class ByteBalance:
@@ -28,6 +30,8 @@ class ByteBalance:
     Args:
         group_ids: the Raft group id of each partition. A partition's *number* is its index here, and in the layout.
         numbers: the partitions that may move.
+        layout: the planned nodes of each partition, which this class changes.
+        budget: the partitions' sizes, and the room on each node's disk.
     """
 
     def __init__(self, layout: Layout, budget: SpaceBudget, group_ids: Sequence[int], numbers: Sequence[int]) -> None:
@@ -97,7 +101,7 @@ class ByteBalance:
                     break
 
     def _leaves_room(self, number: int, heavy: int, light: int) -> bool:
-        """Disks may differ in size, and equal bytes must not leave the smaller one much closer to full."""
+        """Whether `light`, with this replica, keeps at least half as much room as `heavy`. Disks may differ in size."""
         return self._budget.room_bytes(light) - self._sizes[number] >= self._budget.room_bytes(heavy) / 2
 
     def _is_worthwhile(self, large: int, small: int, gap_bytes: int) -> bool:

@@ -65,7 +65,7 @@ NO_SURVEY: Final = SpaceSurvey.of({})
 class SpaceBudget:
     """The room for further copies on each node, while a plan is made.
 
-    It begins with the free space above the node's floor, less what the replicas assigned to the node still lack.
+    It begins with the node's free space above `copy_floor_bytes`, less what its assigned replicas still lack.
     """
 
     def __init__(self, catalogue: CatalogueState, survey: SpaceSurvey) -> None:

@@ -1,4 +1,8 @@
-"""How many messages a queue may open. Open messages take memory, which all queues of a node share."""
+"""How many messages a queue may open. Open messages take memory, which all queues of a node share.
+
+A message is *open* from when it leaves the backlog until it is settled. It is *blocked* while it waits for an earlier
+message with the same key.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ one request.
 OPEN_RESERVED: Final = 1000
 """A queue may always open this many, so that failing queues do not stop healthy ones."""
 BLOCKED_MAX: Final = 10_000
-"""Messages that wait for their key, below the feature level that packs them."""
+"""The most blocked messages of a partition, below the feature level PACKED_MESSAGES, which stores them compactly."""
 BLOCKED_PACKED_MAX: Final = 3_000_000
 """The same limit from that level on, whatever the memory: a backup reads a partition's state in one response."""
 
@@ -45,7 +49,7 @@ class NodeUsage:
         self.open_reserved = OPEN_RESERVED
         """How many messages a queue may open even beyond `open_max`."""
         self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
-        """The `totals` that were counted on this node, by queue name."""
+        """By queue name: how many messages have had each outcome, such as `coalesced`, on this node."""
         self.scans = NodeScans()
 
 

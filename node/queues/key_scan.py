@@ -34,8 +34,10 @@ _KEY_TAG: Final = KEY_TAG.encode()
 def can_share_scan(queue: pb.Queue) -> bool:
     """Whether a queue can use the shared scan: it selects only by key, and need not see the other records."""
     policy = queue.policy
+    # A queue's `tags` are the conditions by which it selects records. Some are filters on the record's key.
     has_only_key_filters = bool(policy.tags) and len(policy.tags) == len(key_filters(policy))
     tags_were_altered = queue.tags_version > 0
+    # With `follows_retention`, the queue does not keep the log from deleting records that it has not read.
     return has_only_key_filters and policy.follows_retention and not (policy.max_priority or tags_were_altered)
 
 
@@ -71,7 +73,7 @@ class KeyMatches:
         return self.offsets[place] if place < len(self.offsets) else self._scan.position
 
     def is_passed_by(self, offset: int) -> bool:
-        """Whether a queue at `offset` has nothing to read until the scan wakes it: no known match is that late."""
+        """Whether the scan has found no match at or after `offset`, so a queue there can sleep until it is woken."""
         return offset >= self.start and not (self.offsets and self.offsets[-1] >= offset)
 
     def require(self, offset: int) -> None:
@@ -173,7 +175,7 @@ class KeyScan:
                     break
 
     def _owners_of(self, record: pb.Record) -> list[Owners[KeyMatches, None]]:
-        """The queues that may want a record, grouped by filter. Like `OptionReader`, it also honours tag headers."""
+        """The queues that may want a record, grouped by filter: by its key, or by a tag header naming a filter."""
         found = self._index.of_filters(record.key)
         for header in record.headers[:]:
             if header.name == TAG and (owners := self._index.get(header.value.removeprefix(_KEY_TAG))):

@@ -1,7 +1,9 @@
 """Numbers the messages that a queue moves elsewhere, so that the target stores each once, even across an election.
 
 Such a message is a *letter*: a dead letter, a delayed exchange's message, or one that a *redrive* sends back from a
-dead-letter queue. `replicated/move_receipts.py` is the target's side.
+dead-letter queue. `replicated/move_receipts.py` is the target's side. A redrive works in *steps*, each of
+which sends some letters and waits for the answers. A number is *finished* once no leader will send it again; targets
+are told so, which lets them remember long ranges in place of single numbers.
 
 A letter gets its number in a `QueueUpdate`, and is sent only after that is committed. So a later leader resends it with
 the same number. A number's upper bits are the leader's term, so that none is reused after an unsafe recovery has cut
@@ -26,7 +28,7 @@ from quorumlog.proto.internal_pb2 import MovedLetters, QueueUpdate
 RANGES_SENT: Final = 8
 """How many ranges of finished numbers `Moves.finished` reports, besides the first."""
 RANGES_SEARCHED: Final = 1024
-"""It chooses the longest among about this many of the latest."""
+"""`Moves.finished` reports the longest ranges among about this many of the latest ones."""
 _NOT_YET: Final = -1
 """Stands for a number that the next update will assign."""
 
@@ -49,15 +51,17 @@ class Moves:
         self._ended: dict[int, int] = {}
         """By offset: the numbers of the moves that have ended since the last update."""
         self._unopened = state.moves.keys() - state.open.keys()
-        """The numbered letters that are still in their backlog, as in a redrive of selected letters. They can be
-        removed there without a call of `end`, so `write_changes` ends those that the queue has passed.
+        """The offsets of numbered letters that are not *open*, that is, not taken from the backlog into the table of
+        unsettled messages. A redrive of selected letters numbers them there. They can be removed from the backlog
+        without a call of `end`, so `write_changes` ends those that the queue has passed.
         """
         self._unsent: set[int] = set()
-        """The letters of the current redrive step that no earlier redrive has sent."""
+        """The offsets of the letters in the current redrive step that no earlier redrive has sent."""
         self._ahead: set[int] = set()
         """The offsets that have a number only because the next redrive step may send them."""
         self._held: dict[int, bool] = {}
         """The numbers that a redrive is sending, each with whether its move has ended meanwhile."""
+        # Every number below `_next` is finished, except those of the moves that are still under way.
         unfinished = sorted(state.moves.values())
         gap_starts = [0, *(number + 1 for number in unfinished)]
         gap_ends = [*unfinished, self._next]
@@ -138,7 +142,7 @@ class Moves:
     def write_changes(self, update: QueueUpdate) -> Callable[[], None] | None:
         """Move what has changed into an update. Returns what to run after its commit."""
         if self._unopened:
-            floor = self._state.floor()
+            floor = self._state.floor()  # no message below this offset is in a backlog
             for offset in sorted(one for one in self._unopened if one < floor and one not in self._begun):
                 self.end(offset)
         if self._begun:
@@ -174,6 +178,7 @@ class Moves:
 class Reopenings:
     """Remembers which redriven letters have made their original message ready again, so that a repeat does not.
 
+    A redrive may *reopen* the original message in its queue, in place of storing a copy of the letter.
     This is the leader's view of `QueueState.reopened`, including what is not committed yet.
     """
 
@@ -225,7 +230,7 @@ class MoveId(NamedTuple):
         return letters_of(self.key, RangeSet.of([self.number]), self.moves.finished()).SerializeToString()
 
     def onward(self, full: bytes | str) -> MoveId:
-        """The id for the dead letter that the target `full` makes of this letter when it has no room for it.
+        """The id for passing this letter on as a dead letter, because its target queue, named by `full`, has no room.
 
         It must differ from this id, because both may reach the same queue.
         """

@@ -2,6 +2,10 @@
 
 That costs far less than one message at a time, and has the same result. A run stops before anything that needs a
 decision, such as a worker out of credit or memory, or an expired message. The dispatcher handles that message itself.
+
+A *backlog* has the messages of one priority that were never taken. Taking one *opens* it: it enters the table of
+unsettled messages. A *returned* message is open, and ready for delivery (again). A worker's *credit* is how many more
+messages it may be sent.
 """
 
 from __future__ import annotations
@@ -35,7 +39,9 @@ class Room(NamedTuple):
     opened: int
     """How many messages may be opened: taken from their backlog into the table of unsettled messages."""
     window: int
-    """How many may leave their backlog before the next commit. It applies if a worker `needs_window`."""
+    """How many more may leave their backlog before the next commit. This bound tells a next leader which messages may
+    have been delivered. It applies only to workers for which that matters (`needs_window`).
+    """
     now_ms: int
     expired_ms: float
     """Messages that were appended up to this time have outlived the queue's time to live."""
@@ -66,12 +72,12 @@ class Runs:
         """Add a run to `chosen`, and return its length. Raises NotLoaded.
 
         The dispatcher calls it after giving one message of `backlog` to the worker `last`. With `resigned`,
-        `room.window` applies to all workers.
+        `room.window` applies to all workers: this leader has announced that it hands the partition over.
         """
         returned = self._table.first_returned(backlog) is not None
         available = len(backlog.returned) if returned else min(backlog.count, room.opened)
         count = min(room.deliveries, available)
-        if self._backlogs.in_runs:  # a share group's workers get a run each in turn
+        if self._backlogs.in_runs:  # as in a Kafka share group, the whole run goes to one worker
             workers = [last] if last.wants_more and not returned else []
         else:
             count = min(count, self._length_max)
@@ -102,6 +108,8 @@ class Runs:
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
             key_hash = message.key_hash
             if key_hash:
+                # An earlier message with this key is unsettled, or, in a queue that coalesces, an ack has made this one
+                # obsolete.
                 if key_hash in keys or table.must_pass(message):
                     undeliverable.append(message)
                     taken.append(message)
@@ -130,6 +138,8 @@ class Runs:
                     heappop(backlog.returned)
                     continue
                 may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= room.expired_ms
+                # Leave to the dispatcher a message that may have expired, may have crashed a worker, or was requeued to
+                # a special place in the order.
                 if may_expire or message.suspect or message.requeue_rank != UNRANKED:
                     break
                 record, _ = self._log.read(message.offset)

@@ -51,20 +51,27 @@ async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Brok
 def _drops_by_choice(policy: pb.QueuePolicy) -> bool:
     """Whether an operator has chosen to drop dead letters.
 
-    A group has one of these limits and no dead-letter queue only after `--dead-letters none`.
+    These limits can be set on a group only together with a dead-letter queue, or with `--dead-letters none`. The caller
+    has found no such queue, so a limit shows that choice.
     """
     return bool(policy.max_attempts or policy.ttl_ms or policy.drop_head)
 
 
 async def _add_route(api: ClientApi, context: RequestContext, broker: Broker, queue: pb.Queue) -> None:
-    """Alter the queue on the user's behalf. The route stores who set it (its `maker`), for permission checks."""
+    """Make GROUP.dead the queue's dead-letter queue, on the user's behalf.
+
+    The queue stores that user as the `maker`, for later permission checks. It is empty for an administrator, and in a
+    cluster without permissions.
+    """
     access = api.access
     dead = queue.group + DEAD_SUFFIX
     access.check_queue(context, "produce" if dead in broker.catalogue.queues else "create_queue", dead)
     request = pb.AlterQueueRequest(name=queue.name, policy=pb.QueuePolicy(dead_letters=dead), fields=["dead_letters"])
     request.maker = access.maker(context)
     if request.maker:
+        # A user who may create GROUP.dead, but not write to it, is not required to have that permission later.
         request.maker_only_creates = not access.allows(context, "produce", dead)
+        # The cluster must have a record of a user with a token before anything is stored in that user's name.
         check(await Callback(partial(api.tokens.users.record, context)))
     else:
         request.by_administrator = bool(access.maker(context, even_administrator=True))

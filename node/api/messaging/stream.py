@@ -2,6 +2,9 @@
 
 The first request names a queue, or a topic and a group. The stream then subscribes to each partition of the queue, and
 delivers up to a window of unsettled messages. Later requests *settle* them: ack, retry or reject.
+
+Deferred work inherits the *owner* of the code that starts it, which at first is the request with its permissions. Work
+that must outlast the request is started with `containment.run(owner, ...)`, which gives it another owner.
 """
 
 from __future__ import annotations
@@ -126,6 +129,7 @@ class ConsumeStream:
                 self._fail(refused.error)
 
     def _begin(self, first: mp.ConsumeRequest) -> None:
+        """Check the first request, and start to open the stream. Raises Refused."""
         source.check_first(first)
         self._first = first
         self._client_stops = first.stop
@@ -154,6 +158,7 @@ class ConsumeStream:
             raise Refused(make_error(pb.NO_LEADER, contact.explain(), hint="connect to another node"))
 
     async def _open(self) -> None:
+        """Find or create the queue, join the group if there is one, and start the ticks, which subscribe."""
         first = self._first
         broker = self._broker
         try:
@@ -199,6 +204,7 @@ class ConsumeStream:
             await self._tasks.sleep(MEMBER_SECONDS)
 
     def _tick(self) -> None:
+        """End the stream if it cannot go on. Otherwise subscribe to new partitions, and see if a heartbeat is due."""
         self._drain_if_stopping()
         if self._closing:
             return
@@ -238,6 +244,7 @@ class ConsumeStream:
             self._fail(self._stopping_error())
 
     def _current_queue(self) -> Queue:
+        """Its queue's entry in the routing table. Raises Refused if the queue was deleted or replaced."""
         if (queue := source.routed(self._broker, self._stored)) is not None:
             return queue
         catalogue = self._broker.catalogue
@@ -262,6 +269,7 @@ class ConsumeStream:
         return int(queue.arguments.get("x-consumer-timeout", 1000 * self._broker.config.amqp_consumer_timeout_seconds))
 
     def _check_timeout(self, queue: Queue) -> None:
+        """Raise Refused if the client has held a message for longer than the consumer timeout."""
         oldest = next(iter(self._window.unsettled.values()), None)
         timeout_ms = self._timeout_ms(queue)
         if oldest is not None and self._broker.clock.now() > oldest.since + timeout_ms / 1000:
@@ -274,7 +282,10 @@ class ConsumeStream:
         return self._broker.catalogue.queues.get(self._stored.name, self._stored)
 
     def _check_lease(self) -> None:
-        """With `use_lease`, raise Refused if the client holds messages and has been silent for the queue's lease."""
+        """Raise Refused if the client holds messages, and has been silent for the queue's `lease_ms`.
+
+        This applies only if its first request has set `use_lease`.
+        """
         if not (self._first.use_lease and self._window.unsettled):
             return
         lease_ms = self._definition.policy.lease_ms
@@ -338,9 +349,11 @@ class ConsumeStream:
         """
         self._unwritten_bytes += size_bytes
         self._locator.relay.memory.unread_bytes += size_bytes
+        # `size_bytes` covers DELIVERY_COPIES copies of the response. All but one are marked as undelivered.
         self._context.reservation.mark_undelivered(size_bytes * (DELIVERY_COPIES - 1) // DELIVERY_COPIES)
 
     def _is_over_quota(self) -> bool:
+        """Whether the user is over the fetch quota. If so, a timer will wake the stream to try again."""
         limiter = limiter_of(self._api, self._context.principal)
         seconds = 0.0 if limiter is None else limiter.debt_seconds(FETCH_BYTES)
         if limiter is None or not seconds:
@@ -373,6 +386,7 @@ class ConsumeStream:
         self._context.reservation.release(UNSETTLED_BYTES * (held_before - len(window.unsettled)))
 
     def _reject(self, numbers: list[int]) -> None:
+        """Reject these deliveries. If the queue has nowhere to put them, they wait until it gets such a place."""
         held = [number for number in numbers if number in self._window.unsettled]
         if not held:
             return
@@ -392,7 +406,7 @@ class ConsumeStream:
             await rejecting.add_dead_letters(self._api, self._context, self._broker, self._stored.name)
         except Refused as refused:
             error = refused.error
-        # What follows may start timers, which belong to the stream and not to this task's permit.
+        # What follows may start timers, which belong to the stream and not to the request that has rejected.
         self._tasks.containment.run(self._context.reservation, self._settle_waiting_rejects, error)
 
     def _settle_waiting_rejects(self, error: pb.Error | None) -> None:
@@ -465,6 +479,7 @@ class ConsumeStream:
             self._tasks.containment.run(owner, self._tasks.spawn, self._leave(crashed))
 
     async def _leave(self, crashed: bool) -> None:
+        """Give back the unsettled messages, wait until all settlements are committed, and leave the group."""
         partitions = self._window.partitions
         self._window.close(crashed=crashed)
         await self._broker.context.conditions.until(lambda: all(one.ended for one in partitions), TIMEOUT_SECONDS)

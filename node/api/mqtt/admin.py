@@ -25,7 +25,7 @@ from quorumlog.proto.relay_pb2 import Request
 
 
 class MqttAdminApi:
-    """Passes calls on sessions to the leader of `mqtt`. Retained messages come from this node's own copy of them, which
+    """Calls about sessions go to the leader of the topic `mqtt`. Retained messages come from this node's copy, which
     is loaded if necessary.
     """
 

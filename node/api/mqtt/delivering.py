@@ -1,6 +1,8 @@
 """Sends messages to one MQTT client, handles its acknowledgements, and saves its progress in its session.
 
-Sending is limited by the client's window, its user's quota and the node's memory.
+Sending is limited by the client's window (how many messages it may leave unacknowledged), its user's quota and the
+node's memory. The *progress* is what its next connection needs to continue: the position in the log, and the packet
+ids in use. A *report* sends it to the replicated session.
 """
 
 from __future__ import annotations
@@ -43,9 +45,12 @@ class Deliverer:
     """
 
     def __init__(self, client: MqttClientState, window: int, progress: mq.Progress) -> None:
+        # At feature level 12, the progress must be stored in the older form that release 0.6 can read.
         is_level_12 = client.is_persistent and not client.resumes_exactly
         self.flights = Flights(window, progress, is_level_12=is_level_12)
+        """The messages that are sent, and not yet fully acknowledged."""
         self.subscriber = Subscriber(client.hub, client.key, self.flights, client.wake)
+        """Supplies the messages for its unshared subscriptions. `owed_bytes` is the memory of those that wait."""
         self.members: dict[bytes, SharedSubscriber] = {}
         """The client's shared subscriptions by name, the one that has waited longest first."""
         self._client = client
@@ -53,7 +58,7 @@ class Deliverer:
         self._unsaved: list[PendingReply] | None = None
         """The packets that wait for the next report of progress to be stored; None while no report is queued."""
         self._released: list[int] = []
-        """Packet ids of the client's own messages, which the next report tells the session to forget."""
+        """Packet ids of messages that the client has published, which the next report tells the session to forget."""
         self._last_progress: mq.Progress | None = None
         """Set by `close`, for a report that is still queued."""
         self._counted_bytes = 0
@@ -72,13 +77,15 @@ class Deliverer:
         over_quota = limiter is not None and limiter.debt_seconds(FETCH_BYTES) > 0
         must_poll = over_quota or not client.context.reservation.has_room
         if writable and not must_poll:
-            walk_mark = self.subscriber.walk_mark
+            walk_mark = self.subscriber.walk_mark  # how far the sending of retained messages has come
             flights.is_narrowed = self._is_short_of_memory()
             sent_bytes = self._send_some()
             if self.subscriber.walk_mark is not walk_mark:
                 self._note_progress()
             if limiter is not None:
                 limiter.charge(FETCH_BYTES, sent_bytes)
+        # An earlier connection has left these messages unacknowledged. For those with QoS 2 that can no longer be
+        # resent, PUBREL makes the client free the packet id.
         if flights.inherited:
             for packet_id in flights.give_up_below(self.subscriber.next_offset):
                 self._send_after_save(client.encoder.ack(PUBREL, packet_id))
@@ -87,7 +94,7 @@ class Deliverer:
         return must_poll
 
     def _send_some(self) -> int:
-        """Deliver for one turn: the client's own messages first, then shared ones. Returns the bytes sent."""
+        """Deliver for one turn: unshared subscriptions first, then shared ones. Returns the bytes sent."""
         subscriber = self.subscriber
         flights = self.flights
         sent_bytes = 0
@@ -96,7 +103,7 @@ class Deliverer:
             if self._replies.size_bytes >= HELD_BYTES_MAX or not (flights.room or subscriber.owed_bytes):
                 return sent_bytes
             if (delivery := subscriber.peek()) is not None:
-                if flights.was_begun(delivery.offset):
+                if flights.was_begun(delivery.offset):  # an earlier connection has sent it with QoS 2
                     delivery.qos = 2
                 packet_id = flights.free_id(delivery) if delivery.qos else 0
                 if delivery.qos and not packet_id:
@@ -138,6 +145,7 @@ class Deliverer:
             if len(packet) > encoder.packet_bytes_max:
                 client.hub.context.drops[Drop.MQTT_TOO_LARGE] += 1
                 packet = b""
+        # If no ack will come, the message is done now. `on_done` settles a shared subscription's message in its queue.
         if packet and packet_id:
             self.flights.begin(packet_id, delivery)
         elif delivery.on_done is not None:
@@ -202,7 +210,7 @@ class Deliverer:
             self._replies.send(packet)
 
     def save_release(self, reply: PendingReply, packet_id: int) -> None:
-        """Make the session forget the id of one of the client's own messages with QoS 2, and then send `reply`."""
+        """Make the session forget the id of a message that the client has published with QoS 2; then send `reply`."""
         self._released.append(packet_id)
         self._save(reply)
 

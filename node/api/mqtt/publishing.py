@@ -20,6 +20,7 @@ PENDING_BYTES_MAX: Final = 2 << 20
 UNRELEASED_MAX: Final = 8192
 """The most messages with QoS 2 that may await PUBREL. It is generous, because MQTT 3.1.1 cannot be told a limit."""
 ALIASES_MAX: Final = 16
+"""How many topic aliases a client may set."""
 WRITE_BYTES: Final = 1 << 10
 """The memory of a waiting message, besides two copies of its record."""
 _IN_PUBACK: Final = (Reason.NOT_AUTHORIZED, Reason.QUOTA_EXCEEDED, Reason.IMPLEMENTATION_SPECIFIC_ERROR)
@@ -36,7 +37,7 @@ class _Unanswered(NamedTuple):
 
 
 class MqttPublisher:
-    """The incoming half of a connection.
+    """The incoming half of a connection. `received` is the initial value of `_received`, from the stored session.
 
     `save(reply, packet_id)` must make the stored session forget that packet id, and then mark `reply` as ready.
     """
@@ -45,7 +46,10 @@ class MqttPublisher:
         self, client: MqttClientState, received: dict[int, int], save: Callable[[PendingReply, int], None]
     ) -> None:
         self.marks_own = False
-        """Whether its messages get a header for No Local: it has subscribed with that, or is a bridge."""
+        """Whether its messages get a header that identifies their sender, so that they are not sent back to it.
+
+        Set for a bridge, and for a client that has subscribed with the option No Local.
+        """
         self.replies = OrderedReplies(client.output)
         self._client = client
         self._save = save
@@ -79,6 +83,7 @@ class MqttPublisher:
             raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, f"{UNRELEASED_MAX} messages with QoS 2 await PUBREL")
         sender = sender_tag(client.key, publish.topic) if self.marks_own else b""
         record = to_record(publish, sender, owner=client.owner if publish.retain else b"")
+        # A persistent session stores the id with the message, so that a later connection recognizes a repeat.
         stored_id = packet_id if qos == 2 and client.is_persistent else 0
         write = HubWrite(client.number, record, record.ByteSize(), stored_id, checksum, self._on_done)
         ack_kind = PUBACK if qos == 1 else PUBREC
@@ -87,7 +92,7 @@ class MqttPublisher:
         self._add_pending(write, 1)
         if qos == 2:
             self._received[packet_id] = checksum
-        if client.access.drops(publish.topic):
+        if client.access.drops(publish.topic):  # a bridge's state message that is acknowledged, but not stored
             client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1
             self._on_done(write, None)
         elif (refusal := _refuse_publish(client, publish, write.size_bytes)) is None:

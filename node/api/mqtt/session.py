@@ -1,4 +1,10 @@
-"""One MQTT connection after its login: it claims a session, changes its subscriptions, and releases it."""
+"""One MQTT connection after its login: it claims a session, changes its subscriptions, and releases it.
+
+All MQTT messages and changes of sessions are stored in one log, the topic `mqtt`. The *hub* is this node's reader of
+that log, which all its clients share; `hub.reach(offset)` waits until it has read that far. Changes of sessions go
+through the hub to the topic's leader, which returns an `Answer`. A *walk* is the sending of the retained messages that
+match one new subscription.
+"""
 
 from __future__ import annotations
 
@@ -106,13 +112,13 @@ class MqttSession:
         self._will_topic = b""
         """Empty if the client has no will, or has lost the permission for it."""
         self._has_dropped_will = False
-        """Whether the client's will was accepted but not stored; see `TopicAccess.drops`."""
+        """Whether the client's will was accepted but not stored: a bridge's state message that it may not write."""
         self._is_bridge = False
-        """See `Connect.is_bridge`."""
+        """Whether the client is another broker that forwards messages. It must not get its own ones back."""
         self._share_window = SHARE_WINDOW
         """How many unacknowledged messages each of its shared subscriptions begins with."""
         self._claimed_deleted_ms = 0
-        """`_user_deleted_ms` at the time of the claim."""
+        """`_user_deleted_ms()` at the time of the claim. A later value means that the user was deleted since."""
         self._is_claimed = False
         """Whether the connection has become the session's owner, and so must release it."""
         self._last_walk = 0
@@ -157,13 +163,16 @@ class MqttSession:
             raise error
 
     async def open(self, connect: Connect, is_wanted: Callable[[], bool]) -> None:
-        """Claim the session, and put CONNACK into the output. Raises MqttError."""
+        """Claim the session, and put CONNACK into the output. Raises MqttError.
+
+        `is_wanted` tells whether the claim is still needed, since the client may leave while it waits.
+        """
         client = self.client
         hub = client.hub
         self._guard.verify()
         self._raise_if_ended()
         claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
-        if client.serves_fleets:
+        if client.serves_fleets:  # a lower feature level cannot store these fields
             claim.protocol = V5 if connect.version == V5 else V311
             claim.user_deleted_ms = self._user_deleted_ms()
             self._claimed_deleted_ms = claim.user_deleted_ms
@@ -189,6 +198,7 @@ class MqttSession:
             raise client.error or (_no_room_error() if answer.outcome == mq.FULL else taken_over())
         stored = answer.session
         if stored is not None:
+            # A resumed session refers to offsets of the log, which this node may not have read yet.
             await hub.reach(max(answer.end_offset, answer.matched, stored.cursor))
         self._raise_if_ended()
         client.output.append(client.encoder.connack(stored is not None, limits, assigned_id))
@@ -232,7 +242,8 @@ class MqttSession:
         progress = mq.Progress.FromString(stored.progress)
         filters = [Filter.of(one) for one in stored.filters]
         self._last_walk = max([progress.walk, *(one.walk for one in filters)])
-        # Fields of that level in the session prove it too: this node's metadata may be behind.
+        # This node's metadata may be behind. So the feature level also counts as reached if the stored session has
+        # fields that are written only at that level.
         has_level = client.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME
         has_level |= bool(self._last_walk or progress.done_bounds or progress.displaced)
         client.resumes_exactly = client.is_persistent and has_level
@@ -292,9 +303,11 @@ class MqttSession:
         self.client.output.append(self.client.encoder.suback(packet.packet_id, results))
 
     async def _subscribe_some(self, filters: list[tuple[bytes, int]], subscription_id: int) -> list[int | MqttError]:
+        """Check, store and start these subscriptions. Returns for each the granted QoS, or the refusal."""
         assert self.deliverer is not None
         client = self.client
-        # Each subscription queues a walk, even a repeated one. So does each retained message that must be resent.
+        # Limit the walks that wait, or a client that subscribes again and again could fill the memory. The limit
+        # allows two for each filter, and one for each message that an earlier connection left unacknowledged.
         walks_max = 2 * max(FREE_FILTERS, self._filters_peak) + len(self.deliverer.flights.inherited)
         if self.deliverer.subscriber.walks > walks_max:
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
@@ -313,7 +326,10 @@ class MqttSession:
         return results
 
     def _check_filter(self, name: bytes, options: int, subscription_id: int, room: FilterRoom) -> Filter | MqttError:
-        """The subscription to make for one filter of a SUBSCRIBE, or its refusal. `_grant` sets its `since` later."""
+        """The subscription to make for one filter of a SUBSCRIBE, or its refusal.
+
+        Its `since`, the first offset of the log that it applies to, is left 0 here and set later.
+        """
         shared = shared_filter(name)
         if shared is not None and options & NO_LOCAL:
             raise protocol_error("a shared subscription cannot have No Local")
@@ -332,6 +348,7 @@ class MqttSession:
             if options & QOS == 2:  # grant only QoS 1, because another member may get a repeat
                 options = options & ~QOS | 1
             return Filter(name, options, subscription_id, since=0)
+        # Number the walk, so that the session can store how far it has come, and a later connection can continue it.
         if self.client.resumes_exactly and options & QOS and self._wants_retained(name, options):
             self._last_walk += 1
             return Filter(name, options, subscription_id, since=0, walk=self._last_walk)
@@ -399,7 +416,7 @@ class MqttSession:
         release = mq.Release()
         release.drop_will = not self._will_topic or self.deliverer is None
         if self._user_deleted_ms() > self._claimed_deleted_ms:
-            release.drop_will = True  # the keeper's node may not know of the deletion yet
+            release.drop_will = True  # the leader of `mqtt` may not know of the deletion yet
         if disconnect is not None:
             release.drop_will |= not disconnect.keeps_will
             if disconnect.expiry_seconds is not None:

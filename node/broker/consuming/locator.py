@@ -1,4 +1,8 @@
-"""What a subscription needs of the cluster: time, the relay, and the node that serves a queue's partition."""
+"""What a subscription needs of the cluster: time, the relay, and the node that serves a queue's partition.
+
+The *relay* carries consumers' requests to other nodes. A replicated queue is served by the leader of each partition.
+An unreplicated one lives on a single node, `queue.node_id`, which is 0 for all other queues.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class QueueLocator:
         return self.router.live_leader(topic.partitions[partition].group_id)[0]
 
     def choose_node(self, queue: Queue, partition: int, attempt: int) -> int:
-        """Where to send a request."""
+        """The node for this `attempt` of a request: normally the leader, but retries may try other replicas."""
         if queue.node_id:
             return queue.node_id
         found = self.router.find(queue.topic_id, "", partition)

@@ -1,4 +1,8 @@
-"""Serves the consumers of the queues that this node leads, whichever node and protocol their clients use."""
+"""Serves the consumers of the queues that this node leads, whichever node and protocol their clients use.
+
+The client's node has a `Subscription` for each partition that it reads. That sends its requests here over the *relay*,
+an ordered stream between two nodes. A partition's *dispatcher* decides which consumer gets which message.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +25,7 @@ class UnreplicatedQueues(Protocol):
     """The queues that live on this node alone, which are AMQP's transient ones."""
 
     def dispatcher(self, queue: Queue) -> Dispatcher | None: ...
+    # Tells the dispatcher of unacked messages that went straight to a consumer. Needed before any is requeued.
     def store_unacked(self, queue: Queue) -> None: ...
 
 
@@ -84,7 +89,7 @@ class ConsumerServer:
         """End the consumers of a node that is gone."""
         for request_id in [request_id for session, request_id in self.consumers if session is broken]:
             consumer = self.consumers.pop((broken, request_id))
-            consumer.served.await_consumers()
+            consumer.served.await_consumers()  # they may reconnect, so the queue does not count as unused yet
             if self._is_stopping(broken.peer):
                 consumer.release_all()
             self._close(consumer)
@@ -116,7 +121,7 @@ class ConsumerServer:
         """Begin or continue to serve a partition. None unless this node runs its dispatcher."""
         if self._locator.leader_of(queue, partition) != self._locator.node_id:
             return None
-        if queue.node_id:
+        if queue.node_id:  # set only for an unreplicated queue
             dispatcher = self._unreplicated.dispatcher(queue)
         else:
             dispatcher = self._replicated_dispatcher(queue.source(partition))

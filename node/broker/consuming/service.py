@@ -11,6 +11,7 @@ from quorumlog.node.broker.core.peers.relay import TICK_SECONDS
 from quorumlog.node.broker.core.service import Service
 
 SWEEP_SECONDS: Final = 1.0
+"""How often ended readers are forgotten, and the others look for new partitions."""
 
 
 class RelayedReader(Protocol):
@@ -23,7 +24,7 @@ class RelayedReader(Protocol):
 
 
 class Subscriptions(Service):
-    """Add each new subscription to `readers`. It is forgotten after it has ended."""
+    """Runs the periodic checks of this node's `readers`. Whoever creates a subscription must add it to that list."""
 
     def __init__(self, context: BrokerContext) -> None:
         self.locator = QueueLocator(context)
@@ -32,9 +33,11 @@ class Subscriptions(Service):
         """The windows of this node's `Consume` streams, each until its last settlement is committed."""
         self._catalogue = context.catalogue
         self._contact = context.contact
+        # When the next check of leaders and the next sweep are due, in seconds of the monotonic clock.
         self._tick_at = 0.0
         self._sweep_at = 0.0
         self._swept_version = 0
+        """The version of the cluster metadata at which the readers last looked for new partitions."""
 
     @property
     def has_busy_streams(self) -> bool:
@@ -42,7 +45,7 @@ class Subscriptions(Service):
         return any(window.is_busy for window in self.stream_windows) and not self._contact.is_cut_off
 
     def tick(self, now: float) -> None:
-        """Leave silent leaders, and report added partitions."""
+        """Have the readers check their leader while any node is silent, and their partitions after a change."""
         if now >= self._tick_at:
             self._tick_at = max(self._tick_at + TICK_SECONDS, now)
             if self.readers and not all(map(self.locator.is_alive, self._catalogue.nodes)):

@@ -1,5 +1,9 @@
 """Reads all partitions of a queue for one client, who may hold only so many unsettled messages.
 
+The *window* is that number of messages. Each partition is read by a `Subscription`, whose *credit* (set with `want`) is
+how many messages its leader may send. They wait in the subscription's `inbox` until they are taken for the client.
+To *settle* a message is to ack, retry, reject or release it.
+
 Nobody knows which partition will have the next message, so an idle one keeps its credit even while the window is full.
 What then arrives goes back to the queue after HOLD_SECONDS. A partition that has delivered lines up for new credit,
 so that the one with the nearest leader does not always win.
@@ -25,9 +29,13 @@ HOLD_SECONDS: Final = 0.2
 TURN_SECONDS: Final = 0.1
 """A partition that delivers nothing for this long after its turn has come no longer holds up the line."""
 GATHER_SECONDS: Final = 0.1
-"""The longest wait of a settlement for others. It waits only while the client has more messages than it has settled."""
+"""How long a settlement may wait to be sent together with later ones. All go at once when the client has settled as
+many messages as it still holds.
+"""
 OVERTAKEN_SECONDS: Final = 0.005
-"""The same, once a settlement overtakes an older message. That client runs several handlers, and one is idle now."""
+"""Replaces GATHER_SECONDS when the client settles a message while it still holds an older one. Such a client runs
+several handlers, and one of them is idle until the settlement has made room.
+"""
 
 
 @dataclass(slots=True)
@@ -83,7 +91,10 @@ class Window:
         self._turns: OrderedDict[Subscription, float] = OrderedDict()
         """The partitions that have got credit and not yet delivered, and since when. Each counts as one message."""
         self._skips_line = False
-        """The whole line gets credit next, since many may be empty: a partition is new, or has missed its turn."""
+        """Whether the next `_ask` gives credit to all of `_line`, and not only to as many as there is room for.
+
+        Set when a partition is added, or delivers nothing in its turn: then many in the line may be empty.
+        """
         self._settled: list[tuple[UnsettledMessage, Action]] = []
         """What the client has settled, and the partitions do not know yet. It still takes room."""
         self._gathering: Timer | None = None
@@ -91,7 +102,9 @@ class Window:
         self._gather_until = 0.0
         """When `_gathering` is due."""
         self._isolated = 0
-        """The number of an unsettled delivery that must run alone, or 0. Nothing is taken meanwhile."""
+        """The number of an unsettled delivery that may have crashed earlier clients, or 0. It must run alone, so
+        nothing is taken meanwhile.
+        """
         self._watching = False
         """A timer will run `_review`."""
         self._taken_at = 0.0
@@ -121,7 +134,8 @@ class Window:
     def take_list(self, count_max: int, size_bytes_max: int) -> list[Taken]:
         """The messages that are ready and have room, with an even share for each partition.
 
-        Only a list of one message may exceed `size_bytes_max`. Only taking asks for more, so a slow reader gets less.
+        Only a list of one message may exceed `size_bytes_max`. Partitions get new credit only in this call, so leaders
+        send less to a client that reads slowly.
         """
         taken: list[Taken] = []
         sources = []
@@ -178,6 +192,7 @@ class Window:
             self._wake()
 
     def _ask(self) -> None:
+        """Share the free room as credit among the partitions at the front of the line."""
         if not (room := self._room):
             return
         now = self._locator.clock.now()
@@ -223,6 +238,7 @@ class Window:
             self._gather_until = until
 
     def _pass_on(self) -> None:
+        """Send the gathered settlements to their partitions, which frees their room in the window."""
         if self._gathering is not None:
             self._gathering.cancel()
         self._gathering = None
@@ -237,6 +253,7 @@ class Window:
             self._locator.later(TURN_SECONDS, self._review)
 
     def _review(self) -> None:
+        """If the client is full or takes nothing, return to the queue what has waited for HOLD_SECONDS."""
         self._watching = False
         now = self._locator.clock.now()
         if len(self.unsettled) >= self.size or now >= self._taken_at + HOLD_SECONDS:

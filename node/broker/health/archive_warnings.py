@@ -1,5 +1,6 @@
 """Warns of archives that have stalled.
 
+An *archiver* is a client that copies topics to an archive, and commits its progress in a consumer group.
 A dead archiver cannot report itself, so the node that coordinates its consumer group judges it by its commits.
 """
 

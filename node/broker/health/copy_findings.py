@@ -51,7 +51,7 @@ def _how_to_give_up(copy: PartitionCopy) -> str:
     """The advice for ending a paused move. It avoids `--cancel` where that would leave too few replicas."""
     partition = copy.partition
     command = f"quorumlog cluster reassign {copy.topic.name} {partition.partition}"
-    if len(partition.voted) < len(partition.placed):
+    if len(partition.voted) < len(partition.placed):  # it had fewer voters before the move than it is to have
         return f"choose another node for the new replica: {command} --to NODE_ID,..."
     return f"delete the partial replica: {command} --cancel"
 

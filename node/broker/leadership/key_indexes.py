@@ -18,11 +18,11 @@ class KeyIndexes:
     def __init__(self, reports: LagReports) -> None:
         self._reports = reports
         self.usable = frozenset[int]()
-        """The index is close enough to the log's end to answer lookups soon."""
+        """The groups whose index here is close enough to the log's end to answer lookups soon."""
         self.ready = frozenset[int]()
-        """The index would answer lookups at once. This set is reported to the other nodes."""
+        """The groups whose index here would answer lookups at once. This set is reported to the other nodes."""
         self.yielding = frozenset[int]()
-        """The index is far behind or has an old format, so a replica whose index is ready should lead instead."""
+        """The groups whose index here is far behind or has an old format. A replica with a ready one should lead."""
 
     def is_ready(self, led: Replica, node_id: int) -> bool:
         """Whether the follower `node_id` reports a ready index for `led`, a replica that this node leads."""

@@ -84,6 +84,7 @@ class PublishHandler:
             if isinstance(topic, Topic):
                 start(topic)
             else:  # this node's metadata may lack a new topic, or a raised feature level
+                # `start` gets the result of `look_again`, or the error if that was refused.
                 self._context.tasks.answer(lambda error: error, look_again(), start)
         return call.close
 

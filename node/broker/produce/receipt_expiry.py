@@ -1,7 +1,8 @@
 """Bounds the memory that partitions use to recognize repeated writes (see replica/receipts.py).
 
-A partition remembers the request ids of `Publish`, and the numbers of the messages that queues have moved to it. Its
-leader appends entries that drop ids which are old or too many, and the numbers from queues that were deleted.
+A partition keeps *receipts*: the request ids of `Publish`, and the numbers of the messages that queues have moved to
+it, such as dead letters. Its leader appends entries that drop ids which are old or too many, and the numbers from
+queues that were deleted.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class DeletedSources:
 
 
 class _RequestCount(NamedTuple):
-    """A partition's `requests_added` at a time, in seconds of the monotonic clock."""
+    """How many request ids a partition had ever stored at a time, in seconds of the monotonic clock."""
 
     time: float
     requests_added: int
@@ -177,6 +178,7 @@ class ReceiptExpiry(Service):
 
 
 def _update_ages(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> None:
+    """Take a sample, and note which ids have become too old, and which source queues no longer exist."""
     if ages.samples and ages.samples[-1].requests_added > receipts.requests_added:
         # An unsafe recovery has set the partition back.
         ages.samples.clear()

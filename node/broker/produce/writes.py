@@ -1,4 +1,8 @@
-"""The writes that wait in a node's internal producer, and how several of them become one produce request."""
+"""The writes that wait in a node's internal producer, and how several of them become one produce request.
+
+The internal producer stores the records that a node sends to partitions itself, such as those of `Publish` and dead
+letters.
+"""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Final
 from quorumlog.node.listeners.kafka.codec import Message
 
 NAME: Final = "4.0-IV3"
-"""As the broker config `inter.broker.protocol.version` gives it."""
+"""The release, in the form of the broker config `inter.broker.protocol.version`."""
 
 _FEATURE_LEVELS: Final = {
     "metadata.version": 25,  # Kafka's number for NAME

@@ -30,16 +30,17 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 BASE_BYTES: Final = 2 << 10
+"""The memory that is counted for a connection before it has any data."""
 READ_AHEAD_BYTES: Final = 64 << 10
 """While packets wait, up to this much more is read, so that a closed connection is noticed."""
 UNREAD_BYTES_MAX: Final = 4 << 20
 """The most answers that may wait behind a full socket. Reading goes on, because a slow subscriber still sends acks."""
 CHECK_SECONDS_MAX: Final = 30.0
-"""A timer keeps a closed connection in memory, so a long keep-alive is checked in steps."""
+"""The longest wait between two checks of the keep-alive. A longer timer would keep a closed connection in memory."""
 GRACE_SECONDS: Final = 0.25
 """The last wait before a silent client is closed. If this node has paused, the client's packets are read meanwhile."""
 CONTESTED_SECONDS: Final = 60
-"""The takeover of a connection that is younger than this is logged, because two clients may share an id."""
+"""If a connection loses its session to another one within this time, that is logged: two clients may share an id."""
 _PING: Final = bytes((packets.PINGREQ << 4, 0))
 _REQUESTS: Final = (Publish, packets.Subscribe, packets.Unsubscribe)
 
@@ -131,7 +132,7 @@ class MqttConnection(BaseConnection):
             return
         is_first = not self._has_data
         self._has_data = True
-        if is_first and data.startswith(b"G"):
+        if is_first and data.startswith(b"G"):  # HTTP's GET
             from quorumlog.node.listeners.mqtt import websocket  # slow to import
 
             self._websocket = websocket.WebSocket(self.link)
@@ -188,6 +189,7 @@ class MqttConnection(BaseConnection):
         super().wake()
 
     def _work(self) -> bool:
+        """Run one time slice, and close the connection on any error. Returns whether to run again."""
         self._is_woken = False
         try:
             with self._api.working(self._context):
@@ -218,7 +220,8 @@ class MqttConnection(BaseConnection):
         if self._is_ending:
             return False
         self._is_held_back = is_throttled or not self._may_go_on()
-        # Nothing answers a client that leaves during its login.
+        # End once the client has closed and its last packets are handled. End at once if it has closed during its
+        # login, because that login may never return.
         if self._is_gone and (not (again or self._is_held_back) or (self._is_waiting and self._session is None)):
             self._end(None if self._websocket is None else self._websocket.error)
             return False
@@ -235,20 +238,24 @@ class MqttConnection(BaseConnection):
             raise error
 
     def _is_short_of_memory(self) -> bool:
+        """Whether to stop reading from the socket, because the node's memory pool for clients is full."""
         is_short = not (self._memory.has_room or self._is_gone)
-        # Only reading on can free a half-read packet. Idle clients must not take the overdraft from those.
+        # The memory of a half-read packet is freed only by reading the rest. So one connection at a time may read on
+        # despite the full pool: it holds the *overdraft*. Only connections with such a packet ask for it.
         if is_short and self._buffer and self.link.writable and not self._is_held_back:
             return not self._overdraft.acquire(self, self._clock.now())
         self._overdraft.release(self)
         return is_short
 
     def _may_go_on(self) -> bool:
+        """Whether the next packet may be handled. Acks that are ready go out first, which may make room for it."""
         publisher = None if self._session is None else self._session.publisher
         if publisher is not None:
             publisher.replies.flush()
         return not (self._is_waiting or self._throttled or (publisher is not None and publisher.is_full))
 
     def _read_packets(self) -> bool:
+        """Handle the whole packets in the buffer. Returns True if it has stopped because the time slice is over."""
         buffer = self._buffer
         start = 0
         if self._throttled is not None and not self._throttled.ticket.seconds_left():
@@ -284,6 +291,7 @@ class MqttConnection(BaseConnection):
         self._session.check_packet_size(size_bytes)
 
     def _on_packet(self, first: int, body: bytes) -> None:
+        """Decode a packet from its `first` byte and its body. Handle it, unless it must wait for the user's quota."""
         if self._encoder is None:
             self._encoder = Encoder(packets.version_of(body), {})
             self._memory.hold(len(body))  # the session keeps the will
@@ -337,10 +345,12 @@ class MqttConnection(BaseConnection):
         tasks.run(run(), self.defer)
 
     async def _open(self, connect: Connect) -> None:
+        """Handle CONNECT: log in, claim the session, list the connection for operators, and start the keep-alive."""
         self._encoder = Encoder(connect.version, connect.properties)
         self._client_id = connect.client_id
         origin = None if self._websocket is None else self._websocket.origin
-        # Without TLS, a page could get that origin by pointing its own name at this node.
+        # An Origin that names this very port comes from a client library, so it does not count as a web page. That
+        # is trusted only with a client certificate: without TLS, a page could point its own DNS name at this node.
         if self._websocket is not None and self._websocket.is_own_origin and self.link.principal is not None:
             origin = None
         self._context = await log_in(self._api, self._shared.config, self._context, connect, origin)
@@ -447,7 +457,7 @@ class MqttConnection(BaseConnection):
         return error.reason is Reason.SESSION_TAKEN_OVER and age_ms > 1000 * CONTESTED_SECONDS
 
     def _release_if_ended(self) -> None:
-        """Release a closed connection's session. First let a claim or subscription finish, so that it is covered."""
+        """Release a closed connection's session. A running claim or subscription must finish first."""
         if self._is_ending and not self._is_releasing and not (self._is_waiting and self._session is not None):
             self._is_releasing = True
             if self._session is None:

@@ -21,7 +21,9 @@ NO_QUEUE: Final = 0
 """The `queue_id` of a source that is not a queue, such as MQTT's copier. It never counts as deleted."""
 
 SourceKey = tuple[int, int, bytes]
-"""The fields `queue_id`, `source` and `via` of `MovedLetters`."""
+"""Identifies a source: the queue's id, a random id of its partition, and `via`, a hash of the full queues that have
+refused the letter on its way (usually empty).
+"""
 
 
 def key_of(letters: MovedLetters) -> SourceKey:
@@ -31,7 +33,8 @@ def key_of(letters: MovedLetters) -> SourceKey:
 class MoveReceipts:
     """The move numbers to refuse, by source: those stored here, and those that the source will never send again.
 
-    The latter fill the gaps that letters for other targets leave, so a source usually takes one range.
+    A source numbers its letters for all targets in one sequence, so the numbers stored here have gaps. The numbers that
+    it reports as `finished` fill those, and so one range for each source is usually enough.
     """
 
     def __init__(self, stored: Iterable[MovedLetters] = ()) -> None:

@@ -58,10 +58,10 @@ def copy_progress(
         return CopyProgress({}, survey)
     budget = SpaceBudget(catalogue, survey)
     copies = {}
-    for topic, partition, wanted in found:
+    for topic, partition, wanted in found:  # `wanted` is the number of replicas that it should have
         group_id = partition.group_id
         size_bytes = survey.size_bytes(group_id)
-        building = partition.building
+        building = partition.building  # the nodes of the replicas that its current move adds
         staying = [
             one
             for one in partition.placed

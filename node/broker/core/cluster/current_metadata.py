@@ -64,8 +64,9 @@ class CurrentMetadata:
     def is_current(self, received_at: float) -> bool:
         """Whether this node's metadata has every change that was acknowledged before `received_at`.
 
-        A change may be acknowledged without this node after PROPAGATION_SECONDS, so a sync can be relied on for only
-        that long. This call starts the next sync after half that time, so that a busy publisher does not wait for it.
+        The leader waits up to PROPAGATION_SECONDS for this node to apply a change before it acknowledges the change.
+        So a sync can be relied on for only that long. This call starts the next sync after half that time, so that
+        a busy publisher does not wait for it.
         """
         if self.synced_at < received_at - PROPAGATION_SECONDS / 2 and not self._syncing:
             self._sync()

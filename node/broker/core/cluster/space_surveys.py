@@ -55,7 +55,9 @@ class _ProgressInputs(NamedTuple):
     """The applied index of `__cluster`."""
     survey: SpaceSurvey
     full: set[int]
+    """The nodes whose disks are full."""
     low: set[int]
+    """The nodes with too little free space to be given a large replica."""
 
 
 class SpaceSurveys(Service):
@@ -182,6 +184,7 @@ class SpaceSurveys(Service):
                 self._end()
 
     def _end(self) -> None:
+        """End the running survey with the reports that have come, wake its waiters, and sample the bytes left."""
         now = self._clock.now()
         if not self.is_current:
             self._samples.clear()
