@@ -55,7 +55,9 @@ def _open_terminal() -> tuple[int, int]:
 
 
 class Command:
-    """Starts the command through keeper.py. The caller must read and close its `stdout` and `stderr`.
+    """A running command. The caller must read and close its `stdout` and `stderr`.
+
+    Its parent is the *keeper* (keeper.py), a small process that signals or kills all that the command has started.
 
     Args:
         words: the program and its arguments.

@@ -1,4 +1,8 @@
-"""Passes on what the user's processes print, and keeps an excerpt of it in the run's history."""
+"""Passes on what the user's processes print, and keeps an excerpt of it in the run's history.
+
+A *source* is the name of what prints: the user's command, or one of its workers. A *stream* is its standard output, its
+standard error, or the run's own notes about it.
+"""
 
 from __future__ import annotations
 

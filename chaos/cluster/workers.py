@@ -82,7 +82,7 @@ class Worker:
         self._own_exits = 0
         """How often it has ended without being told to."""
         self._early_exits = 0
-        """How many of those ends came in a row, each soon after its start."""
+        """How many of those ends came in a row, each soon after its start. The more, the longer the backoff."""
         self._traffic_began_at = 0.0
         """When the current processes' traffic began, or resumed after SILENCE_SECONDS."""
         self._traffic_at = 0.0

@@ -66,6 +66,7 @@ class WorkerKill(Fault):
                 patience_seconds = NEXT_KILL_SECONDS
 
     async def _after_an_ack(self, worker: Worker) -> None:
+        """Return just after the worker's next ack, or after a timeout. A short pause first lets jobs pile up for it."""
         await worker.gather_backlog()
         with contextlib.suppress(TimeoutError):
             if worker.has_acked:

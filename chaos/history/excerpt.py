@@ -42,7 +42,7 @@ class Excerpt:
         self._last: deque[_Printed] = deque()
         """The newest lines, at most LAST_LINES. A line is judged only when it drops out of these."""
         self._began_at: float | None = None
-        """When the first line came, in seconds."""
+        """When the first line was printed that was not kept for its wording, in seconds. The spreading begins then."""
         self._kept = 0
         """Lines kept so far from FIRST_LINES and SPREAD_LINES."""
         self._wordings: set[bytes] = set()

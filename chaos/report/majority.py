@@ -11,7 +11,10 @@ from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.history.events import History
 
 RESTART_SECONDS = 1
-"""A node that exited counts as down for at least this long. Only runs of a user's command sample when it is back."""
+"""A node that exited counts as down until a sample of the nodes' status shows it back, and for at least this long.
+
+Only runs that test a user's command take such samples. In other runs, this is the whole time.
+"""
 
 
 class _Outage(NamedTuple):

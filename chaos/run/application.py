@@ -60,6 +60,7 @@ class Application:
     async def running(self, scene: Scene, folder: Path, seconds: float) -> AsyncIterator[Contact]:
         """Start the workers and the command. The caller injects faults inside the block, for about `seconds`.
 
+        `scene` is the run's cluster and network. The yielded `Contact` tells which nodes the application uses.
         When the block ends, wait for the command, and then stop all processes. After an exception, stop them at once.
 
         Raises:

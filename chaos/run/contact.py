@@ -60,9 +60,10 @@ class Contact:
 
         `began` is when the fault began, and `leading` the leaders of the program's partitions at that time.
         """
-        if not fault.bit or fault.needs_workload:  # it had no effect, or struck one of the run's own clients
+        # `bit` holds a fault's observed effect. `needs_workload` marks a fault of one of the run's own clients.
+        if not fault.bit or fault.needs_workload:
             return False
-        if fault.needs_worker:
+        if fault.needs_worker:  # it struck one of the program's workers
             return True
         ways = fault.parameters.get("ways", ())
         if any(CLIENTS in way for way in ways):

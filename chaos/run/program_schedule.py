@@ -2,6 +2,8 @@
 
 Unlike the plan for our own workloads, it has a *long cut*: all replies to clients are lost for so long that ordinary
 timeouts pass. Around that come *short faults*, and kills and a pause of the user's workers.
+
+A fault that is *aimed* waits until the program is at work, and then moves to a node that the program uses.
 """
 
 from __future__ import annotations
@@ -75,7 +77,7 @@ def draw_named(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds
             cut_ends_at = one.at_seconds + lasts
         elif one.at_seconds >= cut_ends_at + RECONNECT_SECONDS:
             plan.append(one)
-    # A fault that may destroy data is never aimed at another node, so that a majority stays intact.
+    # A fault that may destroy data is not aimed: it must stay on its planned node, so that a majority stays intact.
     return [replace(one, aimed=FAULTS[one.fault].spares_disks) for one in plan]
 
 
@@ -147,8 +149,9 @@ def _cut_seconds(rng: random.Random, round_seconds: float, share: tuple[float, f
 
 
 def _cut_on_all_nodes(rng: random.Random, layout: Layout, kind: str, at_seconds: float, seconds: float) -> Planned:
-    """A `lost_replies` or `lost_requests` that is one unbroken cut."""
+    """Plan a `lost_replies` or `lost_requests` between the clients and every node, without a break for `seconds`."""
     nodes = range(1, layout.nodes + 1)
+    # Each way is one direction of a link: [from, to].
     ways = [[node, CLIENTS] if kind == "lost_replies" else [CLIENTS, node] for node in nodes]
     parameters = FAULTS[kind].draw(rng, layout) | {"ways": ways, "cut_seconds": round(seconds, 3)}
     return Planned(round(at_seconds, 3), kind, parameters, round(seconds, 3), aimed=True)

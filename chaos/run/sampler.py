@@ -48,7 +48,7 @@ class Sampler:
         self._sampled_at = 0.0
         """When the last sample was taken, in seconds of the monotonic clock."""
         self._committed_after = 0.0
-        """The latest commit of a group came after this time, which is that of the sample before it was seen."""
+        """A lower bound for the time of any group's latest commit: the time of the last sample that did not show it."""
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -99,6 +99,7 @@ class Sampler:
         return topic not in self.ours and not is_internal(topic)
 
     def _record(self, sample: Sample) -> None:
+        """Update `leaders`, and write the sample to the run's history. `silent` lists nodes that did not answer."""
         leaders = {}
         self.leaders = set()
         for group_id, partition in sample.partitions.items():
@@ -108,7 +109,7 @@ class Sampler:
                 if partition.leader is not None:
                     leaders[f"{log.topic}/{log.partition}"] = partition.leader
                     if self._ends[log.topic, group_id]:
-                        self.leaders.add(place_of(partition.leader))
+                        self.leaders.add(place_of(partition.leader))  # from the node's id to its number in the run
         written = Counter[str]()
         for (topic, _), end in self._ends.items():
             written[topic] += end

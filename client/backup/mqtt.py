@@ -1,7 +1,7 @@
 """Lets a restore replace the MQTT topics that a new cluster has already created.
 
 The first device that connects creates `mqtt` and `mqtt.retained`, often before the operator restores a backup. These
-topics are then *in the way*. They are sealed, so that nothing more is acknowledged in them. Their records, if any, are
+topics are then *in the way*. They are *sealed*, which makes them refuse further writes. Their records, if any, are
 copied to other topics (`--keep-mqtt-as`). Then each is replaced in one step, so that no device can create it again.
 """
 
@@ -43,7 +43,10 @@ class Keeping(NamedTuple):
 
 
 def is_share_queue(queue: pb.Queue) -> bool:
-    """Whether a queue belongs to a shared subscription. It ends with the sessions, which no backup has."""
+    """Whether a queue serves an MQTT shared subscription.
+
+    Such a queue lasts only as long as its subscribers' sessions, and sessions are not backed up.
+    """
     return queue.topic == MQTT_MESSAGES and queue.policy.follows_retention and queue.name.startswith(SHARE_PREFIX)
 
 
@@ -121,6 +124,7 @@ async def _seal(remote: Remote, partition: Partition, seal: bp.SealLog) -> bool:
     try:
         response = await remote.import_log(partition, bp.ImportLogRequest(group_id=partition.group_id, seal=seal))
     except QuorumlogError as error:
+        # TOPIC_EXISTS is the refusal of `only_if_empty`: the partition has records.
         if error.code != "TOPIC_EXISTS":
             raise
         hint = "add --keep-mqtt-as NAME, which moves them to the topic NAME and ends the sessions of MQTT clients"
@@ -129,7 +133,10 @@ async def _seal(remote: Remote, partition: Partition, seal: bp.SealLog) -> bool:
 
 
 async def _count_kept(client: Client, name: str, kept_name: str) -> int:
-    """How many of a topic's records have been copied. Raises BackupError if another topic has the copy's name."""
+    """Return how many records of the topic `name` are already in its copy, `kept_name`.
+
+    Raises BackupError if `kept_name` exists and is no such copy: it has other records, or a limited retention.
+    """
     try:
         configs = (await client.topics.describe(kept_name)).configs
     except UnknownTopic:

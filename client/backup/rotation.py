@@ -40,8 +40,8 @@ class Rotation:
     def advance(self, sizes: Mapping[str, int], now_ms: int) -> set[str]:
         """Begin a run, and return the files that it must read. `sizes` has the bytes of each file in the folder.
 
-        These are the files without an entry, and one share of the others for each day since the last run, beginning
-        with those that were read longest ago. No file waits for more than ROTATION_DAYS.
+        These are the files that are not in `verified_on`, and 1/ROTATION_DAYS of the others' bytes for each day since
+        the last run, beginning with those that were read longest ago. No file waits for more than ROTATION_DAYS.
         """
         days = min(max(1, round((now_ms - self.run_at_ms) / DAY_MS)), ROTATION_DAYS)
         self.day += days

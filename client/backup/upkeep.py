@@ -44,6 +44,7 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
     backups `in_use` stay in any case.
     """
     sizes = folder.sizes()
+    # Choose the backups that stay. The check before deleting reads files, and may find new damage: then choose again.
     while True:
         old = folder.numbers()  # the loop below takes out the backups that stay, the newest first
         needed: set[str] = set()  # the data files of the backups that stay
@@ -62,7 +63,7 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
             else:
                 intact += 1
         if _is_safe_to_delete(folder, files, old):
-            break  # otherwise count again, now that more damage is known
+            break
     for number in sorted(set(old).intersection(in_use)):
         old.remove(number)
         needed |= folder.load(number).files
@@ -74,7 +75,8 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
 def _is_safe_to_delete(folder: Folder, kept_files: set[str], old: Iterable[int]) -> bool:
     """Whether the `old` backups can be deleted without losing one that is in better shape than the kept backup.
 
-    This reads the files of the kept backup that an old one does not share. Damage to a shared file spoils both alike.
+    `kept_files` are the files of the oldest backup that stays. This reads those of them that some old backup lacks.
+    The others need no check, because damage to a shared file spoils both backups alike.
     """
     unshared: set[str] = set()
     for number in old:

@@ -6,7 +6,7 @@ A chord is a group of tasks, its *members*, and a *body*: a task that gets their
 A member that ends stores its result, its *part*, under a key of its own, and then looks for a missing part. A lookup
 sees all earlier writes, so at least the last writer finds them all. A member that finds a part which is later in the
 log than its own leaves the search to that part's writer. A member that finds all parts writes a *claim*. The writer of
-the first claim in the log sends the body, and then writes `#sent`.
+the first claim in the log sends the body, and then writes the key `#sent`.
 
 Sending a chord needs no result topic. Each member's message holds the body, and a *tag* in the body's options:
 
@@ -15,7 +15,7 @@ Sending a chord needs no result topic. Each member's message holds the body, and
     sent_ms  When the chord was sent. Release 0.6 does not set it.
     header   The ids of all members, as JSON. Only the last message has it, and its member stores it.
     name     Names the part of a member from `add_to_chord`. The others go by their task id.
-    added    How many members this one has added. The tag follows a task that is retried or replaced.
+    added    How many members this one has added with `add_to_chord`. A retry or a replacement inherits the count.
 
 `keeper.py` keeps the parts of a slow chord from expiring.
 """
@@ -55,6 +55,7 @@ _GROWN = "#grown"
 """Says that the chord has parts from `add_to_chord`, which its header does not name."""
 _CLAIM = "#claim"
 SENT = "#sent"
+"""Says that the chord is over: its body was sent, or it has failed."""
 _FIRST_PROBE = 8
 """How many parts the first lookup of a search reads. Each further lookup reads four times as many."""
 _INLINE_BYTES_MAX = 512
@@ -76,7 +77,10 @@ def tag_of(body: Any) -> _Tag | None:
 
 
 def bodies_ahead(links: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the tagged body of each chord that waits for a task. `links` has its message's `chord` and `chain`."""
+    """Yield the tagged body of each chord that waits for one task.
+
+    `links` is the dict in that task's message which says what follows the task, under the keys "chord" and "chain".
+    """
     for body in links.get("chord"), *(step["options"].get("chord") for step in links.get("chain") or ()):
         inner: Any = body
         while tag_of(inner):
@@ -94,20 +98,27 @@ def start(backend: Any, header: ResultSet, body: Signature) -> None:
 
 
 def _name_run(sender: Any, first_id: str) -> str:
-    """Return a unique name for the chord, which is the same if its `sender`, a task, is redelivered and repeats it."""
+    """Return a unique name for a chord. `sender` is the task that sends it, if any, and `first_id` its first member.
+
+    A sender that is redelivered sends the chord again. It then gets the same name, so that the body still runs once.
+    """
     if not sender:
         return f"{first_id}/{uuid4().hex}"
     request = sender.request
     run = f"{first_id}/{request.id}.{request.retries}"
     if replacements := request.get("replaced_task_nesting"):  # a replacement has the id of the task before it
         run += f"r{replacements}"
+    # One run of a task may send several chords with the same first member, so number the later ones.
     counts: Counter[str] = vars(request).setdefault("quorumlog_chords", Counter())
     counts[run] += 1
     return run if counts[run] == 1 else f"{run}#{counts[run]}"
 
 
 def before_last_member() -> None:
-    """Add the header to the tag, for the last message. A nested group can cause this early, which does no harm."""
+    """Add the header to the tag of the chord being sent, so that the message of its last member carries it.
+
+    With a nested group this may be called for an earlier member, which does no harm.
+    """
     if sending := _sending.get():
         _sending.set(sending[:-1])
         reference, header = sending[-1]
@@ -135,9 +146,9 @@ def with_added(body: dict[str, Any], added: int) -> dict[str, Any]:
 
 
 def fail_unsent(backend: Any, signature: Signature, error: BaseException, called: Sequence[Any] = ()) -> None:
-    """If a signature that will never be sent is the end of a chord's member, store the failure as its part.
+    """Tell the chord that waits for `signature`, if any, that an earlier `error` keeps this task from being sent.
 
-    `called` has the errbacks that have run for this failure.
+    The error is stored as the task's part. `called` has the errbacks (error callbacks) that have already run for it.
     """
     body = signature.options.get("chord")
     if tag := tag_of(body):
@@ -163,7 +174,10 @@ class _Claim(NamedTuple):
     """A member's bid to send the body. The first one in the log wins."""
 
     since: int
-    """The offset of the claimant's part. It saw no claim after writing that, so the first claim has a later offset."""
+    """The offset of the claimant's last write before its claim, usually of its part.
+
+    The claimant found no claim after that write, so a search for the first claim can begin here.
+    """
     name: str
     """The claimant's name. With `since`, it tells two runs of one member apart."""
 
@@ -195,7 +209,10 @@ class Member:
         """The errbacks that a failed member has called already, so that the chord's failure does not repeat them."""
 
     def finish(self, state: str, result: object, *, repeated: bool, called: Sequence[Any] = ()) -> None:
-        """Store the part, and send the body if none is missing. `repeated` says that the part may exist already."""
+        """Store this member's part, and send the body if no part is missing.
+
+        `repeated` says that the member may have ended before, as after a redelivery, so its part may exist already.
+        """
         result = self._backend.encode_result(result, state)
         outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
         offset = self._write_part(outcome, repeated)
@@ -226,12 +243,15 @@ class Member:
         return [header, *parts.values(), *filter(None, large)]
 
     def is_kept(self, key: bytes) -> bool:
-        """Whether a key of the chord belongs to its header or a part. Claims and the keeper's own records do not."""
+        """Whether keeper.py must keep this key of the chord from expiring: true for the header, `#grown` and parts."""
         name = key.removeprefix(self.prefix).decode()
         return name in (_HEADER, _GROWN) or not name.startswith("#")
 
     def give_up(self, cause: str, since: int) -> bool:
-        """Fail the chord, unless somebody has claimed its body. `since` is the offset of a write just before."""
+        """Fail the chord, unless somebody has claimed its body. Returns whether this call has failed it.
+
+        `since` is the offset of the caller's latest write to the result topic.
+        """
         body_id = self._body["options"].get("task_id")
         if body_id and self._backend.get_state(body_id) in states.READY_STATES:  # its result can outlive `#sent`
             return False
@@ -249,7 +269,7 @@ class Member:
         claimed, sent = self._read([_CLAIM, SENT])
         if sent is not None:
             return False
-        if claimed is not None:  # only the sender's own redelivery takes over from it
+        if claimed is not None:  # the winner may have died before sending; only its own redelivery sends instead
             return repeated and self._first_claim(_Claim.of(claimed)).name == self._name
         own = _Claim(since, self._name)
         if self._write(_CLAIM, json.dumps(own).encode()) == since + 1:  # nothing was written in between
@@ -269,7 +289,8 @@ class Member:
     def _write_part(self, outcome: bytes, repeated: bool) -> int:
         """Store this member's part, and return its offset.
 
-        A repeated member writes its existing part again, because that counts the members which its first run added.
+        If a repeated member finds the part of its first run, it writes that again instead of the new outcome. The old
+        part counts the members that the first run added, and the chord must still wait for those.
         """
         if repeated and (existing := self._read([self._name])[0]) and existing.value:
             return self._write(self._name, existing.value)
@@ -287,7 +308,10 @@ class Member:
     def _all_parts(self, names: list[str], last_offset: float) -> dict[str, _Part] | None:
         """Return the parts of all members, or None at the first that is missing or was written after `last_offset`.
 
-        `names` is in random order. Then n members read about n log n keys together, however many of them end at once.
+        The writer of a later part searches too, so this member can leave the search to it. A copy that keeper.py has
+        written to renew a part does not count as later, because no member searches after that write.
+
+        `names` is in random order, so most searches stop early: n members read about n log n keys in all.
         """
         parts: dict[str, _Part] = {}
         unread = names.copy()
@@ -330,6 +354,7 @@ class Member:
         fail_unsent(self._backend, body, failure, errbacks)
 
     def _outcomes(self, parts: dict[str, _Part]) -> dict[str, bytes]:
+        """Return each member's outcome by name, reading those that were too large to be stored in their part."""
         outcomes = {name: part.outcome for name, part in parts.items()}
         large = [name for name, outcome in outcomes.items() if not outcome]
         for name, record in zip(large, self._read([f"{name}#result" for name in large]), strict=True):
@@ -389,7 +414,7 @@ class _HeaderReader:
 
     def read(self) -> _Header | None:
         """Return None only if a lookup that began after this call has found no header."""
-        earlier = self._begun
+        earlier = self._begun  # lookups up to this number began before this call, and may have missed the header
         with self._lock:
             if self._header is None and self._answered <= earlier:
                 self._begun += 1
@@ -405,6 +430,7 @@ class _HeaderReader:
 
 
 _header_reader = lru_cache(maxsize=16)(_HeaderReader)
+"""Returns the process's shared reader for a store and a header's key."""
 
 
 def _added_by(name: str, part: _Part) -> list[str]:
@@ -413,6 +439,7 @@ def _added_by(name: str, part: _Part) -> list[str]:
 
 
 def _ids(result: Any) -> Any:
+    """Return the task id of a Celery result, or for a group's result the `_Tree` of its ids."""
     return [_ids(one) for one in result.results] if isinstance(result, ResultSet) else str(result.id)
 
 

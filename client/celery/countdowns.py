@@ -1,4 +1,4 @@
-"""Warns of a chord whose parts could expire while one of its tasks waits for its countdown."""
+"""Warns if a task of a Celery chord has so long a countdown that the other tasks' results could expire meanwhile."""
 
 import logging
 from datetime import datetime
@@ -17,6 +17,7 @@ def check_countdown(body: Any, headers: dict[str, Any], **_: object) -> None:
         return
     links = body[2]  # after the task's args and kwargs: its callbacks, chain and chord
     for chord in bodies_ahead(links):
+        # The tag is our note in a chord's options: `run` names the chord, and `expires` is its result_expires.
         tag = tag_of(chord)
         if tag and tag["expires"]:
             countdown_seconds = datetime.fromisoformat(headers["eta"]).timestamp() - wall_ms() / 1000

@@ -2,8 +2,10 @@
 
 The result topic deletes records after `result_expires`. So each process watches the unfinished chords whose members it
 has received or run, and *renews* their records, by writing them again before they expire. A chord that ends within a
-third of `result_expires` is never renewed. chords.py explains a chord's header, parts and `#sent`. The processes
-coordinate through three more keys of the chord:
+third of `result_expires` is never renewed.
+
+A chord's *members* are its tasks. Its records are the *header*, which lists the members, a *part* with the result of
+each member that has ended, and `#sent` once the chord is over. The processes coordinate through three more keys:
 
     #renewal  When its records were last written again, and when it fails.
     #held     When a worker last had a member that was waiting or running.
@@ -45,7 +47,7 @@ class ReceivedTask(Protocol):
 
 
 class _Renewal(NamedTuple):
-    """The latest time that a chord's records were written again."""
+    """The value of `#renewal`: the latest renewal of a chord, and how long the chord may go without progress."""
 
     at_ms: int
     records: int
@@ -138,11 +140,16 @@ class ChordKeeper:
             self._watched.pop(chord.member.prefix, None)
 
     def _holds_member(self, chord: _Watched) -> bool:
+        """Whether a member of the chord waits or runs in this process: it is received, and not yet acknowledged."""
         with self._lock:
             return any(not one.acknowledged for one in chord.received)
 
     def _is_check_due(self, chord: _Watched, now_ms: int) -> bool:
-        """Whether to check that a chord has ended: whenever the time of watching has doubled, and before a renewal."""
+        """Whether to look up now if a chord has ended.
+
+        That is done before a renewal, and whenever the chord has been watched twice as long as at the last lookup. So
+        a quick chord is soon forgotten, and a slow one costs few lookups.
+        """
         has_doubled = now_ms - chord.looked_ms >= chord.looked_ms - chord.seen_ms
         return chord.failed_ms is None and (has_doubled or now_ms - chord.renewed_ms >= self._interval_ms)
 
@@ -174,6 +181,7 @@ class ChordKeeper:
                 chord.held_ms = now_ms
 
     def _renew_if_due(self) -> None:
+        """If any chord is due for renewal, renew all that are at least halfway to being due."""
         now_ms = wall_ms()
         chords = self._watched_chords()
         if all(now_ms - one.renewed_ms < self._interval_ms for one in chords):
@@ -235,10 +243,12 @@ class ChordKeeper:
         prefix = chord.member.prefix
         stored, held = self._store.read([prefix + _RENEWAL, prefix + _HELD])
         is_late = now_ms - chord.renewed_ms > self._expires_ms
-        if is_late and not (stored or held or records):  # this process was paused, and the chord may have ended
+        # This process was paused for so long that all records have expired, perhaps a `#sent` too. Do not fail it.
+        if is_late and not (stored or held or records):
             self._forget(chord)
             return
         previous = self._first_renewal(chord, now_ms) if stored is None else _renewal_of(stored)
+        # Progress is a change in the number of records, or else a worker's report that it holds a member.
         progressed_ms = max(previous.progressed_ms, _time_of(held)) if len(records) == previous.records else now_ms
         renewal = _Renewal(now_ms, len(records), progressed_ms, previous.patience_ms)
         # Write this first, so that other processes do not start a renewal of their own.
@@ -262,6 +272,7 @@ class ChordKeeper:
                 chord.member.run,
                 self._expires_ms / 1000,
             )
+            # A part may be lost already, so fail sooner: after twice the time that the chord went without renewal.
             patience_ms = min(patience_ms, 2 * unwatched_ms)
         return _Renewal(at_ms=chord.renewed_ms, records=0, progressed_ms=now_ms, patience_ms=patience_ms)
 

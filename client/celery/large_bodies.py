@@ -1,4 +1,4 @@
-"""Sends a chord's body whose arguments are too large for a message.
+"""Sends a chord's body (the task that gets the results of a group) when those results are too large for a message.
 
 The arguments go to the result topic in pieces, and the message holds only a reference to them. This is registered with
 kombu as a compression method: `_store` "compresses" the data to a reference, and `_load` reverses that.

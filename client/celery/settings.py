@@ -29,7 +29,8 @@ _SETTINGS = {
 """Plain settings. Each applies unless the app sets it."""
 _OPTIONS: dict[str, dict[str, Any]] = {
     "broker_transport_options": {"confirm_publish": True},
-    # Celery takes None to mean 3. And kombu does not retry the OperationalError of a producer's first connection.
+    # Celery takes a `max_retries` of None to mean 3, so a huge number stands for no limit.
+    # `retry_errors` is needed because kombu does not retry the OperationalError of a producer's first connection.
     "task_publish_retry_policy": {"max_retries": 100_000, "retry_errors": (OperationalError,), "errback": _log_retry},
 }
 """Settings that are dicts. These entries are merged with the app's own."""

@@ -29,6 +29,7 @@ def third_replicas(
         CommandFailed: no node can take a partition's third replica.
         InvalidRequest: the cluster refuses each node that could.
     """
+    # First plan without asking the cluster, and then check the whole plan at once.
     placements = _plan(topics, status, only, check=lambda _: None)
     try:
         if placements:

@@ -16,7 +16,11 @@ PROBES_PER_SECOND = 10
 
 
 class Latest(NamedTuple):
-    """What one partition has for a key. If the key was deleted there, `record` is None, but `appended_ms` is set."""
+    """What one partition has for a key.
+
+    If the key was deleted there, `record` is None and `appended_ms` is the time of the deletion. If the partition has
+    nothing for the key, `record` is None and `appended_ms` is 0.
+    """
 
     record: Record[Any, Any] | None
     appended_ms: int = 0

@@ -20,7 +20,8 @@ def address_findings(answers: Iterable[pb.StatusResponse]) -> Iterator[Diagnosis
     advertisers = defaultdict[str, dict[int, str]](dict)
     live_nodes = (node for answer in answers if answer.state != "removed" for node in answer.nodes if node.up)
     for node in live_nodes:
-        # "client" comes last: in an answer from the external port, `node.address` is really the external address.
+        # The first setting found for an address is the one reported. "client" is tried last, because in an answer from
+        # the external port `node.address` is the external address, for which `client_external_advertised` is to blame.
         listeners = [(name, node.endpoints.get(name, "")) for name in _ADVERTISED]
         for listener, address in (*listeners, ("client", node.address)):
             if address:

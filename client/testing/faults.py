@@ -88,7 +88,10 @@ class FaultyNetwork:
     def _changed(
         self, pairs: Sequence[tuple[int, int]], begin: Callable[[Way], None], end: Callable[[Way], None]
     ) -> Iterator[None]:
-        """Apply `begin` to the `Way` of each pair (from, to) before the block, and `end` after it."""
+        """Apply `begin` to the `Way` of each pair (from, to) before the block, and `end` after it.
+
+        A `Way` is the proxy's state of one direction of a link. In a pair, CLIENTS stands for the clients' end.
+        """
 
         def change_all(change: Callable[[Way], None]) -> None:
             for pair in pairs:

@@ -33,7 +33,7 @@ class _Class(NamedTuple):
 
 
 def reading_written_names(schema: Schema, validate: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
-    """Return a `validate` that accepts the written names. It is the given one if no field needs renaming."""
+    """Wrap pydantic's `validate` so that it accepts JSON with the written names. Unchanged if no name differs."""
     translator = _Translator(schema)
     if not translator.needed:
         return validate
@@ -120,8 +120,10 @@ class _Translator:
             key: self.translate(fields[key].schema, item) if key in fields else item for key, item in value.items()
         }
         paths = {name: field.read_at for name, field in fields.items() if field.read_at}
+        # Look for a key under which a field is read, but none is written.
         if any(path[0] in value and path[0] not in fields for path in paths.values()):
             return value  # another program has written it, with the names that the model reads
+        # A written name may stay beside the name that is read, unless the class would refuse or keep it as an extra.
         result = {key: item for key, item in value.items() if cls.ignores_extra or key not in paths}
         for name in paths.keys() & value.keys():
             result = _put(result, paths[name], value[name])
@@ -136,6 +138,7 @@ class _Translator:
             return value not in [getattr(one, "value", one) for one in schema["expected"]]
         if type(value) is list:
             items = _items(schema)
+            # Only the first item is compared. If the schema has no items at all, the list and each item count.
             return sum(self._misfit(items[0], item) for item in value[:1]) if items else len(value) + 1
         if type(value) is not dict:
             return 0
@@ -143,6 +146,7 @@ class _Translator:
             return sum(self._misfit(schema["values_schema"], item) for item in value.values())
         fields = self._classes[id(schema)].fields if id(schema) in self._classes else {}
         known = fields.keys() & value.keys()
+        # Count the missing and the unknown keys, and then the misfits within the known ones.
         return len(fields.keys() ^ value.keys()) + sum(self._misfit(fields[key].schema, value[key]) for key in known)
 
 
@@ -191,8 +195,11 @@ def paths_of(alias: Any) -> list[Path]:
 
 
 def init_keywords(cls: type) -> dict[str, str]:
-    """Map fields of a pydantic dataclass to the aliases that its `__init__` takes. It would ignore their own names."""
-    own = vars(next(base for base in cls.__mro__ if "__init__" in vars(base)))
+    """For a pydantic dataclass, map each field with an alias to the keyword that `__init__` takes for it.
+
+    `__init__` would ignore an argument under the field's own name.
+    """
+    own = vars(next(base for base in cls.__mro__ if "__init__" in vars(base)))  # of the class that defines it
     if not own.get("__pydantic_config__", {}).get("validate_by_alias", True):
         return {}
     return {

@@ -1,4 +1,8 @@
-"""The invariants that the docstrings of `AmqpConnection` and `MqttConnection` state."""
+"""The simulator's check of the invariants of a node's AMQP and MQTT connections, through their private fields.
+
+Each check yields a sentence that says what is wrong. `_held_bytes` is the memory that a connection has reserved, which
+must cover the input that it has not handled yet.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from quorumlog.node.net.link import StreamHandler
 
 
 def broken_invariants(connections: Iterable[StreamHandler]) -> Iterator[str]:
-    """Describe each invariant that these connections break. Call it between two steps of their node."""
+    """Describe each invariant that these connections break. Call it between event-loop iterations."""
     for connection in connections:
         if isinstance(connection, AmqpConnection):
             yield from _of_amqp(connection)
@@ -38,8 +42,11 @@ def _of_amqp(one: AmqpConnection) -> Iterator[str]:
 
 
 def _of_mqtt(one: MqttConnection) -> Iterator[str]:
+    # `_is_waiting` says that a packet is being handled, and `_throttled` is a packet that waits for the user's quota.
     if one._is_waiting and one._throttled is not None:
         yield "an MQTT connection handles two packets at once"
+    # Between booleans, `a <= b` means that a implies b. Opening sets the encoder, then the session, and then accepts.
+    # Closing stops handling packets, then begins to release the session, and then has released it.
     if not one._is_accepted <= (one._session is not None) <= (one._encoder is not None):
         yield "an MQTT connection has skipped a step of opening"
     if not one._is_released <= one._is_releasing <= one._is_ending:

@@ -1,6 +1,11 @@
-"""The simulator's check of the invariants that the docstrings of `Subscription`, `Window` and `StreamCursor` state.
+"""The simulator's check of the invariants of a node's consumers, through their private fields.
 
-It reads private fields of those classes, which explain each field.
+- A `Subscription` receives a queue's messages from the leader of one partition. A delivery is *held* until the client
+  *settles* it, as with an ack. The settlement is then *unsent*, and then *uncommitted* until the leader confirms it.
+- A `Window` limits how many messages one client holds, over the subscriptions of all partitions.
+- A `StreamCursor` is one consumer of an AMQP stream. Cursors at the same position can share one fetch.
+
+An *inbox* has the messages that have arrived, and that the client has not been given yet.
 """
 
 from __future__ import annotations
@@ -14,7 +19,7 @@ from quorumlog.node.broker.consuming.window import Window
 
 
 def broken_invariants(broker: Broker) -> Iterator[str]:
-    """Describe each invariant that a node's consumers break. Call it between two steps of the node."""
+    """Describe each invariant that a node's consumers break. Call it between two iterations of its event loop."""
     subscriptions = broker.parts.subscriptions
     for reader in subscriptions.readers:
         if isinstance(reader, Subscription) and not reader.ended:
@@ -39,6 +44,7 @@ def _of_subscription(one: Subscription) -> Iterator[str]:
     sequences = [one._committed, *(request.sequence for request in one._uncommitted)]
     if sequences != sorted(set(sequences)) or sequences[-1] > one._sequence:
         yield "a subscription's requests are out of order"
+    # Settlements are numbered. A return is any settlement but an ack, and a release is one kind of return.
     if not one._last_release <= one._last_return <= one._settlements:
         yield "a subscription waits for a settlement that it has not made"
 
@@ -49,12 +55,15 @@ def _of_window(one: Window) -> Iterator[str]:
     numbers = list(one.unsettled)
     if numbers != sorted(numbers) or max(numbers, default=0) > one.taken:
         yield "a window's deliveries are out of order"
+    # `_isolated` is the number of a delivery that the client must hold alone, or 0.
     if one._isolated and one._isolated not in one.unsettled:
         yield "a window isolates a settled delivery"
+    # A partition waits for credit in `_line`, then for messages in `_turns`, and is in `_ready` once it has some.
     if len({*one._line, *one._turns, *one._ready}) != len(one._line) + len(one._turns) + len(one._ready):
         yield "a window has a partition in two places"
     if any(partition.inbox and partition not in one._ready for partition in one.partitions):
         yield "a window overlooks a partition's messages"
+    # `_gathering` is the timer that passes the settlements in `_settled` on to the partitions.
     if (one._gathering is not None) != bool(one._settled):
         yield "a window's settlements and their timer disagree"
 
@@ -66,6 +75,7 @@ def _of_stream_cursor(one: StreamCursor) -> Iterator[str]:
     has_messages = bool(one.inbox or one._buffer)
     if has_messages and not one._started:
         yield "a stream cursor has messages before it knows its start"
+    # A cursor that is asking the leader may offer its fetch to others. Only one that is not may join another's.
     if (one._joined if one._asking else one._offered) is not None:
         yield "a stream cursor's shared fetch and its own request disagree"
     fetch = one._offered or one._joined

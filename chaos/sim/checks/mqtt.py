@@ -1,4 +1,12 @@
-"""The invariants that the docstrings of MQTT's `Hub`, `Subscriber` and `Keeper` state."""
+"""The simulator's check of the invariants of MQTT's `Hub`, `Subscriber` and `Keeper`, through their private fields.
+
+- A node's *hub* reads the log of MQTT messages once, and *offers* each message to the node's subscribers. Its
+  `position` is the offset that it has reached, and is negative until it has loaded the retained messages.
+- A *subscriber* holds what one connected client is *owed*: messages of the log, and walks. A *walk* sends the retained
+  messages that match one new subscription, and has its place in the log's order at the offset `since`.
+- The *keeper* is the leader that appends all changes of sessions. Each hub sends it those in numbered *steps*. A step
+  is *open* while it is being appended, and *evicts* if it may take a session away from a connection.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +29,7 @@ class MqttRules:
         """Each hub's position at its last check."""
 
     def broken_invariants(self, broker: Broker) -> Iterator[str]:
-        """Describe each invariant that a node breaks. Call it between two steps of the node."""
+        """Describe each invariant that a node breaks. Call it between two iterations of its event loop."""
         hub = broker.parts.mqtt.hub
         if hub is not None and hub.error is None:
             yield from self._of_hub(hub)
@@ -40,6 +48,7 @@ class MqttRules:
             yield "an MQTT hub has a subscriber without a connection"
         if hub.filter_memory.size_bytes != sum(one.filters_bytes for one in subscribers):
             yield "an MQTT hub has lost count of its filters"
+        # `_offered` has the subscribers that wait to be woken, which must happen before `_offers` reaches the limit.
         if hub._offers >= STEP_OFFERS or (hub._offered and not hub._offers):
             yield "an MQTT hub has not woken the subscribers that it offered messages"
         for subscriber in subscribers:
@@ -49,12 +58,15 @@ class MqttRules:
 def _of_subscriber(one: Subscriber, hub_position: int) -> Iterator[str]:
     owed = list(one._owed)
     deliveries = [item for item in owed if isinstance(item, MqttDelivery)]
+    # `_behind` is the next offset of a subscriber that reads the log by itself to catch up, and otherwise None.
+    # `_later` has the walks that wait until it has read up to their `since`.
     walks = [item for item in owed if isinstance(item, Walk)] + list(one._later)
     end = hub_position if one._behind is None else min(one._behind, hub_position)
     offsets = [*(delivery.offset for delivery in deliveries if delivery.offset != NOT_IN_LOG), end]
     if offsets != sorted(set(offsets)):
         yield "an MQTT subscriber's messages are out of order"
     retained = [delivery for delivery in deliveries if delivery.offset == NOT_IN_LOG]
+    # At most one retained message is owed. It must come first, directly before the walk that it is from.
     if retained and not (walks and owed[:2] == [*retained, walks[0]]):
         yield "an MQTT subscriber has a retained message apart from its walk"
     if one._awaits_payload and not (owed and isinstance(owed[0], Walk)):
@@ -74,7 +86,9 @@ def _of_keeper(one: Keeper) -> Iterator[str]:
         if hub is not None and not hub.lost and step.sequence not in (hub.sequence, hub.sequence + 1):
             yield "the MQTT keeper appends a step out of its hub's sequence"
     evicts = [step.evicts for step in one._open.values()]
+    # `_evicting` counts the evictions under way. No step begins during one, so only the newest open step may evict.
     if one._evicting < sum(evicts) or any(evicts[:-1]):
         yield "the MQTT keeper does not hold steps back during an eviction"
+    # Without an eviction, a step may wait only for the open step of its own hub.
     if not one._evicting and any(step.request.step.hub not in one._open for step in one._waiting):
         yield "the MQTT keeper lets a step wait for nothing"

@@ -16,13 +16,13 @@ CHECK_INTERVAL: Final = 16
 
 
 class ServingRules(Watcher):
-    """Raises Violation if such a class breaks the invariants of its docstring. It can join a world at any time."""
+    """Raises Violation if one of those objects breaks an invariant. It can be added to a simulation at any time."""
 
     def __init__(self, world: Stage) -> None:
         self._world = world
         self._mqtt = MqttRules()
         self._iterations = Counter[int]()
-        """By node id."""
+        """How many event-loop iterations each node has run, by node id."""
         world.watchers.append(self)
 
     def on_step(self, node: WatchedNode) -> None:

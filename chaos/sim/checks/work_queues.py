@@ -1,4 +1,12 @@
-"""The invariants that the docstrings of `Dispatcher` and `QueueState` state."""
+"""The simulator's check of the invariants of work queues, partly through private fields.
+
+- `QueueState` is what each replica stores of a queue on one partition. The log below `scanned` is counted into
+  *backlogs*: for each priority, the messages that were never handed out. A backlog's `cursor` is where to read on, and
+  its `blocks` number the ranges of BLOCK_OFFSETS offsets that may hold its messages. A queue that *follows retention*
+  lets retention delete its messages, and also keeps a count for each block, the `tallies`.
+- The `Dispatcher` runs on the leader, and hands messages out. Its *table* has the *open* messages: those that have left
+  their backlog, and are not settled.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +23,7 @@ from quorumlog.node.queues.table import MessageTable
 
 
 def broken_invariants(broker: Broker) -> Iterator[str]:
-    """Describe each invariant that a node's replicated queues break. Call it between two steps of the node."""
+    """Describe each invariant that a node's replicated queues break. Call it between event-loop iterations."""
     for replica in broker.multi.replicas.values():
         if replica.partition is not None:
             for state in replica.partition.queues.by_id.values():
@@ -36,8 +44,10 @@ def broken_by_state(state: QueueState) -> Iterator[str]:
         tallied = sum(tally.count for tally in backlog.tallies.values())
         if tallied != (backlog.count if state.follows_retention else 0):
             yield "a backlog's tallies disagree with its count"
+    # Tags select a queue's records. After a change of tags, the `earlier_tags` each apply up to their `end`.
     if not _ascends([state.scanned, *(earlier.end for earlier in state.earlier_tags)]):
         yield "a queue's earlier tags are out of order, or behind the scan"
+    # A move is a message on its way to another queue, such as a dead letter. Moves are numbered as they begin.
     if not _ascends([*state.moves.values(), state.next_move]):
         yield "a queue's moves are out of order"
 
@@ -47,10 +57,13 @@ def broken_by_dispatcher(dispatcher: Dispatcher) -> Iterator[str]:
     if dispatcher.closed or not dispatcher.ready:
         return
     yield from _broken_by_table(dispatcher.table)
+    # `taken` counts the messages that have left the backlogs. The window is how many more may be delivered than the
+    # last commit says, so that the next leader knows which ones may have been delivered.
     if dispatcher._committed_taken > dispatcher.backlogs.taken:
         yield "a dispatcher is behind its replicated state"
     if dispatcher._window > dispatcher._state.window:
         yield "a dispatcher uses a window that is not committed"
+    # A resignation tells the next leader that this one has stopped delivering.
     if dispatcher._state.resignation is not None and not dispatcher._resigned:
         yield "a dispatcher may deliver although its resignation is in force"
 
@@ -58,6 +71,7 @@ def broken_by_dispatcher(dispatcher: Dispatcher) -> Iterator[str]:
 def _broken_by_table(table: MessageTable) -> Iterator[str]:
     messages = table.open.values()
     counts = Counter(message.status for message in messages)
+    # Messages that wait for their key may be packed into an earlier message of that key, and are then not in `open`.
     counts[Status.BLOCKED] += sum(len(packing.sizes_of(message.packed)) for message in messages if message.packed)
     if any(table.counts[status] != counts[status] for status in Status if status is not Status.SETTLED):
         yield "a dispatcher's counts disagree with its open messages"
@@ -68,6 +82,7 @@ def _broken_by_table(table: MessageTable) -> Iterator[str]:
         may_run = message.status in (Status.READY, Status.DELAYED, Status.LEASED)
         if message.key_hash and may_run and table._keys.first.get(message.key_hash) is not message:
             yield "a message may overtake an earlier one of its key"
+    # A settled message holds its key until the settlement is committed. `releasing` counts those messages.
     holding_keys = chain.from_iterable(map(table._keys.messages, table._keys.first))
     if table.releasing != sum(message.status is Status.SETTLED for message in holding_keys):
         yield "a dispatcher has lost count of the keys that a commit will free"

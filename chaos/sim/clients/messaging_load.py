@@ -32,7 +32,7 @@ BAD_ENDING: Final = b"7"
 BAD_ATTEMPTS: Final = 3
 """A message whose value has BAD_ENDING crashes its client on this many attempts."""
 REPEAT_SECONDS: Final = 100.0
-"""A request that is repeated for longer may have left the window of request ids, and so be stored twice."""
+"""Nodes remember request ids only for a while. A request that is repeated for longer than this may be stored twice."""
 
 
 class _Listener:
@@ -151,6 +151,7 @@ class MessagingLoad(Workload):
         if node.broker is None:
             return
         first = mp.ConsumeRequest(topic=TOPIC, group=GROUP, max_unacked=self.rng.choice((1, 3, 32)))
+        # With `lists`, a response has several deliveries. With `use_lease`, the node ends a stream that falls silent.
         first.lists = self.rng.random() < 0.5
         first.use_lease = self.rng.random() < 0.5
         client = _Client(first, self.world.clock.now())
@@ -175,16 +176,19 @@ class MessagingLoad(Workload):
             else:
                 await self.pause(0.02 if client.inbox else 0.2)
         if client.has_ended:
-            stream.lose()
+            stream.lose()  # the node has ended the stream already
         else:
-            stream.break_off()
+            stream.break_off()  # as in a crash: the node notices only after a delay
 
     def _is_alive(self, client: _Client, stream: Stream) -> bool:
         hears_node = self.world.clock.now() < client.heard_at + 1.5 * HEARTBEAT_SECONDS
         return stream.open and hears_node and not (client.has_ended or self.stopped)
 
     def _crashes_on(self, delivery: mp.Delivery) -> bool:
-        """Whether the client crashes now. Some messages crash every client at first, so that the node isolates them."""
+        """Whether the client crashes now.
+
+        Some messages crash every client on their first attempts, so that the node comes to deliver them alone.
+        """
         is_bad = delivery.message.value.endswith(BAD_ENDING) and delivery.attempt <= BAD_ATTEMPTS
         return self.misbehaves(1.0 if is_bad else 0.02)
 
@@ -199,6 +203,7 @@ class MessagingLoad(Workload):
                 self._committed.update(client.acked)
                 self.world.count("stream_stops")
             return
+        # A stream with `lists` must get only `deliveries`. Any other gets one delivery, in the response's own fields.
         wrong_form = response.ack_id if client.first.lists else response.deliveries
         self.require(not wrong_form, "a response is misshapen")
         # A single delivery has the same field numbers as one in a list.
@@ -219,6 +224,7 @@ class MessagingLoad(Workload):
         )
         places = self._places.setdefault(value, set())
         places.add(place)
+        # A second copy is allowed only if its request went on for longer than REPEAT_SECONDS.
         is_late = self.world.clock.now() > self._sent_at.get(value, self.world.clock.now()) + REPEAT_SECONDS
         self.require(len(places) == 1 or is_late, f"{value!r} is stored twice: {sorted(places)}")
 
@@ -239,6 +245,8 @@ class MessagingLoad(Workload):
         stream.write(request)
 
     async def _finish(self) -> None:
+        """Wait until all that was published is acked, and then until the cluster reports the same."""
+        # `writers` counts the running tasks other than consumers, including this one.
         while self.active or self.writers > 1 or len(self._acked) < len(self._previous):
             await self.sleep(0.25)
         await self.repeat(self._read_lag, lambda: self._is_drained)

@@ -1,6 +1,7 @@
 """Collects records into a list until it is full or its time is up, for a program that consumes in batches.
 
 The blocking and the asyncio consumer share it. A *chunk* is the fetched records of one partition; a list may span many.
+A `Cursor` is the consumer's state of one partition, and its `Reading` is the program's progress since the last seek.
 """
 
 from collections.abc import Callable
@@ -38,7 +39,10 @@ def list_limits(prefix: str, size: int | None, wait: Duration | None) -> ListLim
 
 
 class Gathering(Withholding):
-    """Collects one list from any partitions. Until `finish`, a rebalance can take a partition without waiting."""
+    """Collects one list from any partitions. The base class keeps the collected records from being committed.
+
+    Until `finish`, the program has seen none of them, so a rebalance can take a partition away without waiting.
+    """
 
     def __init__(self, limits: ListLimits, on_rewind: Callable[[], None], *, in_group: bool) -> None:
         super().__init__(on_rewind)
@@ -53,6 +57,7 @@ class Gathering(Withholding):
 
     @property
     def defers_end(self) -> bool:
+        """Whether records were collected. The consumer must then stay open until the program has processed them."""
         return self._count > 0
 
     def fill(self, take: Callable[[int], Records]) -> bool:
@@ -97,10 +102,11 @@ class Gathering(Withholding):
             was_revoked = self._in_group and not cursor.active
             if was_revoked or (cursor.reading is not reading and cursor.reading.sought):
                 self._drop(reading)
+        # The program is done with all that came before this list. From here on, the usual rules for commits apply.
         for reading, source in self._sources.items():
             reading.last_processed = source.last_delivered
             reading.commit_limit = None
             source.cursor.is_processing = True
-        self._on_rewind()
+        self._on_rewind()  # lets a waiting rebalance go on
         records = [record for source, part in self._parts if not source.dropped for record in part]
         return records, [(source.cursor, reading) for reading, source in self._sources.items()]

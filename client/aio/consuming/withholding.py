@@ -1,5 +1,8 @@
 """Keeps a consumer from committing records that it has collected for a list or table, but not yet delivered.
 
+A *chunk* is the fetched records of one partition. A `Cursor` is the consumer's state of that partition, and its
+`Reading` is the program's progress since the last seek. A `Mark` is a record's position without the record.
+
 Normally a record counts as delivered once it is taken from its chunk. While records of several chunks are collected,
 `Reading.commit_limit` holds each partition's commits back, and the collection can be undone.
 """
@@ -39,13 +42,14 @@ class Withholding:
 
     @property
     def defers_end(self) -> bool:
-        """Whether the consumer must stay open at its stop, because the program has yet to process these records."""
+        """Whether the consumer must stay open after its last record, as the program has yet to process these."""
         return False
 
     def withhold(self, chunk: Chunk) -> None:
         """Hold back the commits of the chunk's partition. Call it each time before records are taken from `chunk`."""
         reading = chunk.reading
         self._current = self._sources.setdefault(reading, Source(chunk.cursor, reading.last_taken))
+        # A 1-tuple, because a plain None means no limit, whereas `(None,)` means that nothing was delivered yet.
         reading.commit_limit = (self._current.last_delivered,)
 
     def abort(self) -> None:
@@ -57,7 +61,7 @@ class Withholding:
         source = self._sources.pop(reading)
         source.dropped = True
         # Reset the progress even for a revoked partition: if it comes back, it continues from this `Reading`.
-        # But never move forward, as a failed send may have gone back further already.
+        # But never move forward: if a send made while handling an earlier record has failed, it is further back.
         if source.last_delivered is None or source.last_delivered.offset < reading.next_offset():
             reading.last_taken = reading.last_processed = source.last_delivered
         reading.commit_limit = None

@@ -1,7 +1,8 @@
 """Decides when a consumer reads its archive, and applies the results. The caller does the IO.
 
-A partition is read from the archive only below its log's start, which a node tells by refusing a fetch. So a consumer
-goes on live as soon as it can, and returns to the files whenever a trim overtakes it.
+The *archive* is a copy of a topic's records in files outside the cluster. It is read only for offsets below the start
+of the partition's log, which the consumer learns when a node refuses a fetch. So a consumer fetches from the cluster
+as soon as it can, and returns to the archive whenever retention deletes records that it has yet to read.
 """
 
 import logging
@@ -19,7 +20,7 @@ from quorumlog.records import Offset
 READS_MAX = 4
 """How many partitions are read at once."""
 READ_BYTES = 4 << 20
-"""What a read is expected to bring: one row group."""
+"""What a read is expected to bring: one row group of a Parquet file."""
 
 _log = logging.getLogger("quorumlog")
 
@@ -29,7 +30,9 @@ class ArchiveRead:
     """One read of a partition's files, from `offset` on and not beyond `below`."""
 
     cursor: Cursor
+    """The consumer's state of the partition."""
     generation: int
+    """The cursor's generation when the read began. It rises when the position moves or the partition is given up."""
     offset: int
     below: int
 
@@ -68,7 +71,11 @@ class ArchiveReads:
             _advance(read.cursor, batches, end)
 
     def found_nothing(self, read: ArchiveRead, end: int, *, is_gap: bool) -> None:
-        """The archive lacks the offsets up to `end`, as they have expired or were lost. `reset` says what follows."""
+        """Handle a read for which the archive lacks the offsets below `end`.
+
+        With `is_gap` they were lost before they were archived; otherwise they have expired. The consumer's setting
+        `reset` decides whether to skip them or to fail.
+        """
         if not self._finish(read):
             return
         cursor = read.cursor
@@ -77,7 +84,8 @@ class ArchiveReads:
         cause = "were lost before they were archived" if is_gap else "are older than the archive's oldest record"
         message = f"{cursor.tp}: offsets {read.offset} to {end - 1} {cause}"
         if not is_gap and start not in (None, "latest") and read.offset == cursor.position:
-            # They have expired since the start was looked up.
+            # Nothing was delivered yet, and the offset found for `start` ("earliest" or a time) has expired since.
+            # Clear the position, so that `start` is looked up again.
             cursor.move(Offset(-1))
             cursor.start = start
         elif reset == "earliest":
@@ -95,7 +103,7 @@ class ArchiveReads:
             )
 
     def failed(self, read: ArchiveRead, error: QuorumlogError, now: float) -> None:
-        """Read again later, or keep the error for the user, who first gets the records before it."""
+        """Retry the read later, or keep its error to raise once the user has got the records before it."""
         if self._finish(read):
             self._core.back_off(read.cursor, error, now)
 
@@ -108,6 +116,7 @@ class ArchiveReads:
 
 
 def _advance(cursor: Cursor, batches: Sequence[Batch], end: Offset) -> None:
+    """Queue the batches for delivery, and make the partition's next read or fetch begin at `end`."""
     if not batches or batches[-1].base_offset + batches[-1].last_offset_delta + 1 < end.offset:
         # A marker moves the position past offsets without records, so that a stop or a commit reaches `end`.
         marker = pb.RecordBatch(flags=CONTROL, base_offset=end.offset - 1, leader_epoch=end.leader_epoch or 0)

@@ -1,4 +1,4 @@
-"""Records that reach a consumer from an archive, and so need no opening."""
+"""A batch of records that a consumer has read from an archive. Unlike a fetched batch, it is already decoded."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,9 +13,10 @@ BATCH_OVERHEAD_BYTES = 64
 
 @dataclass(frozen=True, slots=True)
 class DecodedBatch:
-    """Stands in for a fetched batch of at least one record. Its other names are those of `pb.RecordBatch`."""
+    """Stands in for a fetched batch of at least one record. Shared attributes mean the same as in `pb.RecordBatch`."""
 
     columns: RecordColumns
+    """The records' contents, field by field."""
     offsets: Sequence[int]
     leader_epoch: int
     size_bytes: int

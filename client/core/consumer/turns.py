@@ -15,7 +15,8 @@ from quorumlog.core.consumer.cursor import Chunk, Cursor
 ROUND_SECONDS = 1.0
 TURN_SECONDS_MIN = 0.02
 TURN_SECONDS_MAX = 0.1
-# The records left after a crowded turn must be fetched again, so that turn is long enough for a fast reader to finish.
+# While the prefetch budget is used up ("crowded"), records left after a turn are dropped and must be fetched again.
+# Such a turn is longer, so that a fast reader can finish its chunk.
 CROWDED_TURN_SECONDS = 0.3
 # Fetches stay rationed for this long after the last turn that ran out of time.
 RATION_SECONDS = 10.0
@@ -60,7 +61,8 @@ class Turns:
         """Return how many bytes a partition may fetch at once; None if fetches are not rationed."""
         if now > self._rationed_until or not self._order:
             return None
-        # A partition may hold a parked chunk, a buffer and a fetch in flight, so each gets a quarter of its share.
+        # A partition may hold a parked chunk, a buffer and a fetch in flight, so each is limited to a quarter
+        # of the partition's equal share of the budget.
         return max(1, self._prefetch_bytes // (4 * len(self._order)))
 
     def take(self) -> Chunk | None:
@@ -72,6 +74,7 @@ class Turns:
             self._end_turn(self._current)
             self._current = None
         for visited, cursor in enumerate(self._order, 1):
+            # Some fetched records were discarded undelivered. Rewinding drops the rest, and fetches them again.
             if cursor.unreadable:
                 cursor.rewind()
             if cursor.parked is not None or cursor.buffered:
@@ -103,6 +106,7 @@ class Turns:
         """Park what is left of the chunk. If its partition has a backlog, let the others go first."""
         cursor = chunk.cursor
         now = self._clock()
+        # A partition has a backlog if its turn ran out of time, and its log has more records.
         cursor.backlogged = now > chunk.turn_ends and cursor.next_offset() < cursor.high_watermark
         if chunk.unfinished and cursor.parked is None:
             size_bytes = chunk.size_bytes

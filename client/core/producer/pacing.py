@@ -14,7 +14,8 @@ TINY_BATCH_BYTES = 4 << 10
 ANSWER_WAIT_SECONDS_MAX = 0.05
 # An answer that takes this many times as long as usual is not waited for: its partition may be stuck.
 OVERDUE_FACTOR = 2
-# How far each answer moves the two estimates. The fastest time rises slowly, in case the path or the disk has changed.
+# The weight of a new answer in a leader's two estimates, its usual and its fastest answer time. The fastest time drops
+# at once, and rises slowly, in case the network or the disk has become slower for good.
 USUAL_GAIN = 1 / 8
 FASTEST_GAIN = 1 / 512
 
@@ -22,7 +23,9 @@ FASTEST_GAIN = 1 / 512
 @dataclass(slots=True)
 class _Leader:
     fastest_seconds: float
+    """About how long it takes to answer when it is not loaded."""
     usual_seconds: float
+    """The moving average of its answer times."""
     awaited_since: float | None = None
     """When the latest request was sent, in monotonic seconds; None once any of its batches is answered."""
 
@@ -57,7 +60,7 @@ class Pacing:
             leader.fastest_seconds = seconds
         else:
             leader.fastest_seconds += FASTEST_GAIN * (seconds - leader.fastest_seconds)
-        # One answer is enough, so that a stuck partition does not hold up the leader's others.
+        # An answer to any batch of the latest request ends the wait, so that one stuck partition holds up no others.
         if leader.awaited_since is not None and sent_at >= leader.awaited_since:
             leader.awaited_since = None
 

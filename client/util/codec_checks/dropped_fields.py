@@ -1,4 +1,4 @@
-"""Warns when a reply loses data, because the class that it is decoded into lacks some of its fields."""
+"""Warns when the reply to a request loses data, because the class that it is decoded into lacks some of its fields."""
 
 import dataclasses
 import json
@@ -25,7 +25,7 @@ def warn_of_dropped(data: bytes, value: Any) -> None:
         if known.ByteSize() < value.ByteSize():
             _warn(type(value), "some")
     elif not isinstance(value, str | bytes):
-        with suppress(ValueError, RecursionError):  # pydantic's parser accepts more
+        with suppress(ValueError, RecursionError):  # pydantic may have decoded JSON that `json` refuses
             for cls, names in _dropped(json.loads(data), value):
                 _warn(cls, ", ".join(repr(name[:_NAME_CHARACTERS]) for name in sorted(names)[:_NAMES_SHOWN]))
 

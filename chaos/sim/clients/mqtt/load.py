@@ -1,5 +1,8 @@
 """A simulated MQTT workload: devices with persistent sessions lose their connections, and reconnect to any node.
 
+*Meters* publish numbered readings, and *readers* subscribe to them. The module `sent` encodes the devices' packets.
+`misbehaves(chance)` is true with that probability until the run's faults end, and `active` is true until then too.
+
 In this file, `first` is a packet's first byte. Its upper four bits are the packet's type.
 """
 
@@ -28,6 +31,7 @@ WINDOW: Final = 4
 SETTINGS: Final = tuple(b"settings/%d" % number for number in (3, 0, 5, 1, 4, 2))
 """The topics of retained messages that never change."""
 SETTINGS_READERS: Final = 6
+"""How many devices, one after another, read the retained SETTINGS."""
 _UNAVAILABLE: Final = 3
 """CONNACK's return code for "server unavailable"."""
 
@@ -84,7 +88,10 @@ class MqttLoad(Workload):
         for meter in self._meters.values():
             self.spawn(self._run_meter(meter))
         self._resumes_exactly = level >= FeatureLevel.MQTT_EXACT_RESUME
-        """Whether sessions store checksums and retained messages from the start."""
+        """Whether the cluster's first feature level lets sessions resume exactly.
+
+        They then tell a reused packet id from a repeat, and remember which retained messages they have sent.
+        """
         if self._resumes_exactly:
             self.spawn(self._read_settings())
         self.spawn(self._finish())
@@ -134,6 +141,7 @@ class MqttLoad(Workload):
                     self._on_answer(socket, meter, *await next_packet(socket))
 
     def _on_answer(self, socket: Socket, meter: _Meter, first: int, body: bytes) -> None:
+        """Check the node's PUBACK, PUBREC or PUBCOMP for one of a meter's publishes, and take the next step."""
         packet_id = int.from_bytes(body)
         if packet_id in meter.open and meter.open[packet_id] is None:
             expected = PUBCOMP
@@ -142,6 +150,7 @@ class MqttLoad(Workload):
         self.require(packet_id in meter.open and first >> 4 == expected, f"{meter.name!r} gets {first:#x} {body!r}")
         if expected == PUBREC:
             meter.open[packet_id] = None
+            # A reboot forgets all publishes in flight, so allow it only when each of them has got its PUBREC.
             if self._resumes_exactly and set(meter.open.values()) == {None} and self.misbehaves(0.3):
                 meter.open.clear()  # it reboots before PUBREL, and uses the ids again
                 self.world.count("mqtt_reboots")
@@ -151,6 +160,7 @@ class MqttLoad(Workload):
             del meter.open[packet_id]
 
     async def _read(self, reader: _Reader) -> None:
+        """One connection of a reader. It ends at random or after a silence, and the reader may then stay away."""
         with Socket(self.any_node(), "mqtt") as socket:
             await self._resume(socket, reader)
             if not reader.is_subscribed:
@@ -174,6 +184,7 @@ class MqttLoad(Workload):
             socket.write(sent.ack(PUBCOMP, packet_id))
         else:
             message = sent.received(first, body, has_properties=False)
+            # With QoS 2, a packet id that still awaits PUBREL marks a repeat, which a client must ignore.
             if message.qos == 1 or message.packet_id not in reader.unreleased:
                 self._check(reader, message)
             if message.qos == 2:
@@ -182,6 +193,7 @@ class MqttLoad(Workload):
                 socket.write(sent.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
 
     def _check(self, reader: _Reader, message: sent.Received) -> None:
+        """Require that a reading is the next one of its meter. Only with QoS 1 may it be an earlier one again."""
         number = int(message.payload)
         expected = reader.counts[message.topic]
         meter = self._meters[message.topic]
@@ -233,7 +245,7 @@ class MqttLoad(Workload):
                 socket.write(sent.ack(PUBREC, message.packet_id))
 
     async def _intrude(self) -> None:
-        """A user without permission takes a reader's client id. `Outsider` checks that nothing of it is stored."""
+        """A user without permission takes a reader's client id. Another workload checks that nothing is stored."""
         await self.pause(3.0)
         if self.login is None:
             return
@@ -248,6 +260,7 @@ class MqttLoad(Workload):
             refusal = (SUBACK << 4, b"\0\1\x80")  # packet id 1, and the code for a failure
             self.require(await next_packet(socket) == refusal, "a user without permission reads")
             self.world.count("requests_denied")
+            # The node must close the connection for the PUBLISH, so that `next_packet` raises Disconnected.
             self.require(not await next_packet(socket), "a user without permission is served")
 
     async def _finish(self) -> None:
