@@ -1,11 +1,11 @@
-"""Checks at the start for permissions whose lack would not stop the archiver, but make it unsafe."""
+"""Checks for permissions whose lack would not stop the archiver, but make it unsafe."""
 
 from contextlib import suppress
 
-from quorumlog.aio.coordinator import Coordinator
+from quorumlog.aio.coordinator import Coordinator, find_coordinator
 from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.archiver.source import Source
-from quorumlog.errors import InvalidRequest, UnknownGroup, UnknownQueue
+from quorumlog.errors import InvalidRequest, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
 
@@ -29,7 +29,4 @@ async def check_sees_all_readers(source: Source) -> None:
     """
     with suppress(UnknownQueue, InvalidRequest):
         await list_queues(source.cluster, WILDCARD, source.deadline())
-    request = pb.DescribeGroupRequest(group=WILDCARD)
-    coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=WILDCARD))
-    with suppress(UnknownGroup, InvalidRequest):
-        await coordinator.ask(lambda to, t: to.groups.DescribeGroup(request, timeout=t), source.timeout)
+    await find_coordinator(source.cluster, WILDCARD, source.timeout)

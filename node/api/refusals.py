@@ -10,6 +10,7 @@ from quorumlog.node.api.activity.connections import shown
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.clock import Clock
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import WILDCARD
 
 RECENT_SECONDS: Final = 600
 ENTRIES_MAX: Final = 200
@@ -29,10 +30,13 @@ ROUTINE_ERRORS: Final = frozenset(
 
 
 def is_probe(request: object) -> bool:
-    """Whether a request only asks where a leader epoch ends, as `group describe` does. An error is its answer."""
-    if not isinstance(request, pb.FetchRequest) or request.max_bytes != 1 or request.max_wait_ms:
-        return False
-    return all(one.last_leader_epoch for one in request.partitions)
+    """Whether an error is a normal answer to a request, as to some of `group describe` and of the archiver.
+
+    A fetch of one byte asks whether a log has a position. Listing the queue `*` asks whether one may see all queues.
+    """
+    if isinstance(request, pb.FetchRequest):
+        return request.max_bytes == 1 and not request.max_wait_ms
+    return isinstance(request, pb.ListQueuesRequest) and request.name == WILDCARD
 
 
 class Refusal(NamedTuple):

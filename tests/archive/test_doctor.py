@@ -6,6 +6,7 @@ import pytest
 
 import quorumlog
 from quorumlog.cli.main import main
+from tests.archive.archivers import Archive, send
 
 pytestmark = pytest.mark.slow
 
@@ -36,3 +37,14 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         assert archive("accept-gap") == 0
         assert archive("run", "--until-idle") == 0
         assert findings_of_groups() == []
+
+
+def test_a_healthy_archive_is_no_refused_client(make_cluster, tmp_path):
+    cluster = make_cluster(nodes=1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        client.topics.create("logs")
+        send(client, "logs", [0])
+    archive.run("logs", "--local", "0s")
+    archive.status()
+    assert "refused" not in archive.program.run("doctor").stdout

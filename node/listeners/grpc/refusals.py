@@ -26,7 +26,7 @@ _OF_STRANGERS: Final = (grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.PERMISSIO
 _WEB: Final = frozenset(one.name for one in WEB_LISTENERS)
 _OF_LOGINS: Final = ("UNAUTHENTICATED", "TOKEN_EXPIRED")
 _PROBING: Final = ContextVar("probing", default=False)
-_ANSWERS_TO_PROBES: Final = (pb.DIVERGED, pb.OUT_OF_RANGE)
+_ANSWERS_TO_PROBES: Final = (pb.DIVERGED, pb.OUT_OF_RANGE, pb.UNKNOWN_QUEUE)
 
 
 class RefusalWatch:
