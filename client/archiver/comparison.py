@@ -12,31 +12,33 @@ from quorumlog.util.threads import in_thread
 
 
 async def shared_end(source: Source, log: Log, history: History, offsets: range) -> int:
-    """The first of `offsets` at which the log has a record that the archive lacks, or their end.
+    """The first of `offsets` after the last record that the log and the archive share, or their end.
 
     The log agrees with the archive up to some offset, and differs from there on. So a binary search finds it.
+    Only an equal record proves it. Where the archive has none to compare, as after expiry, the log's may be new.
     """
     low = offsets.start
     high = offsets.stop
-    parted_at = offsets.stop
     while low < high:
         middle = (low + high) // 2
-        found = await _next_record(source, log, range(middle, high))
-        if found is None:
-            high = middle
-        elif await in_thread(partial(_contradicts, history, found)):
-            parted_at = found.offsets[0]
+        shared = await _next_shared(source, log, history, range(middle, high))
+        if shared is None:
             high = middle
         else:
-            low = found.offsets[0] + 1
-    return parted_at
+            low = shared + 1
+    own = await _next_record(source, log, range(low, offsets.stop))
+    return offsets.stop if own is None else own.offsets[0]
 
 
-def _contradicts(history: History, record: Rows) -> bool:
-    """Whether the archive has another record at that offset, or a hole. False where its files have expired."""
-    offset = record.offsets[0]
-    found = history.read(offset, offset + 1)
-    return isinstance(found, Stretch) and found.rows.columns != record.columns
+async def _next_shared(source: Source, log: Log, history: History, offsets: range) -> int | None:
+    """The offset of the first record within `offsets` that can be compared; None if it differs, or there is none."""
+    while (record := await _next_record(source, log, offsets)) is not None:
+        offset = record.offsets[0]
+        archived = await in_thread(partial(history.read, offset, offsets.stop))
+        if isinstance(archived, Stretch):
+            return offset if archived.rows.between(offset, offset + 1).columns == record.columns else None
+        offsets = range(archived.end, offsets.stop)
+    return None
 
 
 async def _next_record(source: Source, log: Log, offsets: range) -> Rows | None:

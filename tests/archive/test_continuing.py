@@ -96,3 +96,26 @@ def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_
         archive.run("logs", "--local", "0s")
         assert (archive.values("logs"), read(client, "logs")) == ([*range(20), *range(110, 125)], [])
         assert read(client, "logs", archive=archive.folder) == [*range(10), *range(110, 125)]
+
+
+def test_records_at_offsets_whose_files_have_expired_do_not_count_as_archived(make_cluster, tmp_path):
+    cluster = make_cluster(1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        client.topics.create("logs")
+        send(client, "logs", range(10))
+        archive.run("logs")
+        send(client, "logs", range(10, 20))
+        archive.run("logs", "--keep", "0s")
+        assert archive.values("logs") == list(range(10, 20))
+        archive.program.run("backup", "create", tmp_path / "backup")
+
+        client.topics.delete("logs")
+        client.topics.create("logs")
+        for numbers in (range(100, 105), range(105, 115)):  # all below the oldest file, then also within it
+            send(client, "logs", numbers)
+            assert "--unrelated" in archive.command("continue", "logs", code=2).stderr
+
+        client.topics.delete("logs")
+        archive.program.run("backup", "restore", tmp_path / "backup")
+        assert continued(archive, "logs") == [20]  # one equal record vouches for all before it
