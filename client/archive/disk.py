@@ -17,6 +17,7 @@ _LASTING_ERRORS = {
     errno.EACCES: "check the folder's owner and permissions",
     errno.EPERM: "check the folder's permissions, and that its file system has hard links",
     errno.EOPNOTSUPP: "use a file system that has hard links, or S3",
+    errno.ENOSYS: "use a file system that has hard links, or S3",
     errno.EXDEV: "keep the whole archive on one file system",
     errno.EROFS: "mount the file system for writing",
     errno.ENOTDIR: "name a folder",

@@ -5,20 +5,23 @@ import asyncio
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from quorumlog.archiver.backlog import FileLimits
 from quorumlog.archiver.copier import Totals
-from quorumlog.archiver.duty import FAILURES_SHOWN, Failure
+from quorumlog.archiver.duty import FAILURES_SHOWN, Failure, FailureLog
 from quorumlog.archiver.progress import group_at
-from quorumlog.archiver.run import ArchiveRun, Options
+from quorumlog.archiver.run import PAUSE_SECONDS, ArchiveRun, Options
 from quorumlog.cli.archive.place import add_connection, add_place, open_source, store_of, topic_name
 from quorumlog.cli.arguments import argument_type, duration
-from quorumlog.cli.errors import FAILED, CommandFailed, describe
+from quorumlog.cli.errors import FAILED, CommandFailed, UsageError, describe
 from quorumlog.cli.output import ServiceProgress, note
+from quorumlog.errors import QuorumlogError
 from quorumlog.forms.text import counted
 from quorumlog.proto.units import parse_duration, parse_size
 from quorumlog.util.signals import handling_async
+from quorumlog.util.timeouts import within
 
 STOP_SECONDS = 10.0
 """For how long a run that is told to stop goes on storing. What is left then stays in the cluster."""
@@ -41,14 +44,14 @@ def add_run(verbs: Any) -> None:
     add("topics", type=topic_name, nargs="+", metavar="topic", help="topics to archive")
     add(
         "--local",
-        type=argument_type(parse_duration),
+        type=argument_type(_period),
         metavar="DURATION",
         help="turn the topics' retention off, and delete records from the cluster that are archived and this old; "
-        "those that a queue has not settled, or a group with members has not read, stay (default: only copy)",
+        "those that a queue, a group with members or another archive still needs stay (default: only copy)",
     )
     add(
         "--keep",
-        type=argument_type(parse_duration),
+        type=argument_type(_period),
         metavar="DURATION",
         help="delete files whose records are all this old, except each partition's newest (default: keep all)",
     )
@@ -72,6 +75,14 @@ def add_run(verbs: Any) -> None:
     parser.set_defaults(run=lambda arguments: asyncio.run(_until_stopped(arguments)))
 
 
+def _period(text: str) -> float:
+    """Elsewhere a bare number is seconds. Here, `--keep 365` would then delete a year of files."""
+    seconds = parse_duration(text)
+    if seconds and not text.strip()[-1].isalpha():
+        raise ValueError(f"{text!r} has no unit: write {text.strip()}d for days, or use s, m, h or w")
+    return seconds
+
+
 def _file_size(text: str) -> int:
     size_bytes = parse_size(text)
     if not 0 < size_bytes <= FILE_BYTES_MAX:
@@ -84,6 +95,11 @@ def _milliseconds(seconds: float | None) -> int | None:
 
 
 async def _until_stopped(arguments: argparse.Namespace) -> int:
+    if arguments.keep is not None and arguments.keep < (arguments.local or 0):
+        raise UsageError(
+            "--keep is shorter than --local, so files would be deleted while the cluster still has their records",
+            "raise --keep; m means minutes, so write months as days",
+        )
     terminated = asyncio.Event()
     display = ServiceProgress()
     totals = Totals()
@@ -116,11 +132,24 @@ async def _run(
         until_idle=arguments.until_idle,
     )
     store = store_of(arguments)
-    async with open_source(arguments) as source:
-        run = ArchiveRun(source, store, options, totals, display.note)
-        await run.check()
-        display.note(f"archiving {', '.join(arguments.topics)} to {store.location}, as group {options.group}")
-        return await run.run(terminated)
+    failure_log = FailureLog(display.note)
+    while not terminated.is_set():
+        async with AsyncExitStack() as connection:
+            try:
+                source = await connection.enter_async_context(open_source(arguments))
+                run = ArchiveRun(source, store, options, totals, display.note)
+                await run.check()
+            except QuorumlogError as error:
+                if options.until_idle or not error.may_pass:
+                    raise
+                failure_log.update([Failure("nothing is archived", error)])  # a service waits for an outage to end
+            else:
+                display.note(f"archiving {', '.join(arguments.topics)} to {store.location}, as group {options.group}")
+                return await run.run(terminated)
+        with suppress(TimeoutError):
+            async with within(PAUSE_SECONDS):
+                await terminated.wait()
+    return []
 
 
 async def _stop(running: asyncio.Task[Any], terminated: asyncio.Event) -> None:
