@@ -95,7 +95,7 @@ class Chain:
             if name_offset is not None and name_offset >= first:
                 if (file := self.open(name_offset)) is not None:
                     return file
-            elif known or first:
+            elif known is not None or first:
                 # A listing that ran beside a write and an expiry can miss both files, so look once more.
                 if self._page_from(known) == page:
                     raise self.missing(known or first)

@@ -10,6 +10,8 @@ from typing import Final, NamedTuple
 
 RETENTION_SHARE: Final = 4
 """A file is due at the latest when the waiting records reach the topic's retention divided by this."""
+DEFAULT_RETENTION_MS: Final = 7 * 24 * 3600 * 1000
+"""The `retention.ms` of a topic whose configs do not set it."""
 UNSAMPLED_RECORD_BYTES: Final = 1024
 """The assumed size of a record while the samples have held only transaction markers."""
 
@@ -23,7 +25,7 @@ class FileLimits(NamedTuple):
     def within_retention(self, configs: Mapping[str, str]) -> "FileLimits":
         """Lower the limits so that records are stored well before the retention in a topic's configs deletes them."""
         retention_bytes = int(configs.get("retention.bytes", "-1"))
-        retention_ms = int(configs.get("retention.ms", "-1"))
+        retention_ms = int(configs.get("retention.ms", DEFAULT_RETENTION_MS))
         return FileLimits(
             self.size_bytes if retention_bytes < 0 else min(self.size_bytes, retention_bytes // RETENTION_SHARE),
             self.age_ms if retention_ms < 0 else min(self.age_ms, retention_ms // RETENTION_SHARE),

@@ -53,7 +53,7 @@ class Copier:
         if topic.description is None or not closed:
             return
         try:
-            lives = await decided_lives(self._store, topic.description)
+            lives = await decided_lives(self._store, chain_id_of(topic.description))
         except QuorumlogError as error:
             for work in closed:
                 work.copying.fail(error)
@@ -95,6 +95,7 @@ class Copier:
         async def reposition(log: Log) -> None:
             with works[log].copying.attempt():
                 await archivers[log].reposition(misplaced[log])
+                await archivers[log].begin_if_emptied(misplaced[log])
                 works[log].note_move()
 
         await for_a_round(misplaced, reposition)
@@ -128,6 +129,7 @@ class Copier:
         work.last_write_at = monotonic()
         work.owes_file = True
         with work.copying.attempt():
+            await decided_lives(self._store, work.log.life)  # the topic may have been continued elsewhere
             footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_turn)
             work.owes_file = False
             work.note_move()

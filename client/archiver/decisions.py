@@ -108,7 +108,7 @@ class Decisions:
 
     async def find_gaps(self) -> list[Gap]:
         """The gaps at which partitions have stopped."""
-        lives = await decided_lives(self._store, self._topic)
+        lives = await decided_lives(self._store, chain_id_of(self._topic))
         refusals = await self._refusals(lives, lives.life_of(chain_id_of(self._topic)))
         return [
             Gap(archiver, range(archiver.position.offset, refusal.log_start_offset))

@@ -22,7 +22,7 @@ from quorumlog.archiver import stops
 from quorumlog.archiver.backlog import Backlog
 from quorumlog.archiver.source import Log, Source
 from quorumlog.archiver.trimming import first_offset_after
-from quorumlog.errors import Diverged, OffsetOutOfRange
+from quorumlog.errors import ArchiveDamaged, Diverged, OffsetOutOfRange
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL
 from quorumlog.records import Offset
@@ -103,9 +103,15 @@ class PartitionArchiver:
         if self.newest is not None or self._linked_start:
             raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
         self._move_to(Offset(refusal.log_start_offset))  # a first file begins with what the log still has
-        if refusal.log_start_offset == refusal.log_end_offset:
-            # The log is empty, and may stay so. An empty file shows readers that no files of it have been lost.
-            empty = FileBuilder(self.chain.id, self.log.partition, None, refusal.log_start_offset)
+
+    async def begin_if_emptied(self, refusal: OffsetOutOfRange | Diverged) -> None:
+        """After `reposition`: begin the chain with an empty file, if the cluster has deleted all of the log's records.
+
+        The log may stay empty. That file shows readers that no files of it have been lost.
+        """
+        is_emptied = isinstance(refusal, OffsetOutOfRange) and refusal.log_start_offset == refusal.log_end_offset
+        if is_emptied and self.newest is None:
+            empty = FileBuilder(self.chain.id, self.log.partition, None, self.position.offset)
             await in_thread(lambda: self.chain.append(empty.build()))
             await self.find_end()
 
@@ -174,6 +180,21 @@ class PartitionArchiver:
         """Delete records from the cluster, up to at most `trimmable_end`."""
         if before_offset > self.log_start:
             assert self.newest is not None, "only stored records may be trimmed"
-            await self.find_end()  # raises if the files are gone
+            await self.find_end()  # raises if the newest file is gone
+            if self.log_start < self.newest.name_offset:
+                await in_thread(partial(self._check_files, range(self.log_start, before_offset)))
             await in_thread(self.chain.make_durable)
             self.log_start = await self._source.trim(self.log, before_offset, stored=self.position)
+
+    def _check_files(self, offsets: range) -> None:
+        """Raise ArchiveDamaged if a file with these offsets is missing, or its footer is damaged. Blocks."""
+        try:
+            file = self.chain.locate(offsets.start)
+            while file is not None and file.footer.end < offsets.stop:
+                file = self.chain.follow(file.footer.end)
+        except ArchiveDamaged as error:
+            hint = (
+                "put it back from a copy; without one, save its records, which the cluster still has, "
+                "and then delete them with quorumlog topic delete-records"
+            )
+            raise ArchiveDamaged(error.message, hint=hint) from None

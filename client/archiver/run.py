@@ -62,7 +62,7 @@ class ArchiveRun:
         self._topics = [TopicWork(name) for name in dict.fromkeys(options.topics)]
         self._group = ArchiveGroup(source, options.group)
         self._copier = Copier(source, store, self._group, options.limits, totals)
-        self._trimmer = None if options.local_ms is None else Trimmer(source, options.local_ms, note)
+        self._trimmer = None if options.local_ms is None else Trimmer(source, options.group, options.local_ms, note)
         self._expirer = None if options.keep_ms is None else Expirer(store, options.keep_ms)
         self._describing = Duty()
         self._committing = Duty()
@@ -192,7 +192,7 @@ class ArchiveRun:
     async def _accept(self, topic: TopicDescription) -> None:
         """Check a topic that is new to this run, and turn its retention off if the archiver is to trim it."""
         await self._check_kind(topic)
-        await decided_lives(self._store, topic)  # raises if the operator must first run `archive continue`
+        await decided_lives(self._store, chain_id_of(topic))  # raises if the operator must act first
         if not topic.created_at_ms:
             self._note(f"warning: nodes before 0.7 do not tell whether topic {topic.name!r} was restored; upgrade them")
         if self._trimmer and _has_retention(topic):

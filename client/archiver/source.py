@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.archive.names import ChainId
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import NoLeader, NotYetAvailable, OffsetOutOfRange, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
@@ -24,6 +25,11 @@ class Log(NamedTuple):
     partition: int
     topic_id: bytes
     created_at_ms: int
+
+    @property
+    def life(self) -> ChainId:
+        """The name that its topic's own chain has."""
+        return ChainId(self.topic, self.topic_id, self.created_at_ms)
 
     def __str__(self) -> str:
         return f"{self.topic}[{self.partition}]"

@@ -40,10 +40,10 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
     """Compare a topic with its archive. Raises UnknownTopic, or the failure of the cluster."""
     standing = TopicStanding()
     topic = await source.topic(name)
-    readers = await find_readers(source)
+    readers = await find_readers(source, group.name)
     try:
         check_not_compacted(topic)
-        lives = await decided_lives(store, topic)
+        lives = await decided_lives(store, chain_id_of(topic))
     except QuorumlogError as error:
         standing.problems.append(error)
         return standing

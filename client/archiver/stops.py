@@ -11,13 +11,25 @@ class ArchivingStopped(Fatal):
     """A partition cannot be archived further without losing or doubling records."""
 
 
-def undecided(location: str, topic: str, older: ChainId) -> ArchivingStopped:
+def undecided(location: str, life: ChainId, older: ChainId) -> ArchivingStopped:
     """The archive has an earlier topic of this name, and nobody has said yet whether this one continues it."""
+    hint = f"run {_command('continue', location, life.topic)} to go on from the records that both have"
+    if older.topic_id == life.topic_id and not older.created_ms:
+        cause = "was archived from nodes before 0.7, which did not tell whether it was restored"
+    else:
+        cause = "was restored, promoted or created again"
+        hint += ", or add --unrelated if it is a new topic"
     return ArchivingStopped(
-        f"topic {topic!r} was restored, promoted or created again: the archive has it as {older.name}",
-        hint=f"run {_command('continue', location, topic)} to go on from the records that both have, "
-        "or add --unrelated if it is a new topic",
-        code="ARCHIVE_UNDECIDED",
+        f"topic {life.topic!r} {cause}: the archive has it as {older.name}", hint=hint, code="ARCHIVE_UNDECIDED"
+    )
+
+
+def superseded(location: str, successor: ChainId) -> ArchivingStopped:
+    """The topic goes on in another cluster, as after a promotion. Both have records that the older chain lacks."""
+    return ArchivingStopped(
+        f"the archive of topic {successor.topic!r} was continued from another cluster, as {successor.name}",
+        hint=f"give the archiver that cluster's address; if it was a mistake, move {location}/{successor.folder} away",
+        code="ARCHIVE_SUPERSEDED",
     )
 
 

@@ -131,11 +131,18 @@ def check_not_compacted(topic: TopicDescription) -> None:
         raise stops.compacted(topic.name)
 
 
-async def decided_lives(store: Store, topic: TopicDescription) -> Lives:
-    """Read a topic's chains. Raises ArchivingStopped if an operator must first say how the topic relates to them."""
-    lives = await in_thread(partial(read_lives, store, topic.name))
-    if lives.is_undecided(lives.life_of(chain_id_of(topic))):
-        raise stops.undecided(store.location, topic.name, lives.all()[-1])
+async def decided_lives(store: Store, own: ChainId) -> Lives:
+    """Read the chains of the topic whose own chain is `own`.
+
+    Raises ArchivingStopped if an operator must first say how the topic relates to them, or has named its successor.
+    """
+    lives = await in_thread(partial(read_lives, store, own.topic))
+    life = lives.life_of(own)
+    if lives.is_undecided(life):
+        raise stops.undecided(store.location, life, lives.all()[-1])
+    for chain, link in lives.links.items():
+        if link is not None and link.continues == life and not link.recovery:
+            raise stops.superseded(store.location, chain)
     return lives
 
 

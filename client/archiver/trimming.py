@@ -1,8 +1,10 @@
-"""How far a log may be trimmed: records stay while they are young, or while a queue or a running group needs them.
+"""How far a log may be trimmed: records stay while they are young, or while a reader needs them.
 
+Readers are queues, groups with members, and other archives of the same topic.
 Delayed and scheduled messages need no care here. A node keeps a pending timer whatever the log's start is.
 """
 
+import shlex
 from collections.abc import Collection
 from typing import NamedTuple
 
@@ -10,8 +12,9 @@ from quorumlog.aio.coordinator import Coordinator, ask_all_coordinators
 from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.archiver.source import Log, Source, end_of
 from quorumlog.backup.remote import for_each
-from quorumlog.errors import UnknownGroup
+from quorumlog.errors import OffsetOutOfRange, UnknownGroup
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.records import Offset
 
 
@@ -23,7 +26,7 @@ class Hold(NamedTuple):
 
 
 class Readers:
-    """The queues, and the groups with members, that a cluster had at one moment."""
+    """The queues, the groups with members, and the groups of other archives that a cluster had at one moment."""
 
     def __init__(self, source: Source, queues: list[pb.Queue], groups: list[pb.DescribeGroupResponse]) -> None:
         self._source = source
@@ -45,8 +48,8 @@ class Readers:
         return Hold(stats.floor_offset, f"{reader} has not settled them")
 
 
-async def find_readers(source: Source) -> Readers:
-    """Ask the cluster for its queues and running groups. Those that the user may not describe are not found."""
+async def find_readers(source: Source, own_group: str) -> Readers:
+    """Ask the cluster for its readers, except this archive. Those that the user may not describe are not found."""
     queues = await list_queues(source.cluster, "", source.deadline())
     answers = await ask_all_coordinators(
         source.cluster,
@@ -66,13 +69,16 @@ async def find_readers(source: Source) -> Readers:
         except UnknownGroup:
             return  # deleted meanwhile
 
-    with_members = {group.group for answer in answers for group in answer.groups if group.members}
+    listed = [group for answer in answers for group in answer.groups]
+    reading = {group.group for group in listed if group.members or is_archive_group(group.group)}
     share_groups = {queue.group for queue in queues}  # they have queues in place of commits
-    await for_each(with_members - share_groups, describe)
+    await for_each(reading - share_groups - {own_group}, describe)
     return Readers(source, queues, groups)
 
 
 def _reads(group: pb.DescribeGroupResponse, topic: str) -> bool:
+    if is_archive_group(group.group):
+        return _has_topic([commit.partition for commit in group.offsets], topic)
     return any(topic in member.topics or _has_topic(member.owned, topic) for member in group.members)
 
 
@@ -86,7 +92,14 @@ def _hold_of_group(group: pb.DescribeGroupResponse, log: Log) -> Hold:
         one for one in group.offsets if (one.partition.topic, one.partition.partition) == (log.topic, log.partition)
     )
     offset = max((commit.offset for commit in commits), default=0)
-    return Hold(max(0, offset), f"group {group.group!r} has members, and has not read them")
+    if is_archive_group(group.group):
+        reason = (
+            "an archive in another place has not stored them; "
+            f"if it was moved or is no longer wanted, run {shlex.join(['quorumlog', 'group', 'delete', group.group])}"
+        )
+    else:
+        reason = f"group {group.group!r} has members, and has not read them"
+    return Hold(max(0, offset), reason)
 
 
 async def first_offset_after(source: Source, log: Log, offsets: range, cutoff_ms: int) -> int:
@@ -95,10 +108,16 @@ async def first_offset_after(source: Source, log: Log, offsets: range, cutoff_ms
     high = offsets.stop
     middle = low  # most often even the oldest record is too young
     while low < high:
-        batch = await source.batch_at(log, Offset(middle))
-        if batch is not None and batch.append_time_ms <= cutoff_ms:
-            low = min(end_of(batch), high)
+        try:
+            batch = await source.batch_at(log, Offset(middle))
+        except OffsetOutOfRange as error:
+            if error.log_start_offset <= middle:
+                raise
+            low = min(error.log_start_offset, high)  # another archiver has trimmed meanwhile
         else:
-            high = middle
+            if batch is not None and batch.append_time_ms <= cutoff_ms:
+                low = min(end_of(batch), high)
+            else:
+                high = middle
         middle = (low + high) // 2
     return low

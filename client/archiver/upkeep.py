@@ -9,6 +9,7 @@ from typing import Final
 
 from quorumlog.archive.store import Store
 from quorumlog.archiver.duty import for_a_round
+from quorumlog.archiver.permissions import check_sees_all_readers
 from quorumlog.archiver.source import Source
 from quorumlog.archiver.topic import PartitionWork, TopicWork, expire_other_chains
 from quorumlog.archiver.trimming import Readers, find_readers
@@ -29,8 +30,9 @@ EXPIRY_SECONDS_MAX: Final = 3600.0
 class Trimmer:
     """Deletes the records from the cluster that are stored, older than `local_ms`, and not needed by a reader."""
 
-    def __init__(self, source: Source, local_ms: int, note: Callable[[str], None]) -> None:
+    def __init__(self, source: Source, own_group: str, local_ms: int, note: Callable[[str], None]) -> None:
         self._source = source
+        self._own_group = own_group
         self._local_ms = local_ms
         self._note = note
         self._interval_seconds = _interval_seconds(local_ms, TRIM_SECONDS_MAX)
@@ -49,7 +51,8 @@ class Trimmer:
         if not trimmable:
             return
         try:
-            readers = await find_readers(self._source)
+            await check_sees_all_readers(self._source)  # permissions may have changed since the start
+            readers = await find_readers(self._source, self._own_group)
         except QuorumlogError as error:
             for work in trimmable:
                 work.trimming.fail(error)

@@ -143,9 +143,8 @@ class Process:
                     continue
                 await archiver.write_file(self.rng.randint(1, 900), asyncio.Lock())
                 if self.rng.random() < 0.6:
-                    with suppress(OffsetOutOfRange):  # another one has trimmed during the search
-                        cutoff_ms = self.rng.choice([None, self.world.now_ms - 30])
-                        await archiver.trim(await archiver.trimmable_end(cutoff_ms))
+                    cutoff_ms = self.rng.choice([None, self.world.now_ms - 30])
+                    await archiver.trim(await archiver.trimmable_end(cutoff_ms))
                 if self.rng.random() < 0.5:
                     archiver.chain.expire(self.world.now_ms - KEEP_MS)
 

@@ -119,3 +119,25 @@ def test_records_at_offsets_whose_files_have_expired_do_not_count_as_archived(ma
         client.topics.delete("logs")
         archive.program.run("backup", "restore", tmp_path / "backup")
         assert continued(archive, "logs") == [20]  # one equal record vouches for all before it
+
+
+def test_the_old_clusters_archiver_stores_nothing_once_the_standby_has_continued(make_cluster, tmp_path):
+    source = make_cluster(1).up()
+    standby = make_cluster(1).up()
+    old = Archive(source, tmp_path / "lake")
+    new = Archive(standby, tmp_path / "lake")
+    with source.connect() as client:
+        client.topics.create("logs")
+        send(client, "logs", range(10))
+        old.run("logs")
+        with old.service("logs") as process:
+            send(client, "logs", range(10, 20))
+            assert any("lag 10" in line for line in process.stderr)
+            with new.program.running("mirror", "run", "old", "--from", source.bootstrap):
+                until(lambda: "logs" in new.program.run("topic", "list").stdout, "the standby has the topic", pause=0.2)
+                new.program.run("mirror", "promote", "old")
+            assert continued(new, "logs") == [10]
+            process.terminate()  # it would store what waits
+            assert "another cluster" in process.stderr.read()
+    new.run("logs")
+    assert new.values("logs") == list(range(20))

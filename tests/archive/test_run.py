@@ -1,5 +1,7 @@
 """`archive run` and `archive status`, with a node and a folder."""
 
+import errno
+import os
 import shutil
 import socket
 import time
@@ -8,6 +10,9 @@ from itertools import islice
 
 import pytest
 
+from quorumlog import ArchiveError
+from quorumlog.archive.disk import DiskStore
+from quorumlog.archiver.backlog import FileLimits
 from quorumlog.proto.findings.archives import GROUP_PREFIX
 from tests.archive.archivers import Archive, read, send
 from tests.harness.cluster import Cluster
@@ -131,6 +136,11 @@ def test_a_service_stores_records_before_a_short_retention_would_delete_them(cli
         assert archive.files("slow") == []
 
 
+def test_the_default_retention_also_makes_a_file_due():
+    week_ms = 7 * 24 * 3600 * 1000
+    assert FileLimits(1, age_ms=week_ms).within_retention({}).age_ms < week_ms / 2
+
+
 def test_topics_that_cannot_be_archived_are_refused_before_anything_changes(client, archive):
     client.topics.create("plain")
     client.topics.create("latest", configs={"cleanup.policy": "compact"})
@@ -138,6 +148,8 @@ def test_topics_that_cannot_be_archived_are_refused_before_anything_changes(clie
     for topic, cause in (("latest", "compacted"), ("own", "queue"), ("absent", "absent")):
         assert cause in archive.run("plain", topic, "--local", "0s", code=1)
     archive.run("../plain", code=2)
+    assert "365d" in archive.run("plain", "--keep", "365", code=2)
+    assert "minutes" in archive.run("plain", "--local", "1d", "--keep", "12m", code=2)
     archive.command("status", code=1)
     assert not archive.folder.exists()
     assert client.topics.describe("plain").configs == {}
@@ -183,3 +195,80 @@ def test_damaged_and_missing_files_are_named(client, archive):
     shutil.rmtree(archive.folder)
     assert str(cut) in archive.run("hurt", "--local", "0s", code=1)
     assert read(client, "hurt") == [5]
+
+
+def test_a_trim_spares_records_whose_file_has_gone_since_it_was_written(client, archive):
+    client.topics.create("unsafe")
+    for number in range(3):
+        send(client, "unsafe", [number])
+        archive.run("unsafe")
+    missing = archive.files("unsafe")[1]
+    missing.unlink()
+    assert str(missing) in archive.run("unsafe", "--local", "0s", code=1)
+    assert read(client, "unsafe") == [0, 1, 2]
+    client.topics.delete_records("unsafe", before={0: 2})
+    archive.run("unsafe", "--local", "0s")
+    assert read(client, "unsafe") == []
+
+
+def test_a_service_notices_that_its_only_file_has_gone(client, archive):
+    client.topics.create("unmounted")
+    send(client, "unmounted", [0])
+    with archive.service("unmounted", "--file-age", "0.2s") as process:
+        (only,) = until(lambda: archive.files("unmounted"))
+        assert any("1 record archived" in line for line in process.stderr)
+        shutil.rmtree(archive.folder)
+        send(client, "unmounted", [1])
+        process.terminate()
+        assert f"{only} is missing" in process.stderr.read()
+    assert not archive.folder.exists()
+
+
+def test_a_trim_spares_what_another_archive_has_not_stored(node, client, archive, tmp_path):
+    other = Archive(node, tmp_path / "other")
+    client.topics.create("twice")
+    client.topics.create("once")
+    send(client, "twice", [0])
+    other.run("twice")
+    send(client, "twice", [1])
+    send(client, "once", [2])
+    other_group = other.status()["group"]
+    assert f"group delete {other_group}" in archive.run("twice", "once", "--local", "0s")
+    assert (read(client, "twice"), read(client, "once")) == ([1], [])
+    client.groups.delete(other_group)
+    archive.run("twice", "--local", "0s")
+    assert read(client, "twice") == []
+
+
+@pytest.mark.parametrize("code", [errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS])
+def test_a_folder_without_hard_links_is_no_outage(tmp_path, monkeypatch, code):
+    def refuse(*_):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "link", refuse)
+    with pytest.raises(ArchiveError, match="hard links"):
+        DiskStore(tmp_path).put_if_absent("file", b"")
+
+
+def test_status_writes_nothing(client, archive):
+    client.topics.create("emptied")
+    send(client, "emptied", [0])
+    client.topics.delete_records("emptied", before={0: 1})
+    archive.status("emptied")
+    assert not archive.folder.exists()
+    archive.run("emptied")
+    assert len(archive.files("emptied")) == 1
+
+
+def test_a_service_that_starts_during_an_outage_waits(make_cluster, tmp_path):
+    cluster = make_cluster(1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        client.topics.create("early")
+        send(client, "early", [0])
+    cluster.node(1).kill()
+    archive.run("early", "--timeout", "0.5s", code=1)
+    with archive.service("early", "--file-age", "0.2s", "--timeout", "0.5s") as process:
+        assert any("nothing is archived for now" in line for line in process.stderr)
+        cluster.node(1).start()
+        until(lambda: archive.files("early"), "it has begun")

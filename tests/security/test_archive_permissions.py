@@ -2,11 +2,14 @@
 
 import shlex
 import textwrap
+from pathlib import Path
 
 import pytest
 
 from quorumlog.cli.main import main
 from tests.docs.markdown import FENCE, ROOT
+from tests.harness.waiting import until
+from tests.integration.programs import Program
 from tests.kafka.cluster import fresh
 from tests.security.site import PASSWORD, acl_of
 
@@ -97,3 +100,17 @@ def test_without_one_permission_nothing_is_trimmed_and_the_fix_is_named(
     assert run_as(user, "archive run lake logs --local 0s --until-idle") == 1
     assert advice.format(topic=topic) in capfd.readouterr().err
     assert values(site, topic) == [b"kept"]
+
+
+def test_a_service_that_can_no_longer_see_all_groups_stops_trimming(site, topic, user_with):
+    user = user_with(COPY, TRIM, SEE_READERS)
+    options = "--local", "0s", "--file-age", "0.2s", "--user", user, "--password-file", "password"
+    with Program(site.bootstrap).running("archive", "run", "lake", topic, *options) as process:
+        until(lambda: values(site, topic) == [], "it has trimmed")
+        site.native.acls.remove([acl_of(user, "describe group *")])
+        with site.native.producer() as producer:
+            producer.send(topic, b"unread")
+        until(lambda: len(list(Path("lake").rglob("*.parquet"))) == 2, "it is stored")
+        process.terminate()
+        assert "is not trimmed" in process.stderr.read()
+    assert values(site, topic) == [b"unread"]
