@@ -180,7 +180,8 @@ class NodeServer:
             log.warning("%s; %s", finding.message, finding.fix)
         await self.telemetry.start(config, self._transport.resolver)
         self.api.observer = self.telemetry.observer
-        opened = self._opened = await self._open()
+        opened = await self._open()
+        self._opened = opened
         if self._oidc is not None:
             self._tasks.append(asyncio.create_task(self._oidc.run()))
         for finding in findings_of_opening(opened, config.node_id):
@@ -269,7 +270,8 @@ class NodeServer:
     def _make_broker(self, opened: Opened, founding: internal_pb2.Founding) -> tuple[Broker, Driver]:
         incarnation = opened.identity.incarnation
         self._handshake.descriptor.admitted_at_version = opened.identity.admitted_at_version
-        driver = self._driver = Driver(opened, self._clock, self._on_failure)
+        driver = Driver(opened, self._clock, self._on_failure)
+        self._driver = driver
         self._links = PeerLinks(
             incarnation=incarnation,
             transport=self._transport,

@@ -104,7 +104,8 @@ class RaftLog:
         self._frozen = None
         self.pending_size_bytes = 0
         self.first_index = self.pending_first = LogIndex(index + 1)
-        self.last_index = self.run_first = index
+        self.last_index = index
+        self.run_first = index
         self.last_term = term
         self.stable_index = LogIndex(0)
 

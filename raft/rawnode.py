@@ -276,7 +276,8 @@ class RawNode:
             core.leadership.snapshots_wanted.clear()
         hard_state = None
         if core.term != core.handed_hard_state.term or core.vote != core.handed_hard_state.vote:
-            hard_state = core.handed_hard_state = HardState(core.term, core.vote)
+            hard_state = HardState(core.term, core.vote)
+            core.handed_hard_state = hard_state
         messages = tuple(core.outbox)
         after_sync = tuple(core.outbox_after_sync)
         if core.durable_term != core.term:

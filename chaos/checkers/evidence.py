@@ -155,7 +155,8 @@ class Evidence:
         """What is known of a partition."""
         known = self.logs.get(tp)
         if known is None:
-            known = self.logs[tp] = Log(tp)
+            known = Log(tp)
+            self.logs[tp] = known
         return known
 
     def all_logs(self) -> list[Log]:

@@ -69,7 +69,8 @@ def _waits(produces: Sequence[Produce]) -> Iterator[tuple[int, int]]:
     for begin, end in pairwise([first, *acked, last]):
         if end - begin <= RETRY_SECONDS * SECOND:
             continue  # too short to matter as a stall
-        since = waited = begin
+        since = begin
+        waited = begin
         for invoked, until in sorted(one for one in tried if one[0] < end and one[1] > begin):
             if invoked > waited + RETRY_SECONDS * SECOND:
                 yield since, waited

@@ -75,7 +75,8 @@ class ClusterObserver:
         channel = self._channels.get(number)
         if channel is None:
             address = self._nodes[number - 1].client_address
-            channel = self._channels[number] = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
+            channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
+            self._channels[number] = channel
         return AdminStub(channel)
 
     async def greets(self, number: int, size_bytes: int = 0, seconds: float = GREETING_SECONDS) -> bool:

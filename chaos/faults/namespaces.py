@@ -110,7 +110,8 @@ class Namespaces:
         """The direction from one node to another."""
         way = self._ways.get((source, target))
         if way is None:
-            way = self._ways[source, target] = _Cable(self, source, target)
+            way = _Cable(self, source, target)
+            self._ways[source, target] = way
         return way
 
     def reset(self, _: Iterable[tuple[int, int]]) -> int:

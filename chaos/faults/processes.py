@@ -131,7 +131,8 @@ class Pause(OneNode):
     async def start(self) -> None:
         """Send SIGSTOP, and verify that the process has stopped."""
         node = await self.find()
-        pid = self._pid = node.pid
+        pid = node.pid
+        self._pid = pid
         if pid is None or not node.signal(signal.SIGSTOP):
             return
         await wait(STOPPED_SECONDS, lambda: process_state(pid) == "T")

@@ -26,7 +26,8 @@ class Machine(WatchedNode):
 
     def __init__(self, world: Stage, network: Network, node_id: int, *, coordination: bool) -> None:
         super().__init__(world, node_id)
-        self.host = host = f"node{node_id}"
+        host = f"node{node_id}"
+        self.host = host
         self.config = NodeConfig(
             node_id, Path("/data"), f"{host}:7070", f"{host}:7170", host=host, coordination=coordination
         )
@@ -44,7 +45,8 @@ class Machine(WatchedNode):
         if self.process is None:
             self.world.tell(f"{self.host} starts")
             self._stopping = asyncio.Event()
-            self.process = process = Process(self.world, self.host, self.clock, self.disk)
+            process = Process(self.world, self.host, self.clock, self.disk)
+            self.process = process
             process.create_task(self._serve()).add_done_callback(lambda task: self._on_exit(process, task))
 
     def terminate(self) -> None:

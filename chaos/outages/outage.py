@@ -43,7 +43,8 @@ class Outage:
     def __init__(self, seed: int, fault: str | None = None) -> None:
         self.fault = fault or list(FAULTS)[seed % len(FAULTS)]
         self.site = Site(seed)
-        self._rng = rng = random.Random(self.site.rng.getrandbits(64))
+        rng = random.Random(self.site.rng.getrandbits(64))
+        self._rng = rng
         self.invariants = Invariants(self.site)
         self.patience = Patience(self.site)
         self.programs = Programs(self.site, self.patience, random.Random(rng.getrandbits(64)))

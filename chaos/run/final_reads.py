@@ -72,7 +72,8 @@ async def _read_all(
             told = await _fetch(wire, node, place, partition, offset)
         except Refused as refused:
             if refused.error.log_start_offset > offset:  # retention has trimmed the log, and may again
-                start = offset = refused.error.log_start_offset
+                start = refused.error.log_start_offset
+                offset = start
                 reads = []
                 continue
             if not refused.error.retriable or monotonic() >= deadline:

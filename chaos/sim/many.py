@@ -115,7 +115,9 @@ class CountingWorld(World):
 
     def measure(self, title: str) -> Cost:
         """Run for one window."""
-        self._packets, self._messages, cpu_seconds = 0, Counter(), self._cpu.product
+        self._packets = 0
+        self._messages = Counter()
+        cpu_seconds = self._cpu.product
         self.run(WINDOW_SECONDS)
         nodes = len(self.brokers())
         node_seconds = nodes * WINDOW_SECONDS

@@ -307,7 +307,8 @@ class Search:
         to = replicas[message.to - 1]
         dead = self._dead.get((number, to))
         if dead is None:
-            dead = self._dead[number, to] = _is_over(message, self.replicas[to])
+            dead = _is_over(message, self.replicas[to])
+            self._dead[number, to] = dead
         return dead
 
     def _input(self, number: int, action: Action) -> Outcome | None:

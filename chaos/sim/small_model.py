@@ -247,7 +247,8 @@ def copy_of(replica: SmallReplica) -> SmallReplica:
         if kind in COPIED:
             found = copied.get(id(value))
             if found is None:
-                found = copied[id(value)] = object.__new__(kind)
+                found = object.__new__(kind)
+                copied[id(value)] = found
                 for name in kind.__slots__:
                     held = getattr(value, name)
                     setattr(found, name, held if name in SHARED else copy(held))

@@ -62,7 +62,8 @@ class Story:
     """
 
     def __init__(self, seed: int, strokes: Collection[int] | None = None) -> None:
-        rng = self._rng = random.Random(seed)
+        rng = random.Random(seed)
+        self._rng = rng
         nodes = rng.choice([3, 3, 3, 4, 5, 6])
         settings = GroupSettings(target_interval_seconds=0.1)
         self.world = World(seed, nodes, settings, PACE, groups_partitions=GROUPS_PARTITIONS)

@@ -154,7 +154,8 @@ class Producer:
             try:
                 result = await self._try(node, partition, batch, tries, min(left, CALL_SECONDS))
             except Refused as refused:
-                last, tries = refused, tries + 1
+                last = refused
+                tries = tries + 1
                 certain = certain and refused.certain
                 self._wire.led_by(topic, partition, refused.leader)
                 if not refused.error.retriable:

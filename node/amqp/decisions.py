@@ -174,7 +174,8 @@ def _add_queue(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: queues.Pl
         request = pb.CreateQueueRequest(name=name, policy=policy_of(wanted), partitions=1, configs=configs)
         current = catalogue.feature_level >= FeatureLevel.AMQP_EXTENSIONS
         if current and queue_type(wanted) == "quorum" and not request.policy.max_priority:
-            request.policy.max_priority, request.policy.quorum_priorities = 1, True
+            request.policy.max_priority = 1
+            request.policy.quorum_priorities = True
         change.queues.CopyFrom(_accepted(queues.create_queue(catalogue, request, place, wanted)))
         change.put.queues[0].stored_as, change.put.queues[0].queue_id = name, change.queues.put[0].queue_id
 

@@ -71,7 +71,8 @@ def hide_maker(source: Source | pb.AmqpPolicy) -> None:
 
 
 def _made_by(policy: pb.AmqpPolicy, source: Source) -> Source:
-    source.maker, source.by_administrator = policy.maker, policy.by_administrator
+    source.maker = policy.maker
+    source.by_administrator = policy.by_administrator
     source.by_patterns = policy.by_patterns
     return source
 

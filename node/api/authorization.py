@@ -110,7 +110,8 @@ class Authorizer(Service):
 
     def attach(self, broker: Broker) -> None:
         """The node has become a member of a cluster."""
-        self._broker = self.audit.broker = broker
+        self._broker = broker
+        self.audit.broker = broker
         self._audits_always = broker.config.audit_log is not None
         self.state = broker.catalogue.security
         self._attached = True

@@ -182,7 +182,8 @@ class ClientApi:
             if context.token is not None:
                 self._record_schedule_owner(context, request)
             # Each batch keeps its share of the request's memory until it is answered, beyond the next request.
-            reservation, batches = context.reservation, len(request.batches)
+            reservation = context.reservation
+            batches = len(request.batches)
             share_bytes = reservation.request_bytes // max(1, batches)
             reservation.request_bytes -= share_bytes * batches
 

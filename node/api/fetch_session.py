@@ -29,7 +29,8 @@ class FetchSession:
 
         The response lists those of the request, and others that have records or have changed. A failed one is removed.
         """
-        session, access = self._session, self._api.access
+        session = self._session
+        access = self._api.access
 
         def answer(response: pb.FetchResponse) -> None:
             self._cancel = None

@@ -109,7 +109,8 @@ def _dead_letters(
         one.resource_type == "topic" and one.operation in ("read", "all") for one in affected.acls
     ):
         return
-    routes, known = _routes(catalogue), catalogue.security.users
+    routes = _routes(catalogue)
+    known = catalogue.security.users
     dead_ends = defaultdict[frozenset[str], set[frozenset[Need]]](set)  # they lead to nothing that those users can read
 
     def has_lost(user: str, source: Need) -> bool:

@@ -137,7 +137,7 @@ class Broker(ReplicaHooks):
             containment=timers.containment,
             clock=clock,
         )
-        self.context = context = BrokerContext(
+        context = BrokerContext(
             config=config,
             incarnation=opened.identity.incarnation,
             clock=self.clock,
@@ -150,6 +150,7 @@ class Broker(ReplicaHooks):
             cold_reader=cold_reader,
             look_up_for_clients=bool(self.endpoints),
         )
+        self.context = context
         self.catalogue = context.catalogue
         self.cluster = context.cluster
         self.router = context.router
@@ -275,12 +276,16 @@ class Broker(ReplicaHooks):
 
     def _send_packet(self, peer: int, lane: Lane, packet: Packet) -> None:
         if not self._mute and not self.parts.upgrades.is_too_old(peer):
-            packet.sequence, packet.promised = self._statement.sequence, self._statement.promised
+            packet.sequence = self._statement.sequence
+            packet.promised = self._statement.promised
             packet.wall_ms = self.clock.machine_wall_ms()
             packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
-            packet.awake_groups, packet.catalogue_version = self.ticker.awake_groups, self.catalogue.catalogue_version
-            packet.unheard, packet.out_of_touch = not self.liveness.is_alive(peer), self._out_of_touch
-            packet.lag_ms, packet.disk_ms = self.lag.ms, self._disk_ms
+            packet.awake_groups = self.ticker.awake_groups
+            packet.catalogue_version = self.catalogue.catalogue_version
+            packet.unheard = not self.liveness.is_alive(peer)
+            packet.out_of_touch = self._out_of_touch
+            packet.lag_ms = self.lag.ms
+            packet.disk_ms = self._disk_ms
             if self.gate.disk_free_bytes < self.gate.copy_floor_bytes:  # saves a call for each packet
                 packet.disk_low = self.context.health.is_low_here()
             self._send(peer, lane, packet)

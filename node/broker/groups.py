@@ -94,7 +94,8 @@ class GroupsHandler(Service):
             self._supervisor.host("the group coordinator", leader, self._start, self.on_resigned)
 
     def _start(self, leader: LeaderTerm) -> None:
-        coordinator = self._coordinators[leader.replica.group_id] = self._make(leader)
+        coordinator = self._make(leader)
+        self._coordinators[leader.replica.group_id] = coordinator
         self._terms[coordinator] = leader
         coordinator.on_leadership(True, self._clock.now())
 

@@ -100,7 +100,8 @@ class MirrorHandler(Service):
 
     def change(self, request: mp.ChangeMirrorRequest, reply: Callable[[mp.ChangeMirrorResponse], None]) -> None:
         """Change mirrored topics or their reports. Runs on the leader of `__cluster`."""
-        context, place = self._context, self._admin.place_topic
+        context = self._context
+        place = self._admin.place_topic
 
         def answer(response: pb.AlterTopicResponse | pb.AddPartitionsResponse) -> None:
             reply(mp.ChangeMirrorResponse(error=response.error if response.error.code else None))

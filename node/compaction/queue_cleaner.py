@@ -68,7 +68,8 @@ class QueueCleaner:
         stop = self._plan.dirty.limit_offset
         distance = 1
         while stop > first and self.result.offset == first:
-            offset = start = max(first, stop - distance)
+            offset = max(first, stop - distance)
+            start = offset
             while offset < stop and (entries := read_records(storage, replace(plan.dirty, offset=offset))):
                 for batch in map(entry_to_wire, entries):
                     offset = end_of(batch)

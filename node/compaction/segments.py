@@ -86,9 +86,12 @@ class SegmentWriter:
                 self._close_batch()
             if not self._records:
                 batch.base_offset, batch.leader_epoch, batch.flags = offset, source.leader_epoch, source.flags
-                batch.first_timestamp_ms = batch.max_timestamp_ms = time_ms
-                batch.format, batch.compression = form, pb.NONE
-            batch.append_time_ms, batch.compression = source.append_time_ms, source.compression or batch.compression
+                batch.first_timestamp_ms = time_ms
+                batch.max_timestamp_ms = time_ms
+                batch.format = form
+                batch.compression = pb.NONE
+            batch.append_time_ms = source.append_time_ms
+            batch.compression = source.compression or batch.compression
             batch.max_timestamp_ms = max(batch.max_timestamp_ms, time_ms)
             batch.last_offset_delta, delta = last - batch.base_offset, offset - batch.base_offset
             self._records.append(encode_record(records, position, delta, batch.first_timestamp_ms))

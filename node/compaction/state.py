@@ -64,7 +64,8 @@ class CompactionState:
         """Take over the result of a pass."""
         self.offset, self.passes, self.segments = compacted.offset, compacted.passes, list(compacted.segments)
         self.tombstones_removed_below = max(self.tombstones_removed_below, compacted.tombstones_removed_below)
-        times = self._tombstones = [row for row in self._tombstones if row[0] > compacted.tombstones_removed_below]
+        times = [row for row in self._tombstones if row[0] > compacted.tombstones_removed_below]
+        self._tombstones = times
         if compacted.has_new_tombstones:
             times.append((compacted.offset - 1, time_ms))
         if len(times) > TOMBSTONE_TIMES_MAX:  # the tombstones of a dropped row wait for the next one

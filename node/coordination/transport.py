@@ -207,7 +207,8 @@ class PeerTransport(Transport):  # type: ignore[misc] # PySyncObj has no types
             return False
         if (envelope.epoch, envelope.sequence) <= (link.receiving_epoch, link.received):
             return False
-        link.receiving_epoch, link.received = envelope.epoch, envelope.sequence
+        link.receiving_epoch = envelope.epoch
+        link.received = envelope.sequence
         return True
 
     def _is_allowed(self, link: _Link, envelope: Envelope, message: Message) -> bool:

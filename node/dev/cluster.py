@@ -408,7 +408,8 @@ def _ready_addresses(
         if listener.advertised_setting in FIELDS:
             expected = {one.node_id: getattr(one, listener.advertised_setting) for one in configs}
             for node in (node for one in serving for node in one.nodes if node.node_id in addresses):
-                address = addresses[node.node_id] = node.endpoints.get(listener.name, "")
+                address = node.endpoints.get(listener.name, "")
+                addresses[node.node_id] = address
                 if not address or expected[node.node_id] not in ("", address):
                     return None
         ready[listener] = list(addresses.values())

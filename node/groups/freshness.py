@@ -44,13 +44,15 @@ class Freshness:
     def begin(self, now: float) -> None:
         """Start a term."""
         self.end()
-        self._begun_at = self._wanted_at = now
+        self._begun_at = now
+        self._wanted_at = now
         self.tick(now)
 
     def end(self) -> None:
         """End the term, and ignore the answers that are in flight."""
         self._reign += 1
-        self._wanted_at = self._proved_at = _NEVER
+        self._wanted_at = _NEVER
+        self._proved_at = _NEVER
         self._asking = False
         self.answered = False
 

@@ -174,7 +174,8 @@ class GroupsState:
             return _inconsistent(f"a member of group {command.group!r} has no id or subscribes to nothing")
         group = self.groups.get(command.group)
         if group is None:
-            group = self.groups[command.group] = Group(command.group, share=add.kafka.share)
+            group = Group(command.group, share=add.kafka.share)
+            self.groups[command.group] = group
         if group.classic is not None and group.size:
             fenced = GroupChange(group.name, fenced=GroupError.INCONSISTENT_GROUP_PROTOCOL)
             return _has_classic_members(group) if kafka is None else fenced
@@ -366,7 +367,8 @@ class GroupsState:
         if group is None:
             if forgets:
                 return unknown_group(name)
-            group = self.groups[name] = Group(name)
+            group = Group(name)
+            self.groups[name] = group
         for stored in commit.offsets:
             partition = TopicPartition.of(stored.partition)
             if stored.mirrored and partition in group.offsets and not group.offsets[partition].mirrored:

@@ -37,7 +37,8 @@ def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> Catalogue
         mirror = copy(topic.mirror)
         if mirror.promoted:
             if change.HasField("diverged"):
-                mirror.diverged, mirror.contact_ms = change.diverged, command.now_ms
+                mirror.diverged = change.diverged
+                mirror.contact_ms = command.now_ms
                 mirror.report.CopyFrom(change.report)
             catalogue.topics[topic.name] = replace(topic, mirror=None if change.forget else mirror)
             continue

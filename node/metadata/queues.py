@@ -107,7 +107,8 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version, put=[current])
     policy = change.put[0].policy
     if "dead_letters" in request.fields:
-        change.put[0].maker, change.put[0].maker_only_creates = request.maker, request.maker_only_creates
+        change.put[0].maker = request.maker
+        change.put[0].maker_only_creates = request.maker_only_creates
         change.put[0].by_administrator = request.by_administrator
     for name in request.fields:
         policy.ClearField(name)  # type: ignore[arg-type] # checked above

@@ -75,10 +75,12 @@ def _updated_counts(catalogue: CatalogueState) -> defaultdict[Team, Counter[str]
     if not quotas.teams:
         return defaultdict(Counter)
     if (usage := quotas.team_usage) is None:
-        usage = quotas.team_usage = TeamUsage()
+        usage = TeamUsage()
+        quotas.team_usage = usage
         usage.changed.update(catalogue.topics, catalogue.queues)
     keys: list[str | int] = [*usage.changed, *(transient ^ usage.transient)]
-    usage.changed, usage.transient = set(), set(transient)
+    usage.changed = set()
+    usage.transient = set(transient)
     for key in keys:
         for team, limit, amount in usage.shares.pop(key, ()):
             usage.counts[team][limit] -= amount

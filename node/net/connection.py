@@ -32,7 +32,8 @@ class Overdraft:
     def acquire(self, connection: object, now: float) -> bool:
         """Return whether the connection may read on. It expires, because the holder's client may have stalled."""
         if self._holder is None or now >= self._until:
-            self._holder, self._until = connection, now + OVERDRAFT_SECONDS
+            self._holder = connection
+            self._until = now + OVERDRAFT_SECONDS
         return self._holder is connection
 
     def release(self, connection: object) -> None:

@@ -59,7 +59,8 @@ class Keepalive:
         self._timer = asyncio.get_running_loop().call_later(self._step_seconds, self._check)
         if transport.is_closing():
             return
-        self._socket = connected = transport.get_extra_info("socket")
+        connected = transport.get_extra_info("socket")
+        self._socket = connected
         with suppress(OSError):
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             if sys.platform == "linux":

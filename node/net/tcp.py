@@ -145,7 +145,8 @@ class TcpListeners:
     def warn(self, message: str) -> None:
         """Log a client's fault, without letting clients fill the log."""
         if (now := self.throttle.clock.now()) >= self._warning_period_end:
-            self._warnings, self._warning_period_end = 0, now + WARNING_PERIOD_SECONDS
+            self._warnings = 0
+            self._warning_period_end = now + WARNING_PERIOD_SECONDS
         self._warnings += 1
         if self._warnings <= WARNINGS_MAX:
             last = self._warnings == WARNINGS_MAX

@@ -44,7 +44,8 @@ class CostThrottle:
         if not self._this_turn:
             asyncio.get_running_loop().call_soon(self._this_turn.clear)
         now = self.clock.now()
-        seconds = self._this_turn[account] = self._this_turn.get(account, 0.0) + (now - began) * weight
+        seconds = self._this_turn.get(account, 0.0) + (now - began) * weight
+        self._this_turn[account] = seconds
         if seconds >= COSTLY_SECONDS:
             account.costly_until = now + FORGIVEN_SECONDS
             self._paused_until = max(self._paused_until, now + seconds)

@@ -97,7 +97,8 @@ def _frame_without_raft(packets: Sequence[Packet], incarnation: bytes) -> peer_p
         frame.disk_low = True
     if last.disk_full or last.stopping or last.unheard or last.out_of_touch:
         frame.disk_full, frame.stopping = last.disk_full, last.stopping
-        frame.unheard, frame.out_of_touch[:] = last.unheard, last.out_of_touch
+        frame.unheard = last.unheard
+        frame.out_of_touch[:] = last.out_of_touch
     for packet in packets:
         if any(lists := _lists_of(packet)):
             for name, items in zip(_LISTS, lists, strict=True):
@@ -131,9 +132,13 @@ def _fill(wire: peer_pb2.RaftMessage, group_id: int, message: Message) -> None:
     if message.last_index or message.stable_index:
         wire.last_index, wire.stable_index = message.last_index, message.stable_index
     if message.reject or message.hint_index or message.hint_term:
-        wire.reject, wire.hint_index, wire.hint_term = message.reject, message.hint_index, message.hint_term
+        wire.reject = message.reject
+        wire.hint_index = message.hint_index
+        wire.hint_term = message.hint_term
     if message.context or message.force or message.quiesce:
-        wire.context, wire.force, wire.quiesce = message.context, message.force, message.quiesce
+        wire.context = message.context
+        wire.force = message.force
+        wire.quiesce = message.quiesce
     if message.nonce or not message.counting:
         wire.nonce, wire.not_counting = message.nonce, not message.counting
 

@@ -67,6 +67,8 @@ class ReceiveWindow:
         self._read_bytes += size_bytes
         if self._read_frames < self._window_frames // 2 and self._read_bytes < RECEIPT_BYTES:
             return None
-        frames, self._read_frames, self._read_bytes = self._read_frames, 0, 0
+        frames = self._read_frames
+        self._read_frames = 0
+        self._read_bytes = 0
         self._window_frames = WINDOW_FRAMES_MAX
         return peer_pb2.Receipt(frames=frames, window_frames=self._window_frames)

@@ -111,7 +111,8 @@ class _Lane:
     async def _run_once(self) -> None:
         """Open the stream and, if the peer accepts it, send packets until it breaks."""
         async with asyncio.timeout(HELLO_SECONDS):
-            call = self._call = await self._link.open_call(self._lane)
+            call = await self._link.open_call(self._lane)
+            self._call = call
         try:
             call.send(peer_pb2.Frame(hello=self._link.hello(self._lane)).SerializeToString())
             async with asyncio.timeout(HELLO_SECONDS):
@@ -361,7 +362,8 @@ class PeerLinks:
         for node in nodes:
             link = self._links.get(node.node_id)
             if link is None:
-                link = self._links[node.node_id] = PeerLink(self, node)
+                link = PeerLink(self, node)
+                self._links[node.node_id] = link
                 link.start()
             else:
                 link.node = node

@@ -102,7 +102,9 @@ class PeerService(PeerServicer):
                 self._host.on_disconnected(peer)
 
     async def _receive(self, stream: Http2Stream, hello: peer_pb2.Hello) -> None:
-        peer, session_id, incarnation = hello.node_id, hello.session_id, hello.incarnation
+        peer = hello.node_id
+        session_id = hello.session_id
+        incarnation = hello.incarnation
         receipts, account = ReceiveWindow(), CURRENT_RESERVATION.get().account
 
         def on_frame(data: bytes) -> bool:

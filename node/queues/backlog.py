@@ -183,7 +183,8 @@ class Backlogs:
         record, appended_ms = self._log.read(offset)
         if record is NO_RECORD or (options := self._options.read(record, any_tag)) is None:
             return None
-        (priority, ttl_ms), key_hash = options, 0
+        (priority, ttl_ms) = options
+        key_hash = 0
         if self._ordered and record.HasField("key"):
             key_hash = _hash_of(record.key)
         return QueueMessage(offset, priority, len(record.value), appended_ms, ttl_ms, key_hash)

@@ -73,7 +73,8 @@ class CopyWindow:
         """Move the window toward what the peer answers within the allowed time."""
         self.forget(copy)
         seconds = max(now - copy.sent_at, 1e-6)
-        base = self._base_seconds = seconds if copy.alone else min(self._base_seconds, seconds)
+        base = seconds if copy.alone else min(self._base_seconds, seconds)
+        self._base_seconds = base
         allowed = (1 + QUEUE_SHARE) * base + QUEUE_SECONDS + min(self._extra_seconds, 2 * self.sync_seconds)
         fitting_bytes = copy.in_flight_bytes * allowed / seconds
         if seconds > allowed:

@@ -50,7 +50,8 @@ class LogStart:
         """The newest readable snapshot, or None if the log is replayed from index 1. Raises LogLost."""
         newest = self._snapshots.newest()
         if newest is None and self._log.first_index() > 1:
-            newest = self.rebuilt = self._snapshot_before_log()
+            newest = self._snapshot_before_log()
+            self.rebuilt = newest
         return newest
 
     def stored_configurations(self) -> list[ConfigurationRow]:

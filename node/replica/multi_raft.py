@@ -157,7 +157,8 @@ class MultiRaft:
         self._dirty.pop(group_id, None)
         self.active.pop(group_id, None)
         self.awake.discard(group_id)
-        self.replicas[group_id].activity.listener = self.replicas[group_id].pacer = None
+        self.replicas[group_id].activity.listener = None
+        self.replicas[group_id].pacer = None
         self.tails.forget(self.replicas[group_id].log)
         return self.replicas.pop(group_id)
 

@@ -51,7 +51,8 @@ class DiskMonitor:
         except OSError as error:
             fix = "check that its disk is mounted and that nothing deletes its files"
             raise StorageFailed(f"the database in {self._data} is gone: {error}; {fix}") from error
-        self._total_bytes, self.free_bytes = usage.total, usage.free
+        self._total_bytes = usage.total
+        self.free_bytes = usage.free
         return self.free_bytes
 
     def space(self) -> DiskSpace:
@@ -62,7 +63,8 @@ class DiskMonitor:
     async def watch(self, gate: ProduceGate) -> None:
         """Allow or reject writes by the free space, until cancelled. Raises StorageFailed when the disk is gone."""
         while True:
-            gate.disk_free_bytes = free = self.look()
+            free = self.look()
+            gate.disk_free_bytes = free
             gate.disk_total_bytes = self._total_bytes
             gate.copy_floor_bytes = copy_floor_bytes(self._free_bytes_min, self._total_bytes)
             full = free < self._free_bytes_min

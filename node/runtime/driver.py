@@ -101,7 +101,8 @@ class Driver:
     @contextmanager
     def holding_jobs(self) -> Iterator[None]:
         """Start no sync or read before the block ends, so that no result reaches a broker that a thread is using."""
-        jobs = self._held_jobs = []
+        jobs: list[Callable[[], None]] = []
+        self._held_jobs = jobs
         try:
             yield
         finally:
@@ -135,7 +136,8 @@ class Driver:
             return
         self._was_busy = self._inputs >= BUSY_INPUTS_MIN
         self._inputs = 0
-        jobs = self._held_jobs = []
+        jobs: list[Callable[[], None]] = []
+        self._held_jobs = jobs
         try:
             self.timers.run(self.clock.now())
             if broker.pump():

@@ -18,7 +18,8 @@ REPORT_SECONDS: Final = 2.0
 
 async def open_replicas(broker: Broker, driver: Driver, stopping: threading.Event) -> None:
     """Run `Broker.start`. Nothing else may use the broker meanwhile. Raises Interrupted once `stopping` is set."""
-    began_at = report_at = broker.clock.now()
+    began_at = broker.clock.now()
+    report_at = began_at
 
     def on_progress(opened: int, total: int) -> None:
         nonlocal report_at

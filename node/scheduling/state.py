@@ -114,7 +114,8 @@ class PartitionTimers:
     def restore_history(self, saved: internal_pb2.TimersSnapshot) -> None:
         """Restore from a backup the outcomes of the timers that are no longer pending."""
         self.next_id = max(self.next_id, saved.next_id)
-        self._cancelled, self._forgotten_id = dict.fromkeys(saved.cancelled), saved.forgotten_id
+        self._cancelled = dict.fromkeys(saved.cancelled)
+        self._forgotten_id = saved.forgotten_id
 
     def _store(self, header: EntryHeader, store: internal_pb2.StoreTimers) -> None:
         sizes = [len(record) for record in store.records]
@@ -134,7 +135,8 @@ class PartitionTimers:
                 if old.due_ms == NEVER or (before.cron, before.zone) == (schedule.cron, schedule.zone):
                     self._set_due(timer_id, old.due_ms)  # putting it again neither skips nor repeats a run
                 self._remove(old.timer_id)
-            self.schedules[timer_id], self.schedule_ids[schedule.name] = schedule, timer_id
+            self.schedules[timer_id] = schedule
+            self.schedule_ids[schedule.name] = timer_id
 
     def _skip(self, skip: internal_pb2.SkipRuns) -> None:
         for timer_id in skip.next_due_ms.keys() & self.schedules.keys():

@@ -81,7 +81,8 @@ class TimerTable:
         self.remove(timer_id)
         number, slot = divmod(timer_id, BLOCK_IDS)
         if (block := self._blocks.get(number)) is None:
-            block = self._blocks[number] = _Block()
+            block = _Block()
+            self._blocks[number] = block
         at = bisect_left(block.columns[0], slot)
         for column, value in zip(block.columns, (slot, due_ms, entry, size_bytes), strict=True):
             column.insert(at, value)

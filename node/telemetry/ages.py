@@ -43,7 +43,9 @@ class AppendTimes:
 
     def begin(self) -> None:
         """Begin a sample, and drop the cached times that the previous sample did not request."""
-        self._earlier_ms, self._known_ms, self._plans = self._known_ms, {}, {}
+        self._earlier_ms = self._known_ms
+        self._known_ms = {}
+        self._plans = {}
 
     def want(self, replica: Replica, offset: int) -> Place:
         """Request a committed record's append time, and return its key in the result of `find`.

@@ -28,7 +28,8 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
         # An AMQP delay queue delivers due messages by dead-lettering them. Count those as ready, so that they raise no
         # alert.
         if is_delay_queue(name):
-            counts["ready"], stats.dying = stats.ready + stats.dying, 0
+            counts["ready"] = stats.ready + stats.dying
+            stats.dying = 0
         for state, count in (*counts.items(), ("dead", stats.dying)):
             sample.add(Metric.QUEUE_MESSAGES, count, label, state)
         for source in sources.get(name, ()):

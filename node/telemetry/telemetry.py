@@ -107,7 +107,8 @@ class Telemetry:
             self._push = MetricsPush(resource, self._clock)
             self._pushing = asyncio.create_task(self._keep_pushing(self._push, _push_seconds()))
         if "TRACES" in signals:
-            tracing = self.observer = Tracing(self._traffic, resource)
+            tracing = Tracing(self._traffic, resource)
+            self.observer = tracing
             self._shutdowns.append(tracing.provider.shutdown)
         if "LOGS" in signals:
             self._shutdowns.append(LogExport(resource).finish)

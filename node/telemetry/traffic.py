@@ -46,7 +46,8 @@ class Traffic:
                 self._commits.add(now - appended)
             reply(result)
 
-        arrived = appended = self.clock.now()
+        arrived = self.clock.now()
+        appended = arrived
         with_headers = handle(on_result)
         appended = self.clock.now()
         return with_headers

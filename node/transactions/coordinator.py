@@ -90,7 +90,8 @@ class TransactionCoordinator:
         self._clock = host.clock
         self._work: dict[str, _Work] = {}
         for one in state.unfinished():
-            work = self._work[one.transactional_id] = _Work(one.transactional_id, due=-inf)
+            work = _Work(one.transactional_id, due=-inf)
+            self._work[one.transactional_id] = work
             age_ms = max(0, self._clock.earlier_wall_ms() - one.started_ms)
             work.abort_at = self._clock.now() + (one.timeout_ms - age_ms) / 1000 if one.era == host.era else -inf
 
@@ -162,7 +163,8 @@ class TransactionCoordinator:
         finished = (state.transactional_id for state in old if state.phase not in UNFINISHED)
         for name in list(islice(finished, EXPIRIES_PER_TICK)):
             if name not in self._work:
-                work = self._work[name] = _Work(name)
+                work = _Work(name)
+                self._work[name] = work
                 self._wait_for(work, partial(self._host.propose, TransactionsCommand(expire=name)))
 
     def _advance(self, work: _Work) -> None:
@@ -172,7 +174,8 @@ class TransactionCoordinator:
     def _step(self, work: _Work) -> bool:
         """Returns whether a request was answered, so that the next can follow at once."""
         now = self._clock.now()
-        state = stored = self._state.by_id.get(work.name) or State(transactional_id=work.name)
+        state = self._state.by_id.get(work.name) or State(transactional_id=work.name)
+        stored = state
         work.due = work.abort_at if state.phase == State.OPEN else inf
         if state.phase in (State.COMMITTING, State.ABORTING):
             delivery = self._deliver(work, state, map(Target.of, state.targets))
@@ -221,7 +224,8 @@ class TransactionCoordinator:
             if target not in delivery.sent:
                 delivery.sent.add(target)
                 delivery.unanswered[target] = None
-                delivery.sent_at, delivery.resend_at = now, now + RESEND_SECONDS_MIN
+                delivery.sent_at = now
+                delivery.resend_at = now + RESEND_SECONDS_MIN
                 self._host.send(target, control, False)
         return delivery
 

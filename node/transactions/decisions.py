@@ -101,7 +101,8 @@ def decide(state: State, request: Request, era: int, now_ms: int) -> Decision:
 
 
 def _initialized(state: State, request: Init) -> State:
-    state.init_request_id, state.timeout_ms = request.request_id, request.timeout_ms
+    state.init_request_id = request.request_id
+    state.timeout_ms = request.timeout_ms
     state.ClearField("previous")
     if request.producer is not None:
         state.previous.CopyFrom(request.producer)
@@ -177,7 +178,8 @@ def needs_producer_id(state: State) -> bool:
 def with_producer_id(state: State, producer_id: int) -> State:
     """Continue under a new producer id."""
     state = copy(state)
-    state.producer.producer_id, state.producer.epoch = producer_id, 0
+    state.producer.producer_id = producer_id
+    state.producer.epoch = 0
     return state
 
 

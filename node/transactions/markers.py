@@ -43,5 +43,6 @@ def placeholder_for(aborted: pb.RecordBatch) -> pb.RecordBatch:
         )
     )
     marker.base_offset = aborted.base_offset + aborted.last_offset_delta
-    marker.leader_epoch, marker.append_time_ms = aborted.leader_epoch, aborted.append_time_ms
+    marker.leader_epoch = aborted.leader_epoch
+    marker.append_time_ms = aborted.append_time_ms
     return marker

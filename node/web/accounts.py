@@ -131,7 +131,8 @@ class Accounts:
                 delay = None
         if delay is None:
             raise HttpError(429, "THROTTLED", "too many login attempts", "wait a few seconds")
-        account = self._accounts[login] = self._accounts.get(login) or Account(self._options, login)
+        account = self._accounts.get(login) or Account(self._options, login)
+        self._accounts[login] = account
         account.requests += 1
         try:
             await asyncio.sleep(delay)

@@ -71,7 +71,8 @@ class _Console:
         login = self._login(request)
         typed_at = _address(request) if "authorization" in request.headers else None
         async with self._accounts.use(login, typed_at) as account:
-            request.state.user, request.state.display_name = account.user, account.display_name
+            request.state.user = account.user
+            request.state.display_name = account.display_name
             request.state.monitor = account.monitor
             given: Json = dict(request.query_params)
             if endpoint.template:  # the rest of a page's query is for its script

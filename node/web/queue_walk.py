@@ -55,7 +55,8 @@ class QueueWalk:
             if self._counting:
                 self._end = self._end or peeked.end_offset
             for record, appended_ms in zip_longest(records, peeked.appended_ms):  # release 0.2 sends no times
-                self._offset, self._scanned = record.offset + 1, self._scanned + 1
+                self._offset = record.offset + 1
+                self._scanned = self._scanned + 1
                 if self._in_group(record) and self._view.filter.matches(record):
                     yield record, appended_ms
             if not records or 0 < self._end <= self._offset:

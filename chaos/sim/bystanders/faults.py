@@ -96,7 +96,8 @@ def write_stall(load: Bystanders, victim: SimNode) -> None:
 def slow_disk(load: Bystanders, victim: SimNode) -> None:
     """One topic takes all of its disk's throughput, so it stays seconds behind and refuses producers."""
     write = _bulk_writer(load, victim)
-    rate = victim.device.bytes_per_second = load.speeds.uniform(100e3, 200e3)
+    rate = load.speeds.uniform(100e3, 200e3)
+    victim.device.bytes_per_second = rate
     write(2 * rate)
 
     async def overload() -> None:

@@ -100,7 +100,8 @@ class LeaderRules:
 
         The majority is of the voters at the time of the request: any later configuration change needs one of those too.
         """
-        answers, asked = self._answers[replica.group_id, replica.raft.term, replica.node_id], self._answered
+        answers = self._answers[replica.group_id, replica.raft.term, replica.node_id]
+        asked = self._answered
         committed, voters = self._upto.get(replica.group_id, 0), replica.raft.configuration.voters
 
         def checked(confirmed: bool) -> None:

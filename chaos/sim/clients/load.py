@@ -97,7 +97,8 @@ class Load:
         return mute
 
     def _join(self, group: str, *more: str) -> SimMember:
-        rng, seconds = self.rng, self.swarm.handler_seconds
+        rng = self.rng
+        seconds = self.swarm.handler_seconds
         member = SimMember(
             self.world,
             len(self.everybody) + 1,

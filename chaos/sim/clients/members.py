@@ -220,11 +220,12 @@ class SimMember(Fetcher):
     def _connect(self) -> None:
         if self.dead:
             return
-        stream = self._stream = self.channel.stream(
+        stream = self.channel.stream(
             self._coordinator,
             lambda response: self._received(stream, response),
             lambda: self._ended(stream, ""),
         )
+        self._stream = stream
         self._heard_at = self.world.clock.now()
         self.member.connected()
         self._flush()

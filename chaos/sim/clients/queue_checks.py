@@ -155,7 +155,8 @@ class QueueChecks:
                     self._on_appended(record, batch.append_time_ms)
         if topic != self._topic or machine is None:
             return
-        self._group_id, timers = replica.group_id, machine.timers
+        self._group_id = replica.group_id
+        timers = machine.timers
         self._timers, self._intact_from = len(timers.table), machine.dirty_offset
         self._cron_due_ms = next((one.due_ms for one in map(timers.table.get, timers.schedules) if one), 0)
         self.require(timers.table.minimum(ENTRY) >= replica.log.first_index(), "a trim has passed a pending timer")
@@ -220,7 +221,8 @@ class QueueChecks:
 
     def _offer(self, queue: pb.Queue, record: pb.Record) -> None:
         if (message := _message_of(queue, record)) is not None:
-            self._messages[queue.name][record.offset] = self._unsettled[queue.name][record.offset] = message
+            self._messages[queue.name][record.offset] = message
+            self._unsettled[queue.name][record.offset] = message
 
     def _on_new_tags(self, queue: pb.Queue, state: QueueState) -> None:
         """Apply a new tag filter to the records not yet reached, and to those that priority cursors scan again."""
@@ -253,7 +255,8 @@ class QueueChecks:
             self.require(self._world.founding.feature_level < FeatureLevel.EXACT_MOVES, f"{what} has no number")
         else:
             self.require(message.move != message.arrived_move, f"{what} is stored twice")
-        message.dead, message.arrived_move = True, message.move
+        message.dead = True
+        message.arrived_move = message.move
 
     def _may_miss(self, name: str, offset: int) -> bool:
         return self._queues[name].policy.follows_retention and offset < self._intact_from

@@ -40,7 +40,8 @@ class QueueLoad:
 
     def __init__(self, world: World, replicas: int, *, steady_clocks: bool) -> None:
         self._world = world
-        self._rng = rng = random.Random(world.rng.getrandbits(64))
+        rng = random.Random(world.rng.getrandbits(64))
+        self._rng = rng
         self._channel = Channel(world)
         self._leader = ""
         self._calls = 0
@@ -187,7 +188,9 @@ class QueueLoad:
         if not sent.unresolved:
             possible.append(pb.ResolveResponse.SENT)
         elif self._rng.random() < 0.6:
-            request.commit, sent.unresolved, possible = timer_id, False, [pb.ResolveResponse.SENT]
+            request.commit = timer_id
+            sent.unresolved = False
+            possible = [pb.ResolveResponse.SENT]
 
         def on_resolved(response: pb.ResolveResponse) -> None:
             sent.cancelled = response.resolution == pb.ResolveResponse.CANCELLED

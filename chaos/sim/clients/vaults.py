@@ -59,7 +59,8 @@ class Vaults(Workload):
 
     async def _cycle(self) -> None:
         number = next(self._numbers)
-        name = self._name = f"{VAULT}{number}"
+        name = f"{VAULT}{number}"
+        self._name = name
         deny = partial(pb.Acl, principal=OUTSIDER, resource_type="topic", name=name, deny=True)
         if number % 2 == 0:
             await self._restore(name, SECRET, deny(operation="all"))

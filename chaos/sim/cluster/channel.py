@@ -57,13 +57,15 @@ class Call:
         self.node = node
         self.over = False
         self.sent_at = world.clock.now()
-        self._left = self._missing = answers
+        self._left = answers
+        self._missing = answers
         self._on_answer = on_answer
         self._on_lost = on_lost
 
     def begin(self, send: Send, arrives_in: float) -> None:
         """Send it; `send` hands it to the API when it arrives."""
-        world, node = self.world, self.node
+        world = self.world
+        node = self.node
         session_id = node.session_id
         draw = world.rng.random()
         if draw < world.faults.client_loss:

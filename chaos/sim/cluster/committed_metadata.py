@@ -31,5 +31,6 @@ class CommittedMetadata(Watcher):
         if replica.group_id == CLUSTER_GROUP_ID and header.index > self._index:
             assert isinstance(replica.machine, CommandMachine)
             assert isinstance(replica.machine.state_machine, Catalogue)
-            self._index, self.catalogue = header.index, replica.machine.state_machine
+            self._index = header.index
+            self.catalogue = replica.machine.state_machine
             self.unmet = [condition for condition in self.unmet if not condition(self.catalogue)]

@@ -301,17 +301,20 @@ class SimNode(WatchedNode):
             endpoints=[("kafka", f"node{self.node_id}:9092")] if world.advertises_kafka else (),
             options=Options(group_settings=world.group_settings),
         )
-        broker.parts.snapshots.chunk_size_bytes = broker.parts.entry_repair.answer_size_bytes_max = PIECE_SIZE_BYTES
+        broker.parts.snapshots.chunk_size_bytes = PIECE_SIZE_BYTES
+        broker.parts.entry_repair.answer_size_bytes_max = PIECE_SIZE_BYTES
         if pace.scarce_bytes:
             broker.multi.tails.size_bytes_max = broker.multi.readers.applied.job_bytes = pace.scarce_bytes
         if pace.crowded:
             broker.multi.groups_per_turn_max = 4
             # About the number of unquiesced groups, so ticks are slowed at times.
             broker.ticker.groups_per_tick_max = 15
-            broker.parts.retention.groups_per_tick_max, broker.parts.retention.patience_seconds = 2, 3.0
+            broker.parts.retention.groups_per_tick_max = 2
+            broker.parts.retention.patience_seconds = 3.0
             broker.parts.entry_repair.tick_cost_bytes_max = 8 * ENTRY_COST_BYTES
             broker.parts.compactor.keys_max = 5
-            broker.parts.snapshot_scheduler.replay_cost_min, broker.parts.snapshot_scheduler.quiet_seconds = 4, 1.0
+            broker.parts.snapshot_scheduler.replay_cost_min = 4
+            broker.parts.snapshot_scheduler.quiet_seconds = 1.0
         return broker
 
     def hello(self, peer: SimNode) -> peer_pb2.Hello:
@@ -575,7 +578,8 @@ class _ColdReads:
 
     def submit(self, read: Callable[[Storage], T], done: Callable[[T], None]) -> None:
         """See ColdReader."""
-        node, session_id = self._node, self._node.session_id
+        node = self._node
+        session_id = self._node.session_id
 
         def later(action: Callable[[], object]) -> None:
             def act() -> None:

@@ -198,7 +198,8 @@ def _take(groups: dict[int, GroupShadow], steps: Sequence[Step]) -> None:
     for step in steps:
         group = groups.get(step.group_id)
         if group is None:
-            group = groups[step.group_id] = GroupShadow()
+            group = GroupShadow()
+            groups[step.group_id] = group
         group.take(step)
 
 

@@ -60,7 +60,8 @@ class Swarm:
     """The source of later random choices, separate from the world's."""
 
     def __post_init__(self) -> None:
-        rng = self.rng = random.Random(self.seed * 7919 + 1)
+        rng = random.Random(self.seed * 7919 + 1)
+        self.rng = rng
         self.options = draw_options(self.seed)
         drawn = rng.choice(NODES)
         self.asked_nodes = self.nodes

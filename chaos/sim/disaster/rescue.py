@@ -127,7 +127,8 @@ class Rescue:
         decide(self.field, f"{who} is to be removed", lambda api, reply: api.remove_node(CALLER, remove, reply))
 
     def _add(self, node: SimNode) -> None:
-        found, what = node.descriptor(), f"node {node.node_id} is to be added"
+        found = node.descriptor()
+        what = f"node {node.node_id} is to be added"
         decide(self.field, what, lambda api, reply: api.admit(CALLER, "add_node").parts.members.add_node(found, reply))
 
     def _delete_lost(self, catalogue: Catalogue) -> None:
@@ -166,12 +167,14 @@ class Rescue:
             decide(self.field, what, lambda api, reply: api.reassign(CALLER, request, reply))
 
     def _use_again(self, node_id: int) -> None:
-        request, what = pb.DrainNodeRequest(node_id=node_id, end=True), f"node {node_id} is used again"
+        request = pb.DrainNodeRequest(node_id=node_id, end=True)
+        what = f"node {node_id} is used again"
         decide(self.field, what, lambda api, reply: api.drain_node(CALLER, request, reply))
         self.world.run(1.0)
 
     def _delete(self, name: str) -> None:
-        request, what = pb.DeleteTopicRequest(name=name), f"{name} is lost, and deleted"
+        request = pb.DeleteTopicRequest(name=name)
+        what = f"{name} is lost, and deleted"
         decide(self.field, what, lambda api, reply: api.delete_topic(CALLER, request, reply, forward=False))
 
 

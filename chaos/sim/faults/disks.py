@@ -294,7 +294,8 @@ def old_copy(field: FaultContext, rng: random.Random) -> bool:
     node = _victim(field, rng)
     if node is None or node.opened is None or node.broker is None or not node.storage.readable:
         return False
-    copy, opened = node.copy_disk(), node.opened
+    copy = node.copy_disk()
+    opened = node.opened
     lineage = continue_lineage(node.storage, WriteBatch(), opened.repair_id, opened.votes.promised)
     hello = PeerHandshake(node.descriptor(), 0, lineage).hello(node.broker, 0, Lane.CONTROL)
     alone_first = rng.random() < 0.5

@@ -72,7 +72,8 @@ def reassign(field: FaultContext, rng: random.Random) -> bool:
 
 def move(field: FaultContext, topic: str, partition: int, node_ids: list[int]) -> bool:
     """Request that a partition be reassigned to these nodes."""
-    request, what = pb.ReassignRequest(), f"{topic}[{partition}] is to be on nodes {node_ids}"
+    request = pb.ReassignRequest()
+    what = f"{topic}[{partition}] is to be on nodes {node_ids}"
     request.placements.add(topic=topic, partition=partition, replicas=node_ids)
     return decide(field, what, lambda api, reply: api.reassign(CALLER, request, reply))
 
@@ -125,7 +126,9 @@ def remove_node(field: FaultContext, rng: random.Random) -> bool:
     # A node that is still being added would look removed and be stopped, and then be added anyway.
     if node.node_id == field.atlas.spared or node.node_id in field.coming:
         return False
-    node_id, who, world = node.node_id, f"node {node.node_id}", field.world
+    node_id = node.node_id
+    who = f"node {node.node_id}"
+    world = field.world
     drained = pb.DrainNodeRequest(node_id=node_id)
     again = pb.DrainNodeRequest(node_id=node_id, end=True)
     removed = pb.RemoveNodeRequest(node_id=node_id)

@@ -29,7 +29,8 @@ def outrun(field: FaultContext, rng: random.Random) -> bool:
     """Cut a leader off until its successor has taken a snapshot and trimmed its log past the point of divergence, or
     for `ALONE_SECONDS_MAX`. Then slow its disk for a while.
     """
-    node, world = _busy_leader(field, rng), field.world
+    node = _busy_leader(field, rng)
+    world = field.world
     links = around(field, node.node_id) - world.cut if node is not None else set()
     if node is None or not links:
         return False

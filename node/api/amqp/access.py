@@ -207,7 +207,8 @@ class AmqpAccess:
             return
         versions = catalogue.security.version, catalogue.catalogue_version, catalogue.amqp.version, self._context.groups
         if versions != self._versions or len(self._published) > ROUTES_MAX:
-            self._versions, self._published = versions, set()
+            self._versions = versions
+            self._published = set()
             self._has_patterns = has_patterns(catalogue, self._context.principal or "", self._vhost)
         limited = catalogue.security.policy.rabbitmq.limit_keys(self._vhost, exchange)
         for key in keys if limited or exchange in ("", TOPICS_EXCHANGE) else (b"",):

@@ -125,7 +125,8 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
         case "declare_exchange":
             given = request.declare_exchange
             exchange = pb.AmqpExchange(name=_name(given.name), type=given.type, durable=given.durable)
-            exchange.auto_delete, exchange.internal = given.auto_delete, given.internal
+            exchange.auto_delete = given.auto_delete
+            exchange.internal = given.internal
             existed = (vhost, given.name) in catalogue.amqp.exchanges
             await session.declare_exchange(exchange, _table(given.arguments), passive=False)
         case "delete_exchange":
@@ -148,7 +149,8 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
             await session.change_binding(pb.AmqpBinding(**binding._asdict()), bound=operation == "bind")
         case "set_policy":
             policy = request.set_policy
-            policy.definition, policy.apply_to = _table(policy.definition), policy.apply_to or "all"
+            policy.definition = _table(policy.definition)
+            policy.apply_to = policy.apply_to or "all"
             existed = policy.name in catalogue.amqp.policies_of(vhost)
             await session.set_policy(policy)
         case "delete_policy":

@@ -30,7 +30,8 @@ class CutOffGuard:
 
     async def admit(self) -> None:
         """Wait while the node starts. Raises AmqpError if the client should try its next node."""
-        contact, cluster = self._contact, self._cluster
+        contact = self._contact
+        cluster = self._cluster
         if not contact.has_majority:
             await cluster.until(lambda: contact.has_majority or not contact.is_settling, CUT_OFF_SECONDS)
         if not contact.has_majority:

@@ -235,7 +235,9 @@ class AmqpSession:
     @_request
     async def change_binding(self, binding: pb.AmqpBinding, *, bound: bool, abandoned: Abandoned | None = None) -> None:
         """Bind or unbind a queue or an exchange."""
-        access, binding.vhost, name = self._access, self.vhost, binding.destination
+        access = self._access
+        binding.vhost = self.vhost
+        name = binding.destination
         source = access.exchange_steps("bind_source", binding.source)
         described = access.exchange_steps("describe_exchange", binding.source)
         if not bound and self._is_suspended(binding):  # a subscriber that has lost the source can clean up
@@ -305,7 +307,8 @@ class AmqpSession:
             wanted.durable = False
             self._owns_queues = True
         if exclusive or (wanted.auto_delete and not wanted.durable):
-            wanted.node_id, wanted.process_id = cluster.node_id, cluster.process_id
+            wanted.node_id = cluster.node_id
+            wanted.process_id = cluster.process_id
         self._access.check_visible(
             self._access.queue_steps("describe_queue", name), self._access.new_queue_steps(wanted)
         )

@@ -67,7 +67,8 @@ class KafkaClusterApi:
     def log_dir(self) -> LogDir:
         """What this node stores of `partitions`."""
         with self.api.serving(self.context, "status") as broker:
-            replicas, gate = broker.multi.replicas, broker.gate
+            replicas = broker.multi.replicas
+            gate = broker.gate
             sizes = {
                 key: max(0, replicas[one.group_id].log.size_bytes)
                 for key, one in self.partitions().items()

@@ -39,7 +39,8 @@ class FollowerRedirects:
             return None
         if (latest := self._latest.get(replica.group_id)) is not None:
             if latest.offset == offset:
-                latest = self._latest[replica.group_id] = _Redirect(offset, now)
+                latest = _Redirect(offset, now)
+                self._latest[replica.group_id] = latest
             if now < latest.at + FALLBACK_SECONDS:
                 return None
         followers = [one for one in replica.voters if one in nearby and broker.parts.in_sync.has_follower(replica, one)]

@@ -98,7 +98,8 @@ class ShareGroupsApi(KafkaGroupsApi):
     def configure(self, request: ShareGroupRequest, validate_only: bool, reply: Reply[pb.Error | None]) -> None:
         """Change a group's configs. Dead letters are moved with the permissions of whoever names their topic."""
         with self.api.serving(self.context, "alter_group_configs", request.group) as broker:
-            access, catalogue = self.api.access, broker.catalogue
+            access = self.api.access
+            catalogue = broker.catalogue
             error = shares.check_configs(catalogue, request)
             if error is None and (dead := request.set.get(shares.DEAD_LETTERS)):
                 steps = access.queue_steps(self.context, "produce", dead)

@@ -316,7 +316,8 @@ class ShareSession:
         worker = dispatcher.workers.attach(opening, partial(self._on_work, key), queues.memory)
         worker.holder.name = self._holder_name
         self._reservation.hold(2 * ITEM_BYTES)
-        stream = self._streams[key] = _Stream(dispatcher, worker)
+        stream = _Stream(dispatcher, worker)
+        self._streams[key] = stream
         worker.records = stream.unsent
         worker.isolates = True
         worker.reclaims = False

@@ -51,7 +51,8 @@ class TokenUsers:
         if now_ms >= token.expires_ms or 0 <= now_ms - self._used_ms.get(token, -RECHECK_MS) < RECHECK_MS:
             return
         self._used_ms.pop(token, None)
-        self._used_ms[token], self._unchecked[token] = now_ms, None
+        self._used_ms[token] = now_ms
+        self._unchecked[token] = None
         if len(self._used_ms) > TOKENS_MAX:
             del self._used_ms[oldest := next(iter(self._used_ms))]
             self._unchecked.pop(oldest, None)

@@ -33,7 +33,8 @@ class TopologyAdmin:
         return deleted_by(self._catalogue, pb.DeleteQueueRequest(name=queue.stored_as, queue_id=queue.queue_id))
 
     def _on_forwarded(self, forwarded: AdminRequest, done: AdminReply) -> None:
-        request, code = AmqpRequest.FromString(forwarded.request), ReplyCode.PRECONDITION_FAILED
+        request = AmqpRequest.FromString(forwarded.request)
+        code = ReplyCode.PRECONDITION_FAILED
 
         def deletes() -> list[pb.Queue]:
             return [queue for one in request.delete_queues.queues for queue in self._deleted_with(one)]

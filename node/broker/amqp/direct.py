@@ -114,7 +114,9 @@ class DirectConsumers:
         """End an event-loop iteration, with one write for each connection."""
         if self._writes:
             self._memory.sent_bytes -= self._unwritten_bytes
-            writes, self._writes, self._unwritten_bytes = self._writes, {}, 0
+            writes = self._writes
+            self._writes = {}
+            self._unwritten_bytes = 0
             for write in writes:
                 write()
 

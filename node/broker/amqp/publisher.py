@@ -204,7 +204,8 @@ class AmqpPublisher:
             if move is not None:
                 request.letter = move.encode()
             if exempt and self._cluster.catalogue.feature_level >= FeatureLevel.AMQP_LARGE_MESSAGES:
-                request.refuse_if_full, request.use_headroom = Exempt.DISK in exempt, Exempt.HEADROOM in exempt
+                request.refuse_if_full = Exempt.DISK in exempt
+                request.use_headroom = Exempt.HEADROOM in exempt
         else:
             request.reply_to = target.name
         self._cluster.relay.call(target.node_id, request, lambda response: done(_error_of(response)))

@@ -53,4 +53,5 @@ class RouteReview(Service):
                 raise
             self._found += filter(None, taken)
             if len(taken) < steps:
-                self._search, self._result = None, self._found
+                self._search = None
+                self._result = self._found

@@ -47,7 +47,8 @@ class AmqpService(Service):
         producer: InternalProducer,
         subscriptions: Subscriptions,
     ) -> None:
-        self.cluster = cluster = Cluster(context, process_id)
+        cluster = Cluster(context, process_id)
+        self.cluster = cluster
         memory_bytes = budgets_of(context.config).memory_bytes
         self.publisher = AmqpPublisher(cluster, producer)
         self.direct = DirectConsumers(context.relay.memory)

@@ -48,7 +48,8 @@ class SizedLog(MemoryLog):
     def append(self, record: pb.Record, now_ms: int) -> None:
         """See MemoryLog."""
         super().append(record, now_ms)
-        self._sizes[record.offset] = size_bytes = record.ByteSize() + RECORD_OVERHEAD_BYTES
+        size_bytes = record.ByteSize() + RECORD_OVERHEAD_BYTES
+        self._sizes[record.offset] = size_bytes
         self.grow(size_bytes)
 
     @property

@@ -31,8 +31,10 @@ class Spiller:
         self._files = files
         self._logs = logs
         self._spilled: dict[int, SizedLog] = {}
-        self._free_bytes = self._disk_bytes_max = inf
-        self._idle_until = self._outputs_idle_until = -inf
+        self._free_bytes = inf
+        self._disk_bytes_max = inf
+        self._idle_until = -inf
+        self._outputs_idle_until = -inf
 
     @property
     def frees_memory(self) -> bool:

@@ -130,7 +130,8 @@ class TransientQueues:
 
     def _start(self, queue: Queue, memory: SizedLog) -> None:
         """Create a dispatcher. After an exception it is closed until it is replaced, but its log takes messages."""
-        cluster, queue_id = self._cluster, queue.definition.queue_id
+        cluster = self._cluster
+        queue_id = queue.definition.queue_id
         dispatcher: Dispatcher | None = None
 
         def create() -> None:
@@ -319,7 +320,8 @@ class TransientQueues:
 
     def findings(self) -> Iterator[pb.Finding]:
         """The queues that are not read fast enough: first those that hold up publishers, then by bytes on disk."""
-        full, logs = {queue_id for queue_id, _, _ in self._unanswered} | self._arrivals.keys(), self._logs
+        full = {queue_id for queue_id, _, _ in self._unanswered} | self._arrivals.keys()
+        logs = self._logs
         used = [one for one in logs if logs[one].size_bytes and one in self._cluster.catalogue.amqp.transient]
         for queue_id in sorted(
             used, key=lambda one: (not (one in full or logs[one].problem), -logs[one].spilled_bytes)

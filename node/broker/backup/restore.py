@@ -93,7 +93,8 @@ class RestoreHandler(Service):
         if isinstance(led := find_led(self._context, request.group_id), pb.Error):
             fail(led)
             return
-        (found, leader), replica = led, led[1].replica
+        (found, leader) = led
+        replica = led[1].replica
 
         def on_result(result: CommittedEntry | pb.Error) -> None:
             reply(_progress(replica) if isinstance(result, CommittedEntry) else bp.ImportLogResponse(error=result))

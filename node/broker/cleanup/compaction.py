@@ -445,6 +445,7 @@ def _is_due(log: LogView, extent: Extent, config: CompactionConfig, dirty: _Dirt
         oldest = decode_header(log.entries(index, index, 0)[0].data)
         old_end = max(oldest.next_offset, log.next_offset_before(LogIndex(old_index + 1)))
         dirty.size_bytes = dirty_bytes(log, extent, min(limit, old_end))
-        dirty.measured_at, dirty.oldest_ms = position, oldest.append_time_ms
+        dirty.measured_at = position
+        dirty.oldest_ms = oldest.append_time_ms
     enough = dirty.size_bytes >= config.dirty_ratio * (dirty.size_bytes + extent.compaction.size_bytes)
     return now_ms - dirty.oldest_ms >= max(config.min_lag_ms, 0 if enough else config.max_lag_ms)

@@ -57,7 +57,8 @@ class GainSearch(NamedTuple):
     def run(self, log: LogView) -> Gains:
         """For a thread. Raises EntryDamaged."""
         extent = self.extent
-        needed = first_index = extent.index_of(log, max(self.start, extent.compaction.offset))
+        needed = extent.index_of(log, max(self.start, extent.compaction.offset))
+        first_index = needed
         if (segment := next(extent.compaction.segments_from(self.start), None)) is not None:
             needed = min(needed, segment.index)
         before = log.size_through(needed - 1)

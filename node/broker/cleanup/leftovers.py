@@ -122,7 +122,8 @@ class Leftovers(Service):
             if (replica := replicas.get(group_id)) is None or replica.partition is None:
                 continue
             before = self._needed.get(group_id)
-            needed = self._needed[group_id] = _needed_by(replica)
+            needed = _needed_by(replica)
+            self._needed[group_id] = needed
             if needed == before or not (needed.dirty_offset or needed.next_timer_id):
                 continue
             moved.add(group_id)
@@ -146,7 +147,8 @@ class Leftovers(Service):
                 if now >= one.retry_at and (now >= one.due_at or (urgent and one.size_bytes)):
                     self._queue(one, now, moving=group_id in moved)
             if self._due:
-                self._next_step, self._hurry_at = self._begin, now if urgent else now + self._wait_seconds / 8
+                self._next_step = self._begin
+                self._hurry_at = now if urgent else now + self._wait_seconds / 8
         unsettled = urgent or self._unmeasured or self._measuring
         self._next_due = now if unsettled else min((one.due_at for one in self._waiting.values()), default=inf)
 

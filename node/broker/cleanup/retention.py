@@ -235,7 +235,8 @@ class Retention(Service):
         start_min = partition.log_start_offset
         start_max = max(kept, replica.log_start_offset)
         if any(queue.owns_topic for queue in queues):
-            start_min = start_max = max(start_min, partition.offset_limit(replica.high_watermark))
+            start_min = max(start_min, partition.offset_limit(replica.high_watermark))
+            start_max = start_min
         elif queues or partition.mqtt is not None:
             start_max = partition.offset_limit(start_max)
         extent = extent_of(replica)

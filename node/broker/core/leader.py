@@ -102,7 +102,8 @@ class LeaderTerm:
         if not self.active:
             return self.not_leader()
         if receipt is not None:
-            receipt.entry_crc = crc = crc32c(payload) if crc is None else crc
+            crc = crc32c(payload) if crc is None else crc
+            receipt.entry_crc = crc
             control = ControlRecord(receipt=receipt).SerializeToString()
             if isinstance(error := self.propose(EntryKind.CONTROL, control, lambda _: None, wall_ms=0), pb.Error):
                 return error
@@ -228,7 +229,8 @@ class Leaders:
                 self._on_resigned(ended)
             ended.close()
         if replica.leads:
-            leader = self._terms[replica] = LeaderTerm(replica, self._router, self._clock, self._containment)
+            leader = LeaderTerm(replica, self._router, self._clock, self._containment)
+            self._terms[replica] = leader
             if replica.ready_to_decide:
                 self._serve(leader)
             else:

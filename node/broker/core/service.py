@@ -105,7 +105,8 @@ class Services:
         before = containment.current
         try:
             for hook in hooks:
-                owner = containment.current = self._owners.get(hook) or self._owner_of(hook)
+                owner = self._owners.get(hook) or self._owner_of(hook)
+                containment.current = owner
                 try:
                     hook(*arguments)
                 except Exception as error:  # noqa: BLE001
@@ -115,7 +116,8 @@ class Services:
 
     def _owner_of(self, hook: Callable[..., Any]) -> Part:
         """A service that has missed news is later told that everything may have changed."""
-        part = self._owners[hook] = self._supervisor.part(hook.__qualname__)
+        part = self._supervisor.part(hook.__qualname__)
+        self._owners[hook] = part
         if hook in self.on_metadata:
             part.restart = partial(hook, CatalogueChange(installed=True))
         elif hook in self.on_progress:

@@ -87,7 +87,8 @@ class FetchHandler(Service):
         deadline = self._clock.now() + min(request.max_wait_ms, FETCH_WAIT_MS_MAX) / 1000
         poll = _Poll(request, reply, reservation, session or ReadSet(), deadline)
         if session is None:
-            own = poll.own = [Position(poll.reads, key_of(wanted), wanted) for wanted in request.partitions]
+            own = [Position(poll.reads, key_of(wanted), wanted) for wanted in request.partitions]
+            poll.own = own
             self._first += 1  # so that the first partitions do not starve the others
             first = self._first % max(len(own), 1)
             poll.reads.due = dict.fromkeys(own[first:] + own[:first])
@@ -101,7 +102,8 @@ class FetchHandler(Service):
         """Wake the fetches that wait for these partitions."""
         woken: dict[ReadSet, None] = {}
         for position in self._watchers.take(replicas):
-            position.owner.due[position] = woken[position.owner] = None
+            position.owner.due[position] = None
+            woken[position.owner] = None
         for reads in woken:
             if reads.wake is not None:
                 reads.wake()
@@ -117,7 +119,8 @@ class FetchHandler(Service):
         """Read one partition at a time, so that a fetch holds one response at most. A slow read calls this again."""
         if poll.going:
             return
-        poll.going, request = True, poll.request
+        poll.going = True
+        request = poll.request
         for _ in range(TURN_READS_MAX):
             if poll.reading or not poll.unread:
                 break

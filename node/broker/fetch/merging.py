@@ -125,7 +125,8 @@ def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[
                     payload = inflate_records(codec, payload, INFLATED_BYTES_MAX)
                     size_bytes = _PAYLOAD_AT + len(payload)
                 except (BatchInvalid, CodecUnavailable):
-                    key, oversized = b"", oversized + 1
+                    key = b""
+                    oversized = oversized + 1
             elif codec:
                 key = b""
         else:

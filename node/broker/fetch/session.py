@@ -42,7 +42,8 @@ class FetchSessionState(ReadSet):
         """Add or move partitions. Their turn comes last."""
         for wanted in partitions:
             self.remove(key := key_of(wanted))
-            position = self.positions[key] = Position(self, key, pb.FetchPartition())
+            position = Position(self, key, pb.FetchPartition())
+            self.positions[key] = position
             position.wanted.CopyFrom(wanted)  # a reference would keep the whole request in memory
             self._reservation.hold(position_bytes(wanted))
             self.due[position] = None

@@ -114,7 +114,8 @@ class LogSubscription:
             copy = client_pb2.FetchPartition()
             copy.CopyFrom(wanted)
             self.remove([wanted])
-            position = self._positions[_key(wanted)] = _Position(self, copy)
+            position = _Position(self, copy)
+            self._positions[_key(wanted)] = position
             self._reservation.hold(position.size_bytes)
             self._due[position] = None
         self.push()

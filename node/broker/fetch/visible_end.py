@@ -48,7 +48,8 @@ def find_visible_end(
             listed.error.CopyFrom(trimmed if fetched.error.code == pb.OUT_OF_RANGE else fetched.error)
             done(listed)
             return
-        end = stop = listed.offset
+        end = listed.offset
+        stop = end
         for batch in fetched.batches:
             end = batch.base_offset + batch.last_offset_delta + 1
             if batch.base_offset < stop and not batch.flags & CONTROL:

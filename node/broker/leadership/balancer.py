@@ -95,7 +95,8 @@ class LeaderBalancer(Service):
                 continue
             since = now
             if self._fills_in_vain(replica):
-                since = self._unanswered_since[replica.group_id] = before.get(replica.group_id, now)
+                since = before.get(replica.group_id, now)
+                self._unanswered_since[replica.group_id] = since
             candidates = self._candidates(replica, anyone=behind or now - since >= UNANSWERED_SECONDS)
             indexed = (one for one in candidates if not self._key_indexes.would_stall(replica, one))
             fit = (one for one in indexed if one in informed and self._may_lead(replica, one))
@@ -146,7 +147,8 @@ class LeaderBalancer(Service):
 
     def _candidates(self, replica: Replica, *, anyone: bool) -> list[int]:
         """The nodes that would be better leaders than this one, best first."""
-        now, before = self._unreached, self._unreached_before
+        now = self._unreached
+        before = self._unreached_before
         if replica.group_id == CLUSTER_GROUP_ID:
             members, voters, preferred = {*self._catalogue.nodes}, self._catalogue.voters, None
         elif (group := self._catalogue.group(replica.group_id)) is not None:

@@ -100,11 +100,12 @@ class CatchUpTracker:
 
         Only a restart of the other nodes helps such a group, and a rollout of the fix waits for this node first.
         """
-        since = self._leaderless_since = {
+        since = {
             one: self._leaderless_since.get(one, now)
             for one in behind
             if _awaits_election(one) and out_of_touch.isdisjoint(one.voters)
         }
+        self._leaderless_since = since
         return [one for one in behind if now < since.get(one, now) + LEADERLESS_SECONDS]
 
     def _cut_off(self, out_of_touch: frozenset[int]) -> list[Replica]:

@@ -121,7 +121,8 @@ class InSyncReplicas(Service):
             if now < self._next_round:
                 return
             led = (group_id for group_id in self._multi.awake if self._multi.replicas[group_id].leads)
-            self._round, self._next_round = sorted({*led, *self._led}), now + ROUND_SECONDS
+            self._round = sorted({*led, *self._led})
+            self._next_round = now + ROUND_SECONDS
         for group_id in self._round[:GROUPS_PER_TICK_MAX]:
             self._look_at(group_id, now)
         del self._round[:GROUPS_PER_TICK_MAX]
@@ -138,7 +139,8 @@ class InSyncReplicas(Service):
             self._led.pop(group_id, None)
         elif replica.ready_to_decide:  # before a new leader is ready, its commit index may be too low
             if led is None or led.term != replica.raft.term:
-                led = self._led[group_id] = _Led(replica.raft.term, now)
+                led = _Led(replica.raft.term, now)
+                self._led[group_id] = led
             self._time_followers(replica, led, now)
         elif led is not None and now >= led.seen_at + HANDOVER_SECONDS:
             del self._led[group_id]

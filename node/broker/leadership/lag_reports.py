@@ -72,9 +72,8 @@ class LagReports:
         report = self._report
         if lagging != self._own:
             self._own = lagging
-            report = self._report = LagReport(
-                session_id=report.session_id, version=report.version + 1, whole_node=lagging.whole_node
-            )
+            report = LagReport(session_id=report.session_id, version=report.version + 1, whole_node=lagging.whole_node)
+            self._report = report
             report.indexed.extend(sorted(lagging.indexed))
             for node_id, groups in sorted(lagging.groups.items()):
                 report.nodes.add(node_id=node_id, group_ids=sorted(groups))

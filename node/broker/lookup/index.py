@@ -69,7 +69,8 @@ class KeyIndex:
         self._progress: IndexProgress | None = None
         self._loaded_at: int | None = None  # the replica's `index_resets` when `_progress` was read
         self._damaged = False
-        self._retry_at = self._sweep_at = -inf
+        self._retry_at = -inf
+        self._sweep_at = -inf
         self._sweep_after = b""
         self._sweep_below = RemovedBelow(0, 0)
         self._sweep_steps = 0
@@ -227,7 +228,8 @@ class KeyIndex:
             self._sweep_steps = 0
         step = Step(replica.group_id, replica.descriptor.partition, progress)
         sweep = self._sweep_after, self._sweep_below
-        plan, aborted = plan_read(replica, progress.offset, end, READ_BYTES), self._partition.transactions.aborted
+        plan = plan_read(replica, progress.offset, end, READ_BYTES)
+        aborted = self._partition.transactions.aborted
         cached = cached_records(replica, progress.offset, end, READ_BYTES) if adds else ()
         merged_end = self._partition.compaction.offset if cached is None else 0
         if plan.segments and progress.offset >= progress.compacted_at_start:
@@ -252,7 +254,8 @@ class KeyIndex:
 
         def finish(after: bytes | None, error: Exception | None) -> None:
             if replica.index_resets == resets and self._store(step) and after is not None:
-                self._sweep_after, self._sweep_steps = after, self._sweep_steps + 1
+                self._sweep_after = after
+                self._sweep_steps = self._sweep_steps + 1
                 pause = min(self._sweep_steps * SWEEP_PAUSE_SECONDS, self._context.config.erase_seconds / 6)
                 self._sweep_at = now + pause
             if error is not None:

@@ -46,7 +46,8 @@ class Indexer(Service):
     def index_of(self, replica: Replica) -> KeyIndex | None:
         """Return the index, which may be behind; None while it is down after an exception."""
         if replica not in self._indexes:
-            index = self._indexes[replica] = KeyIndex(self._context, self._storage, replica, self._reclaim)
+            index = KeyIndex(self._context, self._storage, replica, self._reclaim)
+            self._indexes[replica] = index
             index.part.drop = partial(self._drop, index)
             index.part.restart = partial(self._restart, replica)
         return self._indexes[replica]

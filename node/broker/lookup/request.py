@@ -282,4 +282,5 @@ class Lookup:
                 del self._index.watchers[key]
         if self._timer is not None:
             self._timer.cancel()
-        self._watched, self._timer = (), None
+        self._watched = ()
+        self._timer = None

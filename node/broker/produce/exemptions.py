@@ -89,4 +89,6 @@ class DiskReserve:
     def reset_if_freed(self) -> None:
         """Start anew once no disk is full."""
         if (self._batches or self._sizes_when_full) and not self._context.health.full():
-            self._batches, self._used_bytes, self._sizes_when_full = [], 0, {}
+            self._batches = []
+            self._used_bytes = 0
+            self._sizes_when_full = {}

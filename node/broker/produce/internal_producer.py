@@ -193,11 +193,14 @@ class InternalProducer:
         self._run_due()
 
     def _run_due(self) -> None:
-        due, self._due, run = self._due, {}, self._context.containment.run
+        due = self._due
+        self._due = {}
+        run = self._context.containment.run
         batches: _Round = {}
         for sender in due:
             if sender.flight is None and self._senders.get(sender.key) is sender:
-                flight = sender.flight = _Flight(sender, self._abort)
+                flight = _Flight(sender, self._abort)
+                sender.flight = flight
                 run(flight, self._run, flight, batches)
         for batch, flights in batches.values():
             by_node: dict[int, list[Copy]] = {}
@@ -236,7 +239,8 @@ class InternalProducer:
             flight.writes.append(sender.waiting.popleft())
             self._finish(flight, make_error(pb.TIMED_OUT, "no leader took the record in time", outcome=pb.NOT_APPENDED))
         elif sender.identity is self._for_dead_letters and (outage := self._outage(sender)):
-            flight.writes, sender.waiting = list(sender.waiting), deque()
+            flight.writes = list(sender.waiting)
+            sender.waiting = deque()
             self._finish(flight, outage)
         elif sender.waiting[0].write_id is None and not self._has_producer_id(sender.identity):
             self._context.timers.at(self._clock.now() + RETRY_SECONDS, partial(self._run_soon, sender), self._part)

@@ -114,7 +114,8 @@ class PartitionCache:
         node = self.node
         (node.backlogged.add if backlogged else node.backlogged.discard)(self)
         insort(self._by_base, segment, key=_BASE)
-        self._by_use[segment], node.segments[segment] = None, self
+        self._by_use[segment] = None
+        node.segments[segment] = self
         node.size_bytes += segment.size_bytes
         if len(self._by_use) > SEGMENTS_MAX:
             self._remove_least_used()

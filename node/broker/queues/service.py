@@ -217,7 +217,8 @@ class QueuesHandler(Service):
             if led is not None:  # `on_resigned` has failed
                 self.on_resigned(led.log.leader)
             queue_log = ReplicaQueueLog(self._context, leader, self._cache, partial(self._review_soon, group_id))
-            led = self._led[group_id] = _LedPartition(queue_log)
+            led = _LedPartition(queue_log)
+            self._led[group_id] = led
         if led.catalogue_version != self._catalogue.catalogue_version and not led.configuring:
             self._part(leader).run(self._configure, led)
         if led.key_scan is not None and self._part(leader).run(led.key_scan.run, self._clock.now()):
@@ -302,7 +303,8 @@ class QueuesHandler(Service):
 
     def _configure(self, led: _LedPartition) -> None:
         """Make the partition's state, and then the dispatchers, match the catalogue."""
-        replica, version = led.log.replica, self._catalogue.catalogue_version
+        replica = led.log.replica
+        version = self._catalogue.catalogue_version
         assert replica.partition is not None
         states = replica.partition.queues
         partition = replica.descriptor.partition

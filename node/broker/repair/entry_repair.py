@@ -68,7 +68,8 @@ class EntryRepair(Service):
         self._asked_upto: dict[tuple[int, int], int] = {}  # by group and peer: last index requested
         self._incoming: dict[tuple[int, int], IncomingSnapshot] = {}  # by group and sender, whose snapshots may differ
         self._unanswered: dict[tuple[int, int], list[peer_pb2.EntriesRequest]] = {}  # by group and peer
-        self._cost_left_bytes = self.tick_cost_bytes_max = TICK_COST_BYTES_MAX
+        self._cost_left_bytes = TICK_COST_BYTES_MAX
+        self.tick_cost_bytes_max = TICK_COST_BYTES_MAX
         self._answering = False
         self._supervisor = context.supervisor
         self.answer_size_bytes_max = ANSWER_SIZE_BYTES_MAX
@@ -104,7 +105,8 @@ class EntryRepair(Service):
         others = [one for one in members if self._liveness.is_alive(one)]
         if not others:
             return
-        turn = self._turns[replica.group_id] = self._turns.get(replica.group_id, -1) + 1
+        turn = self._turns.get(replica.group_id, -1) + 1
+        self._turns[replica.group_id] = turn
         peer = others[turn % len(others)]
         due_at, wait = self._asked.get((replica.group_id, peer), (now, ASK_SECONDS))
         if now < due_at:

@@ -65,7 +65,8 @@ def take_chunk(begun: dict[Key, IncomingSnapshot], key: Key, chunk: peer_pb2.Sna
     """
     incoming = begun.get(key)
     if incoming is None or not incoming.fits(chunk):
-        incoming = begun[key] = IncomingSnapshot(chunk)
+        incoming = IncomingSnapshot(chunk)
+        begun[key] = incoming
     incoming.take(chunk)
     if incoming.whole:
         del begun[key]

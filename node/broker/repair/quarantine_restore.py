@@ -119,7 +119,9 @@ class QuarantineRestore:
 
     def _end(self, error: client_pb2.Error | None) -> None:
         assert self.errand is not None
-        errand, salvaged, self._salvaged = self.errand, self._salvaged, None
+        errand = self.errand
+        salvaged = self._salvaged
+        self._salvaged = None
         if error is not None:
             log.warning("%s", error.message)  # the operator may have given up waiting
         self._replica_manager.give_up(errand.group.group_id)

@@ -152,7 +152,8 @@ class RollbackDetector:
             hello = self._welcomed.get(node_id)
             if hello is None or hello.session_id != session_id or not hello.lineage:
                 return
-            known = self._folders[node_id] = _folder_of(hello, known)
+            known = _folder_of(hello, known)
+            self._folders[node_id] = known
         self._told[node_id] = told
         if sequence > known.sequence:
             known.sequence = sequence

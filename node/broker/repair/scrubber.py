@@ -103,9 +103,11 @@ class Scrubber(Service):
         self._catalogue = context.catalogue
         self._cold = cold
         self._clock = context.clock
-        self._rate = self._rate_max = bytes_per_second
+        self._rate = bytes_per_second
+        self._rate_max = bytes_per_second
         self._period_seconds = period_seconds
-        self._stored = stored = read_position(storage)
+        stored = read_position(storage)
+        self._stored = stored
         self._began_ms = stored.began_ms
         self._ended_ms = stored.ended_ms
         self._began_at = -math.inf

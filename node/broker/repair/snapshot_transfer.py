@@ -276,7 +276,8 @@ class SnapshotTransfer(Service):
             return
         if answer.serial != sending.serial:
             return  # a stale answer, which the peer sent before it got the latest chunk
-        now = sending.heard_at = self._clock.now()
+        now = self._clock.now()
+        sending.heard_at = now
         sending.answered = True
         if (copy := self._in_flight.pop(sending, None)) is not None:
             self._multi.copies.window(sender).on_answered(copy, now)

@@ -24,7 +24,8 @@ class Inboxes:
         self, inbox_id: bytes, send: Send, reservation: Reservation, owner: str | None = None
     ) -> Callable[[], None]:
         """Open an inbox, in place of any with that id. Returns the function that closes it."""
-        inbox = self._open[inbox_id] = send, reservation, owner
+        inbox = send, reservation, owner
+        self._open[inbox_id] = inbox
 
         def close() -> None:
             if self._open.get(inbox_id) is inbox:

@@ -42,7 +42,8 @@ def list_schedules(
         shown = response.schedules.add(
             name=name, cron=schedule.cron, zone=schedule.zone, suspended=timer_id in suspended, owner=schedule.owner
         )
-        shown.last_run_ms, shown.paused = schedule.last_run_ms, timer.due_ms == NEVER
+        shown.last_run_ms = schedule.last_run_ms
+        shown.paused = timer.due_ms == NEVER
         shown.skip_if_pending, shown.skipped = schedule.skip_if_pending, schedule.skipped
         with suppress(BatchInvalid):  # this node may lack the time zone
             shown.next_run_ms = next_run_ms(schedule, context.clock.wall_ms()) if shown.paused else timer.due_ms

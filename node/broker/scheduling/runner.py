@@ -58,7 +58,8 @@ class TimerRunner:
     """All timer commands of the term go through `propose`."""
 
     def __init__(self, context: BrokerContext, appender: Appender, leader: LeaderTerm) -> None:
-        self.replica = replica = leader.replica
+        replica = leader.replica
+        self.replica = replica
         assert replica.partition is not None
         self.state = replica.partition.timers
         # Starting from the clock keeps ids unique even after an unsafe recovery has lost the end of the log.
@@ -155,14 +156,16 @@ class TimerRunner:
             return
         pays = 2 * self.state.table.size_through(upto) <= size_bytes
         if pays or self._out_of_reserve:
-            self._copy_upto, self._copies_to_fire = upto if pays else min(upto, self._fired_upto), not pays
+            self._copy_upto = upto if pays else min(upto, self._fired_upto)
+            self._copies_to_fire = not pays
             self._wake()
 
     def take_checks(self, checker: str, handles: Callable[[str], bool]) -> list[Pending]:
         """The half messages that a checker is to be asked about now, those that have waited longest first."""
         now_ms = self._context.clock.earlier_wall_ms()
         halves = self.state.halves
-        checked = self._checked_ms = {timer_id: ms for timer_id, ms in self._checked_ms.items() if timer_id in halves}
+        checked = {timer_id: ms for timer_id, ms in self._checked_ms.items() if timer_id in halves}
+        self._checked_ms = checked
         due = sorted(
             (checked.get(timer_id, 0), timer_id)
             for timer_id, half in halves.items()

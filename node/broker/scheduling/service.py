@@ -70,7 +70,8 @@ class SchedulingHandler(Service):
 
     def _runner(self, leader: LeaderTerm) -> TimerRunner:
         if (runner := self._runners.get(leader.replica.group_id)) is None or (leader.active and not runner.active):
-            runner = self._runners[leader.replica.group_id] = TimerRunner(self._context, self._appender, leader)
+            runner = TimerRunner(self._context, self._appender, leader)
+            self._runners[leader.replica.group_id] = runner
         return runner
 
     def _caller(self, replica: Replica, name: str) -> Caller:

@@ -268,7 +268,9 @@ class TransactionsHandler(Service):
             hosted.leader.run(partial(hosted.coordinator.tick, now))
         if now < self._check_at:
             return
-        seen, self._seen_open, self._check_at = self._seen_open, set(), now + CHECK_SECONDS
+        seen = self._seen_open
+        self._seen_open = set()
+        self._check_at = now + CHECK_SECONDS
         for target, one in list(self.participants.open_transactions()):
             self._seen_open.add(key := (one.producer_id, one.serial))
             if key in seen and isinstance(partition := self._coordinating(one.transactional_id), Partition):

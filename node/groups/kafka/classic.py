@@ -88,7 +88,8 @@ class ClassicGroup:
         if old_id:
             undisturbed = self._keeps_generation(join, old_id, restarted=bool(new_id))
             old = self._remove(old_id, GroupError.FENCED_INSTANCE_ID if new_id else GroupError.REBALANCE_IN_PROGRESS)
-            member.assignment, member.in_generation = old.assignment, old.in_generation
+            member.assignment = old.assignment
+            member.in_generation = old.in_generation
             self._leader = member_id if old_leader == old_id else old_leader
             self.dirty |= bool(new_id)
         self.members[member_id] = member

@@ -53,7 +53,8 @@ def _decode(data: bytes, at: int = 2, *, with_partitions: bool) -> tuple[dict[st
     """A list of topics, and where it ends."""
     topics: dict[str, tuple[int, ...]] = {}
     try:
-        (items,), at = struct.unpack_from(">I", data, at), at + 4
+        (items,) = struct.unpack_from(">I", data, at)
+        at = at + 4
         for _ in range(items):
             (size,) = struct.unpack_from(">H", data, at)
             (name,) = struct.unpack_from(f"{size}s", data, at + 2)

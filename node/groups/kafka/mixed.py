@@ -157,7 +157,8 @@ class MixedCoordinator(HeartbeatCoordinator):
             reply(SyncResult(GroupError.REBALANCE_IN_PROGRESS))
         else:
             named: dict[str, list[int]] = {}
-            synced = self._heard_from(name, member).synced = self._known_assignment(member)
+            synced = self._known_assignment(member)
+            self._heard_from(name, member).synced = synced
             for one in synced:
                 if (topic := self._topics.by_id(one.topic_id)) is not None and sync.sees(topic.name):
                     named.setdefault(topic.name, []).append(one.partition)

@@ -261,7 +261,8 @@ class Channel:
             raise AmqpError(ReplyCode.PRECONDITION_FAILED, "cannot switch from confirm to tx mode")
         if self.publishing.transaction is None:
             await self.publishing.flush()
-            self.publishing.transaction, self.consuming.transaction = deque(), []
+            self.publishing.transaction = deque()
+            self.consuming.transaction = []
         self._client.send(self.number, Method.TX_SELECT_OK)
 
     async def _commit(self) -> None:

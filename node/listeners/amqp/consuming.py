@@ -133,7 +133,8 @@ class Consuming:
             self._check_exists(queue)
             require(permit)
             await self._session.on_consuming(queue)
-            self._consumers[tag], consumer.active = consumer, True
+            self._consumers[tag] = consumer
+            consumer.active = True
             self.delivering.review(consumer, *consumer.partitions)
             source = consumer.partitions[0]
             self._session.allow_direct_delivery(
@@ -261,7 +262,8 @@ class Consuming:
         return message
 
     def _await_ack(self, consumer: Consumer, source: Subscription, delivery: QueueDelivery, now: float) -> None:
-        self._unacked[self._last_tag], consumer.unacked[self._last_tag] = (consumer, source, delivery), now
+        self._unacked[self._last_tag] = (consumer, source, delivery)
+        consumer.unacked[self._last_tag] = now
         self.delivering.prefetched += bool(consumer.tag)
 
     def _send_delivery(self, consumer_tag: bytes, redelivered: bool, message: AmqpMessage) -> None:
@@ -397,8 +399,10 @@ class Consuming:
 
     def add_details(self, channel: ap.Channel) -> None:
         """Fill in its part of the channel's description."""
-        channel.consumers, channel.unacked = len(self._consumers), len(self._unacked)
-        channel.prefetch, channel.global_prefetch = self._prefetch, self.delivering.global_prefetch
+        channel.consumers = len(self._consumers)
+        channel.unacked = len(self._unacked)
+        channel.prefetch = self._prefetch
+        channel.global_prefetch = self.delivering.global_prefetch
 
     def describe(self) -> Iterator[DescribedConsumer]:
         """The consumers, and whatever else holds messages: basic.get, and cancelled consumers."""

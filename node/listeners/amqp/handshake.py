@@ -75,7 +75,8 @@ class AmqpHandshake:
         authenticate(mechanism, response, client, self._api, self._config, self._on_login)
 
     def _on_login(self, context: RequestContext) -> None:
-        self._context, self._expected = context, Method.CONNECTION_TUNE_OK
+        self._context = context
+        self._expected = Method.CONNECTION_TUNE_OK
         self._client.principal = context.principal or ""
         self._client.send(0, Method.CONNECTION_TUNE, CHANNEL_MAX, FRAME_MAX, HEARTBEAT_SECONDS)
 
@@ -94,4 +95,6 @@ class AmqpHandshake:
         if channel_max > CHANNEL_MAX:
             raise AmqpError(ReplyCode.NOT_ALLOWED, f"channel_max = {channel_max} is more than {CHANNEL_MAX}")
         client = self._client
-        client.channel_max, client.frame_max, client.heartbeat_seconds = channel_max, frame_max, heartbeat_seconds
+        client.channel_max = channel_max
+        client.frame_max = frame_max
+        client.heartbeat_seconds = heartbeat_seconds

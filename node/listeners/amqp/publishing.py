@@ -85,7 +85,8 @@ class Publishing:
 
     def add_details(self, channel: ap.Channel) -> None:
         """Fill in its part of the channel's description."""
-        channel.confirming, channel.transactional = self.confirming, self.transaction is not None
+        channel.confirming = self.confirming
+        channel.transactional = self.transaction is not None
         channel.unconfirmed = max(0, self._last_tag - self._answered_up_to - len(self._answered)) * self.confirming
 
     def publish(self, message: AmqpMessage, mandatory: bool, received_at: float) -> Task | None:
@@ -127,7 +128,8 @@ class Publishing:
             client.end_run()
         permit = client.session.publish_permit(first, keys, targets)
         gathers = self.transaction is None and len(targets) == 1 and not targets[0].node_id
-        self._run, client.end_run = _PublishRun(first, keys, received_at, targets, permit, gathers), self._end_run
+        self._run = _PublishRun(first, keys, received_at, targets, permit, gathers)
+        client.end_run = self._end_run
         return self._run
 
     def _gather(self, run: _PublishRun, message: AmqpMessage) -> None:

@@ -80,7 +80,8 @@ class LogService(ClientService):
         def ask(
             caller: RequestContext, request: client_pb2.ProduceRequest, reply: Reply[client_pb2.ProduceResponse]
         ) -> None:
-            response, batches = client_pb2.ProduceResponse(), len(request.batches)
+            response = client_pb2.ProduceResponse()
+            batches = len(request.batches)
             if not request.batches:
                 reply(response)
 

@@ -40,7 +40,8 @@ class LoginInterceptor(grpc.aio.ServerInterceptor):
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
         """See grpc.aio."""
-        handler, method = await continuation(details), details.method
+        handler = await continuation(details)
+        method = details.method
         header = next((str(value) for key, value in details.invocation_metadata if key == "authorization"), None)
         if header is None or handler is None or not method.startswith("/quorumlog."):
             return handler

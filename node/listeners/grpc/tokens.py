@@ -46,7 +46,8 @@ class TokenCalls:
         login = caller.token
         assert login is not None
         calls = self._open.setdefault(peer, {})
-        calls[login] = digest = digest_of(text)
+        digest = digest_of(text)
+        calls[login] = digest
         try:
             if isinstance(request, pb.RenewLoginRequest):
                 old = digest_of(request.old_token)

@@ -112,10 +112,8 @@ def to_kafka(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[tu
 def kafka_slices(batch: pb.RecordBatch, offset: int, size_bytes: int) -> Iterator[ConvertedSlice]:
     """`to_kafka` for the cache of conversions."""
     for header, payload in to_kafka(batch, offset, size_bytes):
-        base_offset, last_delta = (
-            BATCH_PREFIX.unpack_from(header)[0],
-            BATCH_COVERED.unpack_from(header, BATCH_PREFIX.size)[1],
-        )
+        base_offset = BATCH_PREFIX.unpack_from(header)[0]
+        last_delta = BATCH_COVERED.unpack_from(header, BATCH_PREFIX.size)[1]
         yield ConvertedSlice(base_offset + last_delta + 1, (header, payload))
 
 

@@ -159,7 +159,9 @@ class _Compiler:
         return read
 
     def _reader(self, field: Field) -> Read:
-        kind, nullable, flexible = field.type, self._version in field.nullable, self._flexible
+        kind = field.type
+        nullable = self._version in field.nullable
+        flexible = self._flexible
         if kind in _FIXED:
             fixed = struct.Struct(">" + _FIXED[kind])
             return lambda reader: reader.unpack(fixed)[0]
@@ -182,7 +184,8 @@ class _Compiler:
         return read
 
     def struct_writer(self, fields: Sequence[Field]) -> Write:
-        defaults, flexible = {field.name: field.default for field in fields}, self._flexible
+        defaults = {field.name: field.default for field in fields}
+        flexible = self._flexible
         steps = [([field.name for field in run], fixed, self._writer(run[0])) for run, fixed in self._runs(fields)]
         write_tags = self._tags_writer(fields)
 
@@ -218,7 +221,8 @@ class _Compiler:
         return write if writers else None
 
     def _writer(self, field: Field) -> Write:
-        kind, nullable = field.type, self._version in field.nullable
+        kind = field.type
+        nullable = self._version in field.nullable
         if kind in _FIXED:
             fixed = struct.Struct(">" + _FIXED[kind])
             return lambda out, value: out.append(fixed.pack(value))

@@ -51,7 +51,8 @@ async def open_call(
     if connection.failure is not None:
         raise ConnectionError(connection.failure)
     connection.keep_alive(PING_SECONDS, ping_timeout_seconds)
-    call = connection.streams[1] = ClientCall(connection, 1)
+    call = ClientCall(connection, 1)
+    connection.streams[1] = call
     headers = [
         (b":method", b"POST"),
         (b":scheme", b"http" if tls is None else b"https"),

@@ -126,7 +126,8 @@ class PeerServer:
 
 class _ServerConnection(Http2Connection):
     def __init__(self, server: PeerServer, tls: TlsStream | None) -> None:
-        limits = self._limits = server.limits
+        limits = server.limits
+        self._limits = limits
         super().__init__(tls, limits.window_bytes)
         self._input.preface = h2.PREFACE
         self._server = server
@@ -217,7 +218,8 @@ class _ServerConnection(Http2Connection):
         if self._going_away or len(self.streams) >= self._limits.streams_max:
             self.send_frame(h2.RST_STREAM, 0, number, h2.REFUSED_STREAM.to_bytes(4))
             return
-        call = self.streams[number] = ServerCall(self, number, self._peer)
+        call = ServerCall(self, number, self._peer)
+        self.streams[number] = call
         method = dict(headers).get(b":path", b"").decode("latin-1")
         call.task = self.loop.create_task(self._server.serve(call, method))
         self._server.tasks.add(call.task)

@@ -249,7 +249,8 @@ class VotesFile:
         If the file has grown long (see REWRITE_RATIO), this rewrites it instead, with the same guarantee.
         """
         with self._lock:
-            file, records = self._file, self._records
+            file = self._file
+            records = self._records
             rewrite = records >= max(self._rewrite_records_min, REWRITE_RATIO * len(self._rows))
         if rewrite:
             self._rewrite()
@@ -290,6 +291,7 @@ class VotesFile:
             new.append(b"".join(_encode(at, record, len(rows)) for at, record in enumerate(late, len(rows))))
             self._files.rename(beside, VOTES_NAME)
             old, self._file = self._file, new
-            self._records, self._durable = len(rows) + len(late), len(rows)
+            self._records = len(rows) + len(late)
+            self._durable = len(rows)
         old.close()
         self._files.sync_folder()

@@ -80,7 +80,8 @@ class EraseSchedule:
     def begin(self, timing: Timing, files: list[BlobFile]) -> None:
         """Begin a pass over the files."""
         seconds = min(_WORK_SHARE * timing.erase_seconds, _GATHER_SECONDS if self._early_at < inf else inf)
-        self._began, self._ends_at = timing.now, timing.now + seconds
+        self._began = timing.now
+        self._ends_at = timing.now + seconds
         self.files_left, self._seconds_per_file = files[::-1], seconds / max(1, len(files))
         self._has_garbage = False
         self._early_at = inf
@@ -96,7 +97,8 @@ class EraseSchedule:
         Only finished passes are recorded on disk, so one that a restart interrupts is begun again.
         """
         assert self._began is not None
-        self.files_left, self._has_garbage = None, self._has_garbage or garbage_left
+        self.files_left = None
+        self._has_garbage = self._has_garbage or garbage_left
         self._write_stamp(self._began)
 
     def _read_stamp(self, now: float) -> float:

@@ -209,7 +209,9 @@ class RocksStorage:
                     if family is Family.LOG:
                         self._note_deleted(key, value)
             self._apply(changes, self._write_options)
-            self._sequence = self._last_logged = self._last_used = sequence
+            self._sequence = sequence
+            self._last_logged = sequence
+            self._last_used = sequence
             if self._written_meanwhile is not None:
                 self._written_meanwhile.append(batch)
         self._written_since_bytes += batch.size_bytes()

@@ -197,7 +197,9 @@ class StoredRaftLog(LogView):
         self._epochs.begin_at(batch, snapshot.term, snapshot.index, snapshot.next_offset)
         self._rows_stale_from = min(self._rows_stale_from, prefix.next_index)
         self._prefix_term = snapshot.term
-        self._prefix = self._row = self._end = prefix
+        self._prefix = prefix
+        self._row = prefix
+        self._end = prefix
         self._begin_span()
         self._tail = TailCache(prefix.next_index, prefix.next_offset)
         self._forget_damage(batch, prefix.next_index, prefix.next_index)

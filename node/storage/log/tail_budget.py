@@ -21,7 +21,8 @@ class TailBudget:
     def count(self, log: LogView) -> None:
         """Update a log's cache size after it was opened or written, and evict if over the limit."""
         self.forget(log)
-        self._tails[log] = size_bytes = log.tail_bytes
+        size_bytes = log.tail_bytes
+        self._tails[log] = size_bytes
         self._size_bytes += size_bytes
         while self._size_bytes > self.size_bytes_max:
             oldest = next(iter(self._tails))

@@ -307,7 +307,8 @@ class LogView:
         view = copy(self)
         view.on_damage = lambda: None
         view._tail, view._epochs = self._tail.copy(), self._epochs.copy()
-        view._damaged, view._repaired = set(self._damaged), dict(self._repaired)
+        view._damaged = set(self._damaged)
+        view._repaired = dict(self._repaired)
         return view
 
     def still_holds(self, plan: ReadPlan | LogPlan) -> bool:

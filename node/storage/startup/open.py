@@ -181,7 +181,8 @@ class _Opening(Verifier):
 
     def _make_database(self, identity: Identity) -> Storage:
         """Create an empty database unless one is open. Flush it, so that its rows survive a lost write-ahead log."""
-        storage = self._storage = self._storage or self._database.open(RecoveryMode.TOLERATE_TAIL)
+        storage = self._storage or self._database.open(RecoveryMode.TOLERATE_TAIL)
+        self._storage = storage
         self._own(identity)
         storage.flush()
         return storage

@@ -145,7 +145,8 @@ def _notice(text: str | None = None) -> Json:
 
 async def retry_dead_letter(account: Account, arguments: Arguments, name: str) -> Json:
     """Move one dead letter out of the queue that holds it."""
-    (partition, offset), queue = _place(arguments), await find(account, arguments, name)
+    (partition, offset) = _place(arguments)
+    queue = await find(account, arguments, name)
     to = await find_target(account.client.activity, queue, arguments.text("to", "") or None, TIMEOUT)
     name = stored_as(queue, name)
     if not await account.client.queues.retry_dead_letter(name, offset, partition=partition, to=to, timeout=TIMEOUT):
@@ -155,7 +156,8 @@ async def retry_dead_letter(account: Account, arguments: Arguments, name: str) -
 
 async def delete_dead_letter(account: Account, arguments: Arguments, name: str) -> Json:
     """Drop one dead letter from the queue that holds it."""
-    (partition, offset), name = _place(arguments), stored_as(await find(account, arguments, name), name)
+    (partition, offset) = _place(arguments)
+    name = stored_as(await find(account, arguments, name), name)
     queues = account.client.queues
     notices = list[str]()
     if not await queues.delete_dead_letter(

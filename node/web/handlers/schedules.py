@@ -30,7 +30,8 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     account.monitor.invalidate()
     try:
         sample = (await account.monitor.snapshot()).sample
-        replicas, complete = (one.latest for one in sample.partitions.values()), not sample.found.failures
+        replicas = (one.latest for one in sample.partitions.values())
+        complete = not sample.found.failures
         places = [(one.topic, one.partition) for one in replicas if one.schedules]
     except NotAuthorized:
         topics = await account.client.topics.list(timeout=TIMEOUT)
@@ -150,7 +151,8 @@ async def delayed(account: Account, arguments: Arguments, name: str) -> Json:
                 scanned, scanned_bytes = scanned + 1, scanned_bytes + size_of(record)
                 await view.prepare([record])
                 if view.filter and not one.readable:
-                    view.filter.unreadable, view.problem = view.filter.unreadable + 1, "no permission to read them"
+                    view.filter.unreadable = view.filter.unreadable + 1
+                    view.problem = "no permission to read them"
                 elif view.filter.matches(record):
                     records.append(view.record_json(record) | delayed_json(one) | {"cursor": cursor})
                     room -= size_of(record)

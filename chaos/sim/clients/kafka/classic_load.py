@@ -121,7 +121,8 @@ class _Member:
             owner = load.owners.setdefault((generation, partition), self._id)
             load.require(owner == self._id, f"{TOPIC}[{partition}] has two owners in generation {generation}")
         self._committed = await self._fetch_offsets(partitions)
-        self._generation, self._positions = generation, dict(self._committed)
+        self._generation = generation
+        self._positions = dict(self._committed)
         self._joins += 1
 
     def _assign(self, members: list[Message]) -> list[Message]:
@@ -156,7 +157,9 @@ class _Member:
             await self._commit()
         self._check(await self._call("Heartbeat", generation_id=self._generation))
         if load.misbehaves(0.03):
-            member_id, self._id, self._generation = self._id, "", 0
+            member_id = self._id
+            self._id = ""
+            self._generation = 0
             if load.rng.random() < 0.5:
                 await self._call("LeaveGroup", members=[{"member_id": member_id}])
 
@@ -203,7 +206,8 @@ class _Member:
         response = await self._call("OffsetCommit", generation_id_or_member_epoch=generation, topics=topics)
         self._check(*response["topics"][0]["partitions"])
         load.require(generation >= newest, f"generation {generation} of group {GROUP} commits after {newest} began")
-        self._in_doubt, self._committed = in_doubt, dict(self._positions)
+        self._in_doubt = in_doubt
+        self._committed = dict(self._positions)
         if in_doubt != generation:
             load.committed |= self._positions
         load.world.count("kafka_commits")

@@ -106,7 +106,8 @@ class KafkaClient:
         load = self._load
         try:
             if (socket := self._sockets.get(node_id)) is None:
-                socket = self._sockets[node_id] = Socket(load.world.nodes[node_id], "kafka")
+                socket = Socket(load.world.nodes[node_id], "kafka")
+                self._sockets[node_id] = socket
                 await self._log_in(socket)
             responses = await self._exchange(socket, name, requests)
         except Disconnected:

@@ -40,7 +40,9 @@ class ClusterContact(Service):
         self._liveness = liveness
         self._had_majority = False
         self._syncing = False
-        self._synced_at = self._settles_at = self._check_at = -inf
+        self._synced_at = -inf
+        self._settles_at = -inf
+        self._check_at = -inf
         self._doubted_at = inf
         self._version_due = 0
 

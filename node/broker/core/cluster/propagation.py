@@ -57,7 +57,8 @@ class Propagation:
         No request is needed. Every packet carries its sender's metadata version, including a peer's response to the
         Raft message that announces the commit.
         """
-        version, heard = self._catalogue.catalogue_version, self._liveness.catalogue_versions
+        version = self._catalogue.catalogue_version
+        heard = self._liveness.catalogue_versions
         behind = heard().keys() & self._catalogue.nodes.keys()
 
         def all_have_it() -> bool:

@@ -138,7 +138,9 @@ class StoredBytes(Service):
         """Update the teams' totals after limits or ACLs have changed, or topics were deleted."""
         changed = [group.group_id for group in change.removed if group.group_id in self._sizes]
         if (limited := self._catalogue.quotas.byte_limited) is not self.limited:
-            self.limited, self._next_round, changed = limited, 0.0, list(self._sizes)
+            self.limited = limited
+            self._next_round = 0.0
+            changed = list(self._sizes)
             self._ceilings.clear()
         # ACLs decide which teams a server-named AMQP queue counts towards.
         if (version := self._catalogue.security.version) != self._security_version:
@@ -156,7 +158,8 @@ class StoredBytes(Service):
             return
         report = Forwarded()
         if not self._round and now >= self._next_round:
-            self._round, self._next_round = sorted(self._serving) if self.limited else [], now + ROUND_SECONDS
+            self._round = sorted(self._serving) if self.limited else []
+            self._next_round = now + ROUND_SECONDS
             report.spilled_bytes.update(self._recount_spilled())
         for group_id in [*islice(self._written, GROUPS_PER_TICK_MAX), *self._round[:GROUPS_PER_TICK_MAX]]:
             self._written.pop(group_id, None)

@@ -39,7 +39,8 @@ class LeaderLookup:
         cache, unless they were queried recently.
         """
         if (now := self._clock.now()) >= self._asked_until:
-            self._asked, self._asked_until = set(), now + ASK_SECONDS
+            self._asked = set()
+            self._asked_until = now + ASK_SECONDS
             self._leaders = {key: known for key, known in self._leaders.items() if self._catalogue.group(key)}
         place = self._catalogue.partition_of(group_id)
         if place is not None and group_id not in self._asked and self._catalogue.feature_level >= FeatureLevel.KAFKA:

@@ -155,8 +155,10 @@ class Liveness:
     def on_member(self, node_id: int, now: float) -> None:
         """Note a node from the cluster metadata. A new one has GONE_SECONDS to make contact."""
         if node_id not in self.peers:
-            self.peers[node_id] = peer = Peer()
-            peer.heard_at = peer.in_touch_at = now
+            peer = Peer()
+            self.peers[node_id] = peer
+            peer.heard_at = now
+            peer.in_touch_at = now
 
     def on_connected(self, node_id: int, session_id: int, now: float) -> None:
         """A peer's process opened a stream. From now on, packets from its other sessions are dropped."""

@@ -106,7 +106,8 @@ class Relay:
         """Begin a stream; return (session, stream id). If the session breaks, `on_response` gets a retriable error."""
         if (session := self._opened.get(node_id)) is None:
             session = RelaySession(node_id, self._rng.getrandbits(64), self.memory, caller=True)
-            self._opened[node_id] = self._remote[node_id, session.session_id] = session
+            self._opened[node_id] = session
+            self._remote[node_id, session.session_id] = session
         stream_id = next(self._ids)
         session.handlers[stream_id] = self._tasks.containment.bind(on_response)
         return session, stream_id

@@ -78,7 +78,8 @@ class TimedReads:
         try:
             while self._waiting and len(self._began) < UNDER_WAY_MAX:
                 account = next(iter(self._waiting))
-                reads, under_way = self._waiting[account], len(self._began)
+                reads = self._waiting[account]
+                under_way = len(self._began)
                 while reads and len(self._began) == under_way:
                     reads.popleft()()
                 del self._waiting[account]

@@ -59,7 +59,9 @@ class DiskDelay:
             # Each sync is weighted by its duration, because more writes arrive during a long one.
             ms = int(1000 * self._squares / self._seconds) if self._seconds else 0
             self._samples.append((now, min(max(ms, REFUSING_MS if refusing else 1), 1 << 31)))
-        self._seconds, self._squares, self._sample_at = 0.0, 0.0, now + SAMPLE_SECONDS
+        self._seconds = 0.0
+        self._squares = 0.0
+        self._sample_at = now + SAMPLE_SECONDS
         recent = sorted(ms for at, ms in self._samples if now < at + EXPIRY_SECONDS)
         if len(recent) >= SLOW_SAMPLES_MIN and recent[-SLOW_SAMPLES_MIN] > SLOW_DISK_MS:
             self.ms = recent[-SLOW_SAMPLES_MIN]

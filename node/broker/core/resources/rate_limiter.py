@@ -53,7 +53,9 @@ class UserLimiter:
         limited = rate and bucket.changes == quotas.changes
         full = bucket.charged + rate * BURST_SECONDS
         bucket.paid = min(full, bucket.paid + (now - bucket.refilled_at) * rate) if limited else full
-        bucket.rate, bucket.changes, bucket.refilled_at = rate, quotas.changes, now
+        bucket.rate = rate
+        bucket.changes = quotas.changes
+        bucket.refilled_at = now
         return bucket
 
     def debt_seconds(self, kind: str, charged: int | None = None) -> float:

@@ -29,11 +29,9 @@ _USER: Final = "User:"
 
 
 def _from_kafka(item: Message) -> pb.Acl:
-    kind, name, pattern = (
-        _RESOURCE_TYPES.get(item["resource_type"]),
-        item["resource_name"],
-        item["resource_pattern_type"],
-    )
+    kind = _RESOURCE_TYPES.get(item["resource_type"])
+    name = item["resource_name"]
+    pattern = item["resource_pattern_type"]
     if not item["principal"].startswith(_USER):
         raise ItemFailed(Code.INVALID_REQUEST, "write the principal as User:NAME")
     if item["host"] != WILDCARD:

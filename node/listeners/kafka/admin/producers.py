@@ -105,10 +105,8 @@ def _describe_producers(call: Call) -> None:
 
 
 async def _producers_of(call: Call, item: Message) -> Message:
-    api, where = (
-        KafkaProducersApi(call.api, call.context),
-        (topic_name(item["name"]), partition_number(item["partition_index"])),
-    )
+    api = KafkaProducersApi(call.api, call.context)
+    where = (topic_name(item["name"]), partition_number(item["partition_index"]))
     state = await Callback[PartitionMachine | pb.Error](partial(api.partition, *where))
     if isinstance(state, pb.Error):
         raise ItemFailed(read_code_of(state), text_of(state))

@@ -97,14 +97,16 @@ def _respond(call: Call, session: KafkaFetchSession, route: ReadRoute, found: pb
     if found.HasField("error"):
         raise ProtocolError(text_of(found.error))
     news: dict[PartitionKey, Message] = {}
-    left_bytes = room_bytes = min(max(1, call.request["max_bytes"]), RESPONSE_BYTES_MAX)
+    left_bytes = min(max(1, call.request["max_bytes"]), RESPONSE_BYTES_MAX)
+    room_bytes = left_bytes
     for count, fetched in enumerate(found.partitions, 1):
         key = fetched.topic_id if session.by_id else fetched.topic, fetched.partition
         wanted = session.wanted[key]
         before = session.told.get(key)
         if route.in_rack and not fetched.error.code and is_lagging_follower(call.api, key):
             fetched.error.code = pb.NOT_LEADER
-        response = session.told[key] = _describe(call, wanted, fetched)
+        response = _describe(call, wanted, fetched)
+        session.told[key] = response
         if key in route.redirects and "error_code" not in response:
             response = response | {"preferred_read_replica": route.redirects[key], "records": b""}
         elif left_bytes > 0 and fetched.batches and "error_code" not in response:
@@ -176,7 +178,8 @@ def _add_records(
     try:
         for stored in batches:
             inflates = stored.format == pb.KAFKA and stored.compression and _may_lack_codec(call, fetched, stored)
-            batch, converts = inflated(stored) if inflates else stored, inflates or stored.format != pb.KAFKA
+            batch = inflated(stored) if inflates else stored
+            converts = inflates or stored.format != pb.KAFKA
             # An inflated batch can be large and is not reserved, so there is no pause while one is open.
             for header, payload in _in_kafka_format(call, fetched, batch, offset, limit):
                 if chunks and converts and size_bytes + len(payload) > limit:

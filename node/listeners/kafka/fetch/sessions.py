@@ -109,7 +109,8 @@ class KafkaFetchSessions:
         if is_full(request):
             if session is None or session.by_id != by_id:
                 self.close(connection)
-                session = self._sessions[connection] = KafkaFetchSession(self._api, context, by_id)
+                session = KafkaFetchSession(self._api, context, by_id)
+                self._sessions[connection] = session
         elif session is None or not session.id or session.id != request["session_id"]:
             return Code.FETCH_SESSION_ID_NOT_FOUND
         elif session.next_epoch != request["session_epoch"]:

@@ -57,7 +57,8 @@ def _list_groups(call: Call) -> None:
             state = state_of(group)
             kind, protocol = (CONSUMER, CONSUMER) if classic is None else ("classic", classic.protocol_type)
             if group.share:
-                kind = protocol = SHARE
+                kind = SHARE
+                protocol = SHARE
             if (not states or state.lower() in states) and (not types or kind in types):
                 rows.append(
                     {"group_id": group.name, "protocol_type": protocol, "group_state": state, "group_type": kind}
