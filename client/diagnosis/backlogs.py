@@ -117,8 +117,22 @@ def _out_of_range(sample: Sample) -> set[tuple[str, TopicPartition, int, str]]:
 def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
     """One sample is not enough: a busy group may commit after its partition's end was read."""
     found: dict[tuple[str, str, str], list[TopicPartition]] = {}
+    in_archive: dict[str, list[TopicPartition]] = {}
+    archived = {place for name, group in later.groups.items() if is_archive_group(name) for place in group.offsets}
     for name, place, _, side in sorted(_out_of_range(earlier) & _out_of_range(later)):
-        found.setdefault((name, place.topic, side), []).append(place)
+        if side == "start" and place in archived:
+            in_archive.setdefault(name, []).append(place)
+        else:
+            found.setdefault((name, place.topic, side), []).append(place)
+    for name, places in in_archive.items():
+        yield diagnosis(
+            "WARNING",
+            "GROUP_IN_ARCHIVE",
+            f"group {name}",
+            f"its committed offset is before the start of {some([str(place) for place in places])}, "
+            "so only consumers that read the topic's archive can go on",
+            "none if its consumers have archive=; otherwise give them that. A reset would skip the archived records",
+        )
     for (name, topic, side), places in found.items():
         options = " ".join(f"-p {place.partition}" for place in places)
         yield diagnosis(

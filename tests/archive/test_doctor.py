@@ -39,6 +39,19 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         assert findings_of_groups() == []
 
 
+def test_a_group_whose_offset_is_archived_is_not_told_to_reset(make_cluster, tmp_path):
+    cluster = make_cluster(nodes=1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        client.topics.create("logs", partitions=1)
+        send(client, "logs", [0, 1])
+    archive.program.run("group", "reset", "audit", "-t", "logs", "--to", "start")
+    archive.run("logs", "--local", "0s")
+    findings = json.loads(archive.program.run("doctor", "--output", "json").stdout)["findings"]
+    codes = {one["code"] for one in findings if one["subject"] == "group audit"}
+    assert codes & {"GROUP_IN_ARCHIVE", "GROUP_OUT_OF_RANGE"} == {"GROUP_IN_ARCHIVE"}
+
+
 def test_a_healthy_archive_is_no_refused_client(make_cluster, tmp_path):
     cluster = make_cluster(nodes=1).up()
     archive = Archive(cluster, tmp_path / "lake")
