@@ -40,6 +40,7 @@ class WorkerKill(Fault):
     kind = "worker_kill"
     needs_worker = True
     patience_seconds = FIRST_KILL_SECONDS + BACKLOG_SECONDS + ACK_SECONDS
+    """How much longer than planned the fault may last if it has had no effect yet: the waits before a first kill."""
 
     @classmethod
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
@@ -48,14 +49,16 @@ class WorkerKill(Fault):
 
     async def start(self) -> None:
         self.targets = [worker.name for worker in self.scene.workers]
-        self.meanwhile(self._kill_all())
+        self.meanwhile(self._kill_all())  # runs in the background until the fault stops
 
     async def _kill_all(self) -> None:
         await asyncio.gather(*map(self._kill_repeatedly, self.scene.workers))
 
     async def _kill_repeatedly(self, worker: Worker) -> None:
-        patience_seconds = FIRST_KILL_SECONDS
+        """Let the worker work, wait for the moment to strike, and kill it. The kinds of moment take turns."""
+        patience_seconds = FIRST_KILL_SECONDS  # the longest wait for it to work
         for wait_for_moment in cycle((self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)):
+            # Wait until it has worked for `every_seconds` in a row, counted from now.
             await wait(patience_seconds, partial(worker.has_worked, self.parameters["every_seconds"], monotonic()))
             command = worker.command
             pids = worker.pids()
@@ -98,6 +101,7 @@ class WorkerPause(Fault):
         """Send SIGSTOP, and verify that the processes have stopped."""
         worker = self.scene.workers[self.parameters["worker"] % len(self.scene.workers)]
         self.targets = [worker.name]
+        # It may be down just now. Wait for it, at most for the longest delay before a restart.
         await wait(BACKOFF_SECONDS[-1], lambda: worker.command is not None)
         await _after_a_reply(worker)
         worker.pause()

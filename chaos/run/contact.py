@@ -66,7 +66,7 @@ class Contact:
         if fault.needs_worker:  # it struck one of the program's workers
             return True
         ways = fault.parameters.get("ways", ())
-        if any(CLIENTS in way for way in ways):
+        if any(CLIENTS in way for way in ways):  # it struck clients' links: did the program use one of those nodes?
             return any(node in self._used_since(began) for way in ways for node in way)
         if not self.is_active_since(began - RECENT_SECONDS):
             return False

@@ -2,6 +2,7 @@
 
 Parquet's own checksums leave out page headers and the file's metadata. So a file also has a CRC-32 of each row group
 and one of its metadata, which together cover every byte. They stand in the metadata, as eight hex digits each.
+The *footer* here is not Parquet's: it is the archive's own description of the file, as JSON within the metadata.
 """
 
 import io

@@ -2,6 +2,10 @@
 
 The target's offsets count the selected records of each partition from 0. So the target itself tells how far an
 interrupted run has come, and nothing else is stored.
+
+A *life* is a topic from its creation or full restore on. The archive keeps its files in a *chain*, whose id also
+names the life. A *link* says which older chain a chain continues, and from which offset in each partition.
+After `cluster recover`, a life goes on in a further chain, whose link is marked `recovery`.
 """
 
 import asyncio
@@ -110,6 +114,7 @@ class Restore:
             message = f"the archive {self._store.location} has no topic {name}"
             raise ArchiveError(message, hint="see quorumlog archive status")
         if self._request.chain is None:
+            # A missing link would silently leave out the older chain.
             lives.check_links(self._store)
         present = await self._present_topic()
         present_life = None
@@ -123,6 +128,7 @@ class Restore:
         count = max(len(logs), await in_thread(partial(_count_partitions, self._store, lives, life)))
 
         async def look_at(number: int) -> _Partition:
+            # The stages are the chains that hold this partition's records, newest first.
             history = History(self._store, lives.stages(life, number), number)
             partition = _Partition(number, history, await in_thread(history.end_offset), self._request.selection)
             if number < len(logs):
@@ -187,6 +193,10 @@ class Restore:
                 yield part
 
     def _report(self, partition: _Partition, lacking: Lacking) -> None:
+        """Note offsets that the archive lacks. A gap within the archive is an error, unless gaps are to be skipped.
+
+        Offsets before the archive's oldest record are no gap.
+        """
         offsets = lacking.offsets
         message = f"{self._request.topic}[{partition.number}]: the archive lacks offsets {offsets[0]} to {offsets[-1]}"
         if lacking.is_gap and not self._request.skip_gaps:
@@ -201,6 +211,7 @@ class Restore:
         stored = await self._source.offsets(log)
         if stored.stop == 0:
             return
+        # A target that has lost its first records is refused below, like one whose last record differs.
         last_stored = await restore_target.record_at(self._source, log, stored.stop - 1) if stored.start == 0 else None
         # The position of the target's last record among the selected ones, counted from the start of `rows`.
         index = stored.stop - 1
@@ -228,11 +239,14 @@ class Restore:
 
 
 def _count_partitions(store: Store, lives: Lives, life: ChainId) -> int:
-    """One more than the highest partition that has files, or that a link names."""
+    """One more than the highest partition that has files in this life, or that a link names.
+
+    The links that count are the life's own, and those of the chains that recoveries have added to it.
+    """
     numbers = list_partitions(store, life)
     for chain, link in lives.links.items():
         if link is not None and (chain == life or (link.recovery and link.continues == life)):
-            numbers += link.offsets
+            numbers += link.offsets  # its keys are partition numbers
     return max(numbers, default=-1) + 1
 
 

@@ -37,4 +37,4 @@ class ServingRules(Watcher):
         ]
         if broken:
             first = min(broken)  # the connections come in no fixed order
-            raise Violation(f"seed {self._world.seed}: node {node.node_id}: {first}", 0)
+            raise Violation(f"seed {self._world.seed}: node {node.node_id}: {first}", 0)  # 0: no single Raft group

@@ -33,7 +33,10 @@ class SessionReview:
         """The version of users and ACLs at the start of the last review. A newer one may have deleted a user."""
 
     def tick(self, now: float) -> None:
-        """Begin a review if one is due, or if users have changed and none is running."""
+        """Begin a review if one is due, or if users have changed and none is running.
+
+        Reviews begin only once the cluster has the feature level MQTT_FLEETS (`serves_fleets`).
+        """
         users_changed = self._security_version != self._security.version and self._review_at < inf
         if (users_changed or now >= self._review_at) and self._keeper.serves_fleets:
             self._review_at = inf
@@ -41,16 +44,18 @@ class SessionReview:
             self._keeper.context.tasks.spawn(self._review())
 
     async def _review(self) -> None:
+        """Examine all sessions, a slice at a time, and end those that must end. Then schedule the next review."""
         keeper = self._keeper
         clock = keeper.context.clock
         keys = list(keeper.state.by_key)
         for start in range(0, len(keys), STEP_EXAMINED):
             if not keeper.is_active:
                 return
-            now_ms = clock.earlier_wall_ms()
+            now_ms = clock.earlier_wall_ms()  # the cluster's time for expiry: the lower median of the nodes' clocks
             sessions = filter(None, map(keeper.state.by_key.get, keys[start : start + STEP_EXAMINED]))
             endings = [ending for one in sessions if (ending := self._ending_of(one, now_ms)) is not None]
             try:
+                # The keeper ends at most STEP_SESSIONS sessions at once.
                 for first in range(0, len(endings), STEP_SESSIONS):
                     await keeper.end(endings[first : first + STEP_SESSIONS])
             except Refused:
@@ -61,10 +66,12 @@ class SessionReview:
     def _ending_of(self, session: StoredSession, now_ms: int) -> mq.Ending | None:
         """The request to end a session, with the condition that must still hold when it is applied; None to keep it."""
         deleted_ms = self._security.deletions_ms.get(user_of(session.key).decode(), 0)
+        # A session remembers the last deletion of its user's name before it began. A later one has deleted its user.
         if deleted_ms > session.user_deleted_ms:
             return mq.Ending(key=session.key, user_deleted_ms=deleted_ms)
         limits = self._keeper.expiry_limits
         # The keeper applies a session's own expiry elsewhere. Only one that the settings have shortened counts here.
         if limits.seconds_for(session) < session.expiry_seconds and limits.has_expired(session, now_ms):
+            # `left_ms` is when it went offline. If it comes back meanwhile, this ending has no effect.
             return mq.Ending(key=session.key, left_ms=session.left_ms)
         return None

@@ -26,12 +26,14 @@ SESSION_MS: Final = 15_000
 """The streams of a dead node count as members for this long."""
 CALL_SECONDS: Final = 10.0
 RESEND_SECONDS: Final = (0.5, 1.0)
+"""How long to wait for an answer before sending a heartbeat again: the first time, and each later time."""
 
 
 class StreamMembers:
     """Sends this node's heartbeats, and answers those for the groups that it coordinates.
 
     `closed` has the groups that take no members now, because they are being reset or deleted.
+    `temporary` is told of each accepted heartbeat, as it decides when to delete a temporary group.
     """
 
     def __init__(

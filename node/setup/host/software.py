@@ -46,6 +46,7 @@ def check_sources(sources: Sequence[Path], *, needs_release: bool = True) -> Non
     named = " and ".join(map(str, sources))
     if needs_release and not has_release(sources):
         raise SetupFailed(f"there is no wheel of quorumlog in {named}: add it, or name a clone too")
+    # Each clone counts as a release. Wheels of quorumlog count only without a clone, as `gather` then uses them.
     if len(clones or versions) > 1:
         raise SetupFailed(f"there are several releases in {named}: keep only the one to install")
 
@@ -54,9 +55,10 @@ def gather(sources: Sequence[Path], folder: Path, python: Path) -> None:
     """Fill `folder` with the wheels and units of checked sources. A clone is built with the pip of `python`."""
     clone = next(filter(is_clone, sources), None)
     for wheel in (wheel for source in sources for wheel in wheels_in(source)):
-        if not (clone and wheel.match(OWN_WHEELS)):
+        if not (clone and wheel.match(OWN_WHEELS)):  # a clone takes the place of any wheel of quorumlog
             shutil.copyfile(wheel, folder / wheel.name)
-    for unit in UNITS:  # the wheels of releases up to 0.5 have none
+    # The wheels of releases up to 0.5 hold no units. So copy those of the clone, or else those in the source folders.
+    for unit in UNITS:
         for place in (clone / "deploy/systemd",) if clone else sources:
             if (place / unit).is_file():
                 shutil.copyfile(place / unit, folder / unit)
@@ -91,6 +93,7 @@ def repack(site: Path, folder: Path) -> None:
     added_by_pip = ("INSTALLER", "REQUESTED", "direct_url.json")
     try:
         with zipfile.ZipFile(folder / f"{info.stem}-py3-none-any.whl", "w", strict_timestamps=False) as wheel:
+            # RECORD lists the installed files. Those that begin with ".." lie outside `site`, such as the scripts.
             for name, *_ in csv.reader((info / "RECORD").read_text("utf-8").splitlines()):
                 if not (name.startswith("..") or name.endswith((".pyc", *added_by_pip))):
                     wheel.write(site / name, name)
@@ -144,7 +147,7 @@ def digest_of(wheel: Path) -> str:
 
 
 def units_of(wheel: Path) -> dict[str, bytes]:
-    """The node's units, from the wheel or from beside it."""
+    """The node's units, by file name. A unit in the wheel wins over one in the wheel's folder."""
     with zipfile.ZipFile(wheel) as archive:
         places = wheel.parent, zipfile.Path(archive, f"{PACKAGED_UNITS}/")
         return {unit: (place / unit).read_bytes() for place in places for unit in UNITS if (place / unit).exists()}

@@ -4,6 +4,12 @@
 `misbehaves(chance)` is true with that probability until the run's faults end, and `active` is true until then too.
 
 In this file, `first` is a packet's first byte. Its upper four bits are the packet's type.
+The devices speak MQTT 3.1.1, so they pass None for a packet's MQTT 5 properties. The arguments of `sent.publish` are
+topic, payload, QoS, packet id, properties and flags.
+
+From `Workload`: `repeat(connection, until)` runs one connection after another, and ignores Disconnected.
+`spawn_writer` repeats so while `active`, and `spawn_reader` until the workload is stopped.
+`pause(seconds)` sleeps for a random time up to that long.
 """
 
 from __future__ import annotations
@@ -114,6 +120,10 @@ class MqttLoad(Workload):
         device.has_session = True
 
     async def _run_meter(self, meter: _Meter) -> None:
+        """Wait for the readers to subscribe, and then publish until the faults have ended.
+
+        The meter finishes only when it has connected at least once, and has no publish in flight.
+        """
         while not all(one.is_subscribed for one in self._readers):
             await self.sleep(0.1)
         await self.repeat(partial(self._publish, meter), lambda: meter.has_session and not (self.active or meter.open))
@@ -129,7 +139,9 @@ class MqttLoad(Workload):
                     socket.write(sent.ack(PUBREL, packet_id))
                 else:
                     socket.write(sent.publish(meter.name, b"%d" % number, meter.qos, packet_id, None, sent.DUP))
+            # Go on while there is something to publish or to wait for, but drop the connection at random.
             while (self.active or meter.open) and not self.misbehaves(0.03):
+                # With room in the window, choose at random between publishing and reading an answer, if one is due.
                 if self.active and len(meter.open) < WINDOW and (not meter.open or self.rng.random() < 0.5):
                     await self.pause(0.2)
                     packet_id = min({*range(1, WINDOW + 1)} - meter.open.keys())  # reuses ids as early as possible
