@@ -24,7 +24,8 @@ class Lives(NamedTuple):
     """All chains of one topic name, oldest first, with their links.
 
     A *life* is a topic as a cluster knows it: an id and a creation time. It has a chain of that name. A recovery uses
-    offsets again within one life, so each partition that it has changed goes on in a further chain.
+    offsets again within one life, so each partition that it has changed goes on in a further chain. That chain's link
+    is marked as a `recovery`, and `continues` the life itself.
     """
 
     links: dict[ChainId, Link | None]
@@ -58,13 +59,13 @@ class Lives(NamedTuple):
     def stages(self, life: ChainId, partition: int) -> Iterator[Stage]:
         """Yield the stages of a partition's history, newest first. The archiver extends the first one."""
         seen = set()
-        while life not in seen:
+        while life not in seen:  # in case the links form a circle
             seen.add(life)
             # First the chains that recoveries have added to this life, then its own, then the life that it continues.
             for chain, link in reversed(self.links.items()):
                 if link is not None and link.recovery and link.continues == life and partition in link.offsets:
                     yield Stage(chain, link.offsets[partition])
-            own_link = self.links.get(life) or Link(None)
+            own_link = self.links.get(life) or Link(continues=None)
             yield Stage(life, own_link.offsets.get(partition, 0))
             if own_link.continues is None or partition not in own_link.offsets:
                 return

@@ -21,7 +21,8 @@ def loopback_findings(config: NodeConfig, resolved: Mapping[str, Sequence[str]])
             settings.setdefault(host, []).append(name)
     for host, names in settings.items():
         ips = resolved.get(host, ())
-        if ips and all(map(is_loopback, ips)) and "localhost" not in host.lower().split("."):
+        is_only_loopback = ips and all(map(is_loopback, ips))
+        if is_only_loopback and "localhost" not in host.lower().split("."):  # such a name is local on purpose
             yield finding(
                 pb.WARNING,
                 "NAME_IS_LOOPBACK",

@@ -193,7 +193,10 @@ class Flights:
         return self._unacked[packet_id].qos if packet_id in self._unacked else 0
 
     def on_ack(self, packet_id: int, *, failed: bool) -> bool:
-        """Handle PUBACK or PUBREC. False if no such message awaits it."""
+        """Handle PUBACK or PUBREC. False if no such message awaits it.
+
+        `failed` means that the client has refused the message. With QoS 2, no PUBREL follows then.
+        """
         flight = self._unacked.get(packet_id)
         if flight is None:
             return False
@@ -210,6 +213,7 @@ class Flights:
 
     def _note_acked(self, acked: set[int], flight: Flight) -> None:
         """List an acknowledged offset. In a full list, one with QoS 1 is left out, and is resent after a reconnect."""
+        # If this was the oldest unacknowledged message, a full list can be shortened.
         if len(acked) >= LISTED_MAX and flight.offset == next(self._unacked_offsets()):
             acked -= {one for one in acked if one < flight.offset}  # the cursor has passed these
         if len(acked) < LISTED_MAX or flight.qos == 2:
@@ -234,11 +238,13 @@ class Flights:
         Returns the packet ids of those with QoS 2. The caller must send PUBREL for each, or the client would drop the
         next message with that id as a repeat.
         """
+        # NOT_IN_LOG is below every offset. A retained message is still kept until `abandon` is called for it.
         gone = [
             packet_id
             for packet_id, flight in self.inherited.items()
             if flight.offset < offset and flight.retained is None
         ]
+        # This removes all of `gone` from `inherited`, whatever their QoS.
         packet_ids = [one for one in gone if self._take_inherited(one).qos == 2]
         self.releasing.update(dict.fromkeys(packet_ids))
         return packet_ids

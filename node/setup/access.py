@@ -1,4 +1,7 @@
-"""Lets `quorumlog setup` call the running cluster as its administrator, with the credentials in the set-up folder."""
+"""Lets `quorumlog setup` call the running cluster as its administrator, with the credentials in the set-up folder.
+
+The *plan* is that folder's record of the cluster's hosts and nodes. A *bundle* is the installer for one host.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +84,7 @@ class AdminAccess:
                 ) from error
             self.uses_first_password = False  # `admin` may exist by now, so try its real password
             return self.examine(addresses)
+        # A node that has not joined a cluster yet answers without a `cluster_id`.
         members = {address: answer for address, answer in found.answers.items() if answer.cluster_id}
         expected = self._plan.cluster_id
         for address, answer in members.items():
@@ -118,6 +122,7 @@ class AdminAccess:
         corrections = correct(self._plan, cluster)
         for note in corrections.notes:
             say(note, error=note.startswith("warning"))
+        # Delete the bundles of hosts that have no node any more, or were to join with a node id that is used up.
         for host in (*corrections.dropped, *corrections.misnumbered):
             self._folder.bundle(host).unlink(missing_ok=True)
         # Once the plan has a `cluster_id`, `setup finish` no longer creates the administrator or turns permissions on.

@@ -118,7 +118,7 @@ class Trie(Generic[V]):
             nodes.append(nodes[-1][level])
         nodes[-1].pop(None, None)
         # Remove the nodes that are now empty, from the leaf upward.
-        while levels and not nodes.pop():
+        while levels and not nodes.pop():  # after the pop, `nodes[-1]` is the empty node's parent
             del nodes[-1][levels.pop()]
 
     def of_filters(self, topic: bytes) -> list[V]:
@@ -171,6 +171,7 @@ class Trie(Generic[V]):
         """
         is_match = after is None and levels in ([], [b"#"])
         yield node.get(None) if is_match else None
+        # Choose the children to visit: none at the filter's end, the one that it names, or all for a wildcard.
         names = levels[:1]
         if names in ([b"+"], [b"#"]):
             names = sorted(one for one in node if one is not None and not (node is self._root and one[:1] == b"$"))
@@ -198,6 +199,7 @@ class Trie(Generic[V]):
         if levels and levels[0] in (b"+", b"#"):
             rest = levels if levels[0] == b"#" else levels[1:]
             for name in list(node):
+                # Skip the node's own value, children deleted during a pause, and first levels that begin with `$`.
                 if name is not None and name in node and not (node is self._root and name.startswith(b"$")):
                     yield from self._walk(node[name], rest)
         elif levels and levels[0] in node:

@@ -84,6 +84,9 @@ class MessagingLoad(Workload):
     """Checks that no message is lost or stored twice, and that each comes only after its key's previous one is acked.
 
     Consumers crash, fall silent and stop. A message that was acked on a stream that ends with OK must never come again.
+
+    From `Workload`: `misbehaves(chance)` is true by that chance until the faults end, `pause` sleeps for a random time
+    up to its argument, and `ask` returns None if the call is lost.
     """
 
     def __init__(self, world: World, metadata: CommittedMetadata, replicas: int) -> None:
@@ -123,7 +126,7 @@ class MessagingLoad(Workload):
             self._sent_at[value] = began
 
         def send(api: ClientApi, reply: Callable[[pb.Error], None]) -> None:
-            publish(api, CALLER, request, lambda error: reply(error or pb.Error()), 3.0)
+            publish(api, CALLER, request, lambda error: reply(error or pb.Error()), seconds=3.0)
 
         while (error := await self.ask(self.any_node(), send)) is None or error.code:
             self.require(error is None or error.retriable, f"Publish is refused: {error}")
@@ -156,7 +159,8 @@ class MessagingLoad(Workload):
         first.use_lease = self.rng.random() < 0.5
         client = _Client(first, self.world.clock.now())
         listen = partial(_Listener, self.world, node)
-        stream = Stream(self.world, node, listen, partial(self._on_response, client), lambda: None, 0.2)
+        on_response = partial(self._on_response, client)
+        stream = Stream(self.world, node, serve=listen, on_message=on_response, on_end=lambda: None, loss_factor=0.2)
         stream.write(first)
         while self._is_alive(client, stream):
             if client.inbox and self._crashes_on(client.inbox[0]):
@@ -256,4 +260,5 @@ class MessagingLoad(Workload):
         request = pb.DescribeGroupRequest(group=GROUP)
         described = await self.ask(self.any_node(), lambda api, reply: api.describe_group(CALLER, request, reply))
         backlogs = [] if described is None else described.backlogs
+        # A partition's `offset` is -1 if its leader did not answer.
         self._is_drained = sum(one.offset >= 0 and not one.unsettled for one in backlogs) == PARTITIONS

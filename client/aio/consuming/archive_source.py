@@ -2,6 +2,7 @@
 
 A topic that is restored, promoted or created again has several *lives* in the archive, and *links* say which continues
 which. A `ChainId` names one life. An *accepted gap* is a range of offsets that an operator has confirmed as lost.
+A `History` reads one partition's archived records as one log, across those lives.
 """
 
 import logging
@@ -53,7 +54,7 @@ class ArchiveSource:
         if history is None:
             return log_start
         first = history.first_offset()
-        if first is None:
+        if first is None:  # the partition has no file, so the offsets below `log_start` are missing
             raise history.ends_early(log_start)
         return min(first, log_start)
 
@@ -68,26 +69,30 @@ class ArchiveSource:
         history = self._history(topic, partition)
         if history is None:
             return local_offset
-        match = history.search(timestamp_ms, log_start)
-        # The log's own first record is too early as well, so the answer lies in the log.
+        match = history.search(timestamp_ms, below=log_start)
+        # All archived records are too early, and so is the log's first record. So the answer lies in the log.
         if match.offset is None and local_offset > log_start:
             return local_offset
         if is_start and match.gap_start is not None:
             return match.gap_start
         if match.offset is not None:
             return min(match.offset, local_offset)
-        if history.end_offset() < log_start:  # the answer may be in between
+        if history.end_offset() < log_start:  # the answer may be among the offsets that neither has
             raise history.ends_early(log_start)
         return local_offset
 
     def read(self, topic: ChainId, partition: int, offsets: range, last_file: ArchiveFile | None) -> Brought | Absence:
-        """Read the first records of `offsets`, which the log no longer has."""
+        """Read the first records of `offsets`, which the log no longer has.
+
+        Returns an `Absence` if the archive lacks them too: they have expired, were never archived, or lie in a gap.
+        """
         history = self._history(topic, partition)
         if history is None:
             return Absence(offsets.stop, is_gap=False)
         found = history.read(offsets.start, offsets.stop, last_file)
         if isinstance(found, Absence):
             return found
+        # An epoch of 0 means that none applies, as for the records of an earlier life.
         return Brought(_batches(found), Offset(found.end, found.leader_epoch or None), found.file)
 
     def _history(self, topic: ChainId, partition: int) -> History | None:
@@ -133,7 +138,8 @@ def _batches(stretch: Stretch) -> list[DecodedBatch]:
     batches = []
     first = 0
     while first < len(offsets):
-        end = bisect_right(epochs, epochs[first], first, min(first + LIST_RECORDS, len(offsets)))  # epochs never fall
+        end_max = min(first + LIST_RECORDS, len(offsets))
+        end = bisect_right(epochs, epochs[first], lo=first, hi=end_max)  # epochs never fall
         part = slice(first, end)
         size_bytes = stretch.size_bytes * (end - first) // len(offsets)
         batches.append(DecodedBatch(slice_columns(columns, part), offsets[part], epochs[first], size_bytes))

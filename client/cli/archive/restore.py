@@ -64,7 +64,8 @@ def _bound(text: str) -> Position:
 
 
 def _selection(start: Position, end: Position) -> Selection:
-    offsets, times_ms = Selection()
+    """The offsets and times from `--from` up to `--to`. Raises UsageError if that range is empty."""
+    offsets, times_ms = Selection()  # two ranges, which at first include everything
     if start.offset is not None:
         offsets = range(start.offset, offsets.stop)
     if end.offset is not None:
@@ -91,6 +92,7 @@ async def _restore(arguments: argparse.Namespace) -> int:
     progress = Progress()
 
     def show(result: RestoreResult) -> None:
+        # An earlier run has stored the records that were `found`, and this one those that are `written`.
         progress.show(f"{counted(result.found + result.written, 'record')} restored")
 
     try:

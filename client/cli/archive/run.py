@@ -95,6 +95,7 @@ def _milliseconds(seconds: float | None) -> int | None:
 
 
 async def _until_stopped(arguments: argparse.Namespace) -> int:
+    """Archive and show the progress, until the run ends or SIGTERM stops it. Returns the exit code."""
     if arguments.keep is not None and arguments.keep < (arguments.local or 0):
         raise UsageError(
             "--keep is shorter than --local, so files would be deleted while the cluster still has their records",
@@ -123,10 +124,11 @@ async def _until_stopped(arguments: argparse.Namespace) -> int:
 async def _run(
     arguments: argparse.Namespace, terminated: asyncio.Event, totals: Totals, display: ServiceProgress
 ) -> list[Failure]:
+    """Connect and archive, and return the failures that remain at the end. A start in an outage is tried again."""
     options = Options(
         topics=arguments.topics,
-        group=group_at(arguments.place),
-        limits=FileLimits(arguments.file_size, round(arguments.file_age * 1000)),
+        group=group_at(arguments.place),  # the consumer group that all archivers of this place share
+        limits=FileLimits(size_bytes=arguments.file_size, age_ms=round(arguments.file_age * 1000)),
         local_ms=_milliseconds(arguments.local),
         keep_ms=_milliseconds(arguments.keep),
         until_idle=arguments.until_idle,
@@ -140,7 +142,7 @@ async def _run(
                 run = ArchiveRun(source, store, options, totals, display.note)
                 await run.check()
             except QuorumlogError as error:
-                if options.until_idle or not error.may_pass:
+                if options.until_idle or not error.may_pass:  # `may_pass` means that the cause is temporary
                     raise
                 failure_log.update([Failure("nothing is archived", error)])  # a service waits for an outage to end
             else:
@@ -153,6 +155,7 @@ async def _run(
 
 
 async def _stop(running: asyncio.Task[Any], terminated: asyncio.Event) -> None:
+    """Cancel the run if it has not ended STOP_SECONDS after SIGTERM."""
     await terminated.wait()
     await asyncio.sleep(STOP_SECONDS)
     running.cancel()

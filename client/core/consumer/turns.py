@@ -78,7 +78,7 @@ class Turns:
             if cursor.unreadable:
                 cursor.rewind()
             if cursor.parked is not None or cursor.buffered:
-                self._order.rotate(-visited)
+                self._order.rotate(-visited)  # the next search begins after this partition
                 chunk = cursor.parked or self._new_chunk(cursor)
                 self._began_crowded = self.crowded
                 chunk.begin_turn(self._clock, self._turn_seconds())
@@ -88,6 +88,7 @@ class Turns:
                     cursor.parked = None
                     cursor.buffered_bytes -= cursor.parked_bytes
                 else:
+                    # The new chunk is empty, so this swap moves the buffered batches into it.
                     chunk.batches, cursor.buffered = cursor.buffered, chunk.batches
                     cursor.buffered_bytes = 0
                 self._current = chunk
@@ -123,10 +124,10 @@ class Turns:
 
     def _make_room(self, slow: Cursor, now: float) -> None:
         """Drop the fetched records of `slow`. When rationing begins, do so for each partition above its ration too."""
-        begins = now > self._rationed_until
+        rationing_begins = now > self._rationed_until
         self._rationed_until = now + RATION_SECONDS
         ration = self.ration(now) or 0
         for cursor in self._order:
-            if cursor is slow or (begins and cursor.buffered_bytes > ration):
+            if cursor is slow or (rationing_begins and cursor.buffered_bytes > ration):
                 cursor.rewind()
         self.crowded = False

@@ -19,7 +19,7 @@ REMOVED_REPLICAS_MAX: Final = 200_000
 `QuorumlogRemovedReplicas` has the same threshold.
 """
 QUARANTINE_SHARE_MAX: Final = 0.05
-"""If `quarantine/` takes more than this share of the disk, the node warns."""
+"""If `quarantine/` takes more than this share of the disk, the node warns. It sets damaged data aside there."""
 
 
 class GrowthWarnings(Service):
@@ -45,7 +45,7 @@ class GrowthWarnings(Service):
                 f"the votes of {removed:,} removed replicas take memory, and slow each start",
                 "reuse topics and durable queues; to free the votes, replace the node by one with an empty data folder",
             )
-        gate = context.gate
+        gate = context.gate  # it has the latest measurements of the disk
         if gate.disk_total_bytes is not None and gate.quarantine_bytes > QUARANTINE_SHARE_MAX * gate.disk_total_bytes:
             yield finding(
                 pb.WARNING,

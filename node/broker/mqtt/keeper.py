@@ -136,7 +136,7 @@ class Keeper:
         """Keeps the topic `mqtt.retained` current."""
         self.matcher = Matcher(context, topic, leader.replica, lambda: self.state, self._commit, self._retained.copy)
         """Reads the log, and notes which messages each offline session is owed."""
-        self.state.forget_deadlines()
+        self.state.forget_deadlines()  # `_tidy` collects them anew, with any that an earlier keeper had taken
 
     @property
     def state(self) -> StoredSessions:
@@ -149,7 +149,7 @@ class Keeper:
 
     @property
     def serves_fleets(self) -> bool:
-        """Whether the cluster has reached the feature level MQTT_FLEETS."""
+        """Whether the cluster has reached the feature level MQTT_FLEETS, which can list and end sessions."""
         return self.matcher.serves_fleets
 
     def start(self) -> None:
@@ -174,6 +174,8 @@ class Keeper:
         if (hub := self.state.hubs.get(read.hub)) is None or hub.lost:
             return mq.ReadResponse(lost=True)
         self._silent_ticks[hub.hub] = 0
+        # `evictions` counts all of the hub's evictions so far, and the read has the count that the hub knows.
+        # `evicted` are the connections to close, and `ended` those of them whose session was ended, not taken over.
         if hub.evictions == read.evictions:
             return mq.ReadResponse(evictions=hub.evictions)
         return mq.ReadResponse(evicted=sorted(hub.evicted), ended=sorted(hub.ended), evictions=hub.evictions)
@@ -190,6 +192,7 @@ class Keeper:
         self._begin_waiting()
 
     def _begin_waiting(self) -> None:
+        """Begin the waiting steps of hubs that have no open step, oldest first, until one evicts."""
         while self.is_active and not self._evicting:
             for position, waiting in enumerate(self._waiting):
                 if waiting.request.step.hub not in self._open:
@@ -225,6 +228,7 @@ class Keeper:
                 step.received.append(packet_id)
             if checksum:
                 step.checksums.append(checksum)
+        # A claim with `force` takes the session without waiting any longer for its previous connection.
         evicts = any(call.claim.force for call in step.calls)
         self._open[hub.hub] = _OpenStep(step.sequence, evicts, reply)
         self._evicting += evicts
@@ -261,6 +265,7 @@ class Keeper:
         response = Response()
         answer = response.mqtt_step
         answer.result.CopyFrom(hub.result)
+        # Below these offsets, the sessions' backlogs are complete, and the retained messages are copied.
         answer.matched = self.matcher.position
         answer.copied = self.matcher.copied
         for call, outcome in zip(step.calls, hub.result.outcomes, strict=True):
@@ -319,16 +324,17 @@ class Keeper:
         """Release the sessions of lost hubs, end expired ones, and append wills: a few hundred at a time."""
         while self.is_active:
             lost = [hub.hub for hub in self.state.hubs.values() if self._is_lost(hub)]
-            is_prepared = self.state.prepare_some()
+            # A new keeper collects the deadlines of wills and expiry, from a few sessions at a time.
+            has_all_deadlines = self.state.prepare_some()
             due = self.state.take_due(self.context.clock.earlier_wall_ms(), STEP_SESSIONS)
             if not (lost or due or self.state.due_wills):
-                if is_prepared:
+                if has_all_deadlines:
                     break
                 await pause()
                 continue
             try:
                 if lost or due:
-                    await self._release(lost[:1], due)
+                    await self._release(lost[:1], due)  # one lost hub in each step
                 if self.state.due_wills:
                     await self._send_wills()
             except Refused:
@@ -381,7 +387,8 @@ class Keeper:
         """
         security = self.context.catalogue.security
         user, _, client_id = session.key.decode().partition("\0")
-        if security.deletions_ms.get(user, 0) > session.user_deleted_ms:
+        has_outlived_user = security.deletions_ms.get(user, 0) > session.user_deleted_ms
+        if has_outlived_user:
             return False
         if not (session.will_delay_seconds and security.enabled):
             return True

@@ -75,17 +75,18 @@ class SharedSubscriber:
         window = self._window
         options = self.subscription.options
         subscription_id = self.subscription.subscription_id
-        if window.partitions[0].ended:
+        if window.partitions[0].ended:  # the window's only reader, of the queue's one partition
             text = f"the queue of {self.subscription.name.decode()!r} was deleted, or has an exclusive consumer"
             raise MqttError(Reason.SERVER_UNAVAILABLE, text)
         while (taken := window.take()) is not None:
-            settle = partial(self._settle, window.taken)
+            settle = partial(self._settle, window.taken)  # `window.taken` is the number of this delivery
             _, record = taken
             if is_topic(record.key):
                 message = MqttMessage(record)
                 ids = (subscription_id,) if subscription_id else ()
                 retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
-                return MqttDelivery(message, NOT_IN_LOG, min(message.qos, options & QOS), retain, ids, on_done=settle)
+                qos = min(message.qos, options & QOS)
+                return MqttDelivery(message, NOT_IN_LOG, qos, retain, subscription_ids=ids, on_done=settle)
             settle()  # its key is no MQTT topic, so skip it
         return None
 
@@ -142,7 +143,9 @@ class SharedSubscriptions:
                 wake()
 
         window = Window(locator, window_size, wake)
-        reader = Subscription(locator, queue, 0, memory, on_change, consuming=True, exclusive=False)
+        reader = Subscription(
+            locator, queue, partition=0, memory=memory, notify=on_change, consuming=True, exclusive=False
+        )
         reader.holder_name = holder
         self._subscriptions.readers.append(reader)
         window.add(reader)
@@ -166,6 +169,8 @@ class SharedSubscriptions:
         return error
 
     def _create(self, name: str, subscription: Filter, done: Callable[[pb.QueueResponse], None]) -> None:
+        """Ask for the queue's creation, or join the request that is under way."""
+
         def on_created(response: pb.QueueResponse) -> None:
             for one in self._creating.pop(name):
                 one(response)
@@ -174,6 +179,7 @@ class SharedSubscriptions:
         if len(self._creating[name]) == 1:
             # This tag makes the queue take only the records whose key matches the subscription's topic filter.
             tag = KEY_TAG + (shared_filter(subscription.name) or b"").decode()
+            # The queue holds no record back from retention, keeps no dead letters, and allows any number of attempts.
             policy = pb.QueuePolicy(tags=[tag], follows_retention=True, dead_letters="", max_attempts=0)
             request = pb.CreateQueueRequest(
                 name=name, topic=MQTT_MESSAGES, policy=policy, start_offsets=[subscription.since]

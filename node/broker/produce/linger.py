@@ -48,6 +48,7 @@ class PublishLinger:
         gap = GAP_SECONDS + min(2 * self._context.lag.ms / 1000, LAG_SECONDS_MAX)
         if not self._held:
             self._deadline = now + GAPS_MAX * gap
+        # `bind` lets `store` run as the work of its own request, whoever releases it.
         self._held.append(self._context.containment.bind(store))
         self._records += records
         if self._timer is not None:
@@ -55,7 +56,7 @@ class PublishLinger:
         if self._records >= RECORDS_MAX:
             self._release()
         else:
-            self._timer = self._context.timers.at(min(now + gap, self._deadline), self._release, self._part)
+            self._timer = self._context.timers.at(min(now + gap, self._deadline), self._release, owner=self._part)
 
     def _release(self) -> None:
         held, self._held = self._held, []

@@ -94,13 +94,17 @@ def request_for(writes: list[Write], now_ms: int, producer_id: int, producer_epo
     """A produce request with one batch of all writes. The caller sets topic and partition. Raises BatchInvalid."""
     first = writes[0]
     header, payload = _encode(writes, now_ms)
-    compression, payload = _compress_if_too_large(payload, COPY_BYTES_MAX if first.exempt else MESSAGE_BYTES_MAX)
+    # A write with exemptions may be somewhat larger, which leaves room for headers such as a dead letter's.
+    size_bytes_max = COPY_BYTES_MAX if first.exempt else MESSAGE_BYTES_MAX
+    compression, payload = _compress_if_too_large(payload, size_bytes_max)
     header = header._replace(compression=compression, producer_id=producer_id, producer_epoch=producer_epoch)
     request = pb.ProduceRequest(exemptions=first.exempt)
     part = request.batches.add()
     if first.delay_ms:
         part.delayed.delay_ms.extend(one.delay_ms for one in writes)
-    seal(header, payload, part.delayed.batch if first.delay_ms else part.batch)
+    # `seal` fills the request's field with the batch and its CRC.
+    seal(header, payload, into=part.delayed.batch if first.delay_ms else part.batch)
+    # The receipt lists the writes' ids, by which the leader recognizes a repeat.
     if first.write_id is not None:
         request.receipt = Receipt(
             request_ids=[one.write_id for one in writes if isinstance(one.write_id, bytes)],

@@ -28,7 +28,7 @@ class CertificateNotes(grpc.aio.ServerInterceptor):
         return preceded_by(self._note, handler)
 
     async def _note(self, context: Context) -> None:
-        account = CURRENT_RESERVATION.get().account
+        account = CURRENT_RESERVATION.get().account  # the state that all calls of this connection share
         if account.is_certificate_read:
             return
         account.is_certificate_read = True

@@ -49,7 +49,7 @@ class MoveReceipts:
             known = self.by_source.pop(key, None) or RangeSet()
             known.update(RangeSet.decode(letters.finished))
             known.update(RangeSet.decode(letters.numbers))
-            known.keep_ends(RANGES_MAX)
+            known.keep_ends(RANGES_MAX)  # keeps the first range, and this many of the last ones
             self.by_source[key] = known
             if len(self.by_source) > SOURCES_MAX:
                 del self.by_source[next(iter(self.by_source))]

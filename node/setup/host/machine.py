@@ -68,7 +68,10 @@ def run(failure: str, *command: str | Path, variables: Mapping[str, str] | None 
 
 
 def write(path: Path, content: bytes, mode: int, group: int = -1) -> None:
-    """Replace a file atomically and durably. It is private until it has its group and mode."""
+    """Replace a file atomically and durably. It is private until it has its group and mode.
+
+    `group` is a group id. With -1, the file keeps the group that it is created with.
+    """
     path.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
         file.write(content)

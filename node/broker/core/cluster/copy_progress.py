@@ -35,6 +35,7 @@ class CopyProgress:
 
     copies: dict[int, PartitionCopy]
     survey: SpaceSurvey
+    """What the nodes have reported of their free space, and of the sizes of their replicas."""
 
     @property
     def left_bytes(self) -> int:
@@ -52,7 +53,7 @@ def paused_nodes(size_bytes: int, full: Collection[int], low: Collection[int]) -
 def copy_progress(
     catalogue: CatalogueState, survey: SpaceSurvey, full: Collection[int], low: Collection[int]
 ) -> CopyProgress:
-    """Compare the target assignments with what the nodes hold."""
+    """Compare the target assignments with what the nodes hold. `full` and `low` are as for `paused_nodes`."""
     found = list(moving(catalogue))
     if not found:
         return CopyProgress({}, survey)
@@ -62,12 +63,13 @@ def copy_progress(
         group_id = partition.group_id
         size_bytes = survey.size_bytes(group_id)
         building = partition.building  # the nodes of the replicas that its current move adds
+        # Of the replicas in the target assignment, one on a draining or wiped node must be replaced.
         staying = [
             one
             for one in partition.placed
             if one.node_id not in catalogue.draining and not one.is_wiped(catalogue.nodes)
         ]
-        unassigned = max(0, wanted - len(staying))
+        unassigned = max(0, wanted - len(staying))  # the new replicas that have no node yet
         copies[group_id] = PartitionCopy(
             topic,
             partition,
@@ -79,5 +81,6 @@ def copy_progress(
 
 
 def _shortage(catalogue: CatalogueState, budget: SpaceBudget, partition: Partition) -> str:
+    """Describe the lack of space if a new replica fits on none of the nodes that could take it. Otherwise empty."""
     candidates = budget.survey.reports.keys() - catalogue.draining - set(partition.replicas)
     return budget.least_shortage(partition.group_id, candidates)

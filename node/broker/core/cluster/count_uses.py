@@ -44,7 +44,7 @@ def count_uses(catalogue: Catalogue, multi: MultiRaft) -> Iterator[CountUse]:
     yield CountUse(
         "group_configs",
         len(catalogue.group_configs),
-        limits.get("groups"),
+        limits.get("groups"),  # the limit on groups also applies to their configs, counted separately
         "delete the configs of former share groups with kafka-configs, or raise quorumlog limit set --groups",
     )
     yield CountUse(
@@ -96,7 +96,7 @@ def _most_queues_on_a_topic(catalogue: Catalogue) -> int:
     most = 0
     for topic in catalogue.topics.values():
         attached = catalogue.queues_of(topic.topic_id)
-        if len(attached) > most:
+        if len(attached) > most:  # otherwise this topic cannot raise the maximum
             kinds = Counter(queue.policy.follows_retention for queue in attached if not is_share_queue(queue))
             most = max([most, *kinds.values()])
     return most

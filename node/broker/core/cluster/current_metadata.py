@@ -73,6 +73,8 @@ class CurrentMetadata:
         return self.synced_at >= received_at - PROPAGATION_SECONDS
 
     def _wait(self, seconds: float, done: Callable[[bool], None]) -> None:
+        """Join the running sync, or start one. `done` gets True if it succeeds within `seconds`, and else False."""
+
         def end(up_to_date: bool) -> None:
             timer.cancel()
             self._waiting.pop(end, None)
@@ -86,6 +88,7 @@ class CurrentMetadata:
     def _sync(self) -> None:
         self._syncing = True
         on_synced = partial(self._on_synced, self._clock.now())
+        # The sync has an owner of its own, since it serves many requests. An unexpected exception fails the sync.
         scope = RequestOwner("a metadata sync", partial(on_synced, False))
         self._tasks.containment.run(scope, self._cluster.catch_up, on_synced, SYNC_SECONDS)
 
