@@ -54,6 +54,7 @@ class Excerpt:
         """Take lines that were printed at `now`, in seconds. Returns the earlier lines that are now known to stay."""
         kept = []
         for line in lines:
+            # One byte more than the limit lets `_line` see that the line was cut.
             self._last.append(_Printed(now, line[: LINE_BYTES_MAX + 1]))
             if len(self._last) > LAST_LINES:
                 oldest = self._last.popleft()

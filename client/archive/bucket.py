@@ -41,7 +41,7 @@ class BucketStore:
 
     def put_if_absent(self, path: str, data: bytes) -> bool:
         with _as_archive_errors():
-            return self._objects.put_if(path, data, None)
+            return self._objects.put_if(path, data, None)  # without an ETag, it writes only a new object
 
     def delete(self, paths: Sequence[str]) -> None:
         if paths:

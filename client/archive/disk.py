@@ -74,6 +74,7 @@ class DiskStore:
                     os.link(temporary, target)
                     is_stored = True
                 except FileExistsError:
+                    # The name is taken, which is a success if the content is equal. One more byte shows a longer file.
                     is_stored = self.read(path, 0, len(data) + 1) == data
             # Sync even if another writer was first: the caller will rely on its file, which may not be synced yet.
             _sync(target.parent)
@@ -125,6 +126,7 @@ class DiskStore:
         folder = self._root / TEMPORARY_FOLDER
         folder.mkdir(exist_ok=True)
         for path in folder.iterdir():
+            # BlockingIOError means that a live writer holds the lock, so its file stays.
             with suppress(BlockingIOError, FileNotFoundError, PermissionError), path.open("r+b") as file:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 path.unlink()

@@ -1,5 +1,7 @@
 """Archives one partition, by adding files to its chain: the sequence of files in which each begins where one ends.
 
+A file is named after the offset at which the previous one ends, or 0 if it is the first: its `name_offset`.
+
 Invariants:
 
 - `position` is the chain's end as last seen; another archiver may have gone further. Nothing is trimmed beyond it.
@@ -33,7 +35,10 @@ SMALL_FILE_BYTES: Final = 4 << 20
 
 
 class PartitionArchiver:
-    """Extends the chain of one log. Call `find_end` first. Methods raise QuorumlogError, and may be called again."""
+    """Extends the chain of one log. Call `find_end` first. Methods raise QuorumlogError, and may be called again.
+
+    `stage` names the chain, and the offset from which it holds the log's records.
+    """
 
     def __init__(self, source: Source, store: Store, log: Log, stage: Stage) -> None:
         self.log = log
@@ -111,7 +116,7 @@ class PartitionArchiver:
         """
         is_emptied = isinstance(refusal, OffsetOutOfRange) and refusal.log_start_offset == refusal.log_end_offset
         if is_emptied and self.newest is None:
-            empty = FileBuilder(self.chain.id, self.log.partition, None, self.position.offset)
+            empty = FileBuilder(self.chain.id, self.log.partition, previous=None, start=self.position.offset)
             await in_thread(lambda: self.chain.append(empty.build()))
             await self.find_end()
 
@@ -119,7 +124,7 @@ class PartitionArchiver:
         """Store the waiting records, up to about `size_bytes`. None if none wait, or another archiver was first."""
         if await self.find_end():
             return None
-        builder = FileBuilder(self.chain.id, self.log.partition, self.newest, self.position.offset)
+        builder = FileBuilder(self.chain.id, self.log.partition, previous=self.newest, start=self.position.offset)
         async with AsyncExitStack() as turn:
             await self._fill(builder, min(size_bytes, SMALL_FILE_BYTES))
             if SMALL_FILE_BYTES <= builder.size_bytes < size_bytes:
@@ -132,7 +137,7 @@ class PartitionArchiver:
             file = await asyncio.to_thread(builder.build)
             del builder  # frees the batches before the upload
             is_newest = await in_thread(partial(self.chain.append, file))
-        if not is_newest:
+        if not is_newest:  # another archiver was faster
             await self.find_end()
             return None
         self._advance(file.footer)
@@ -181,7 +186,7 @@ class PartitionArchiver:
         if before_offset > self.log_start:
             assert self.newest is not None, "only stored records may be trimmed"
             await self.find_end()  # raises if the newest file is gone
-            if self.log_start < self.newest.name_offset:
+            if self.log_start < self.newest.name_offset:  # some of the records are in older files
                 await in_thread(partial(self._check_files, range(self.log_start, before_offset)))
             await in_thread(self.chain.make_durable)
             self.log_start = await self._source.trim(self.log, before_offset, stored=self.position)

@@ -162,19 +162,20 @@ class Restore:
         if self._request.selection.offsets.stop <= partition.archived_end:
             return
         try:
-            local = await self._source.offsets(log)
+            in_cluster = await self._source.offsets(log)
         except NotAuthorized:
             return
-        if local.start > partition.archived_end:
-            error = await in_thread(partial(partition.history.ends_early, local.start))
+        if in_cluster.start > partition.archived_end:
+            error = await in_thread(partial(partition.history.ends_early, in_cluster.start))
             if not self._request.skip_gaps:
                 error.hint += "; --skip-gaps restores the rest"
                 raise error
             self._result.notes.append(error.message)
-        if local.stop > partition.archived_end:
+        if in_cluster.stop > partition.archived_end:
             self._result.notes.append(f"{log}: offsets from {partition.archived_end} on are not archived yet")
 
     async def _check_not_empty(self, partitions: Sequence[_Partition]) -> None:
+        """Raise InvalidRequest if no partition has a selected record."""
         for partition in partitions:
             selected = select(partition.history, partition.remaining, partition.archived_end)
             if await in_thread(partial(any, (isinstance(part, Rows) for part in selected))):
@@ -185,6 +186,7 @@ class Restore:
         )
 
     async def _remaining_rows(self, partition: _Partition) -> AsyncIterator[Rows]:
+        """Yield the selected records that the target lacks. `select` reads files, so it is advanced in a thread."""
         selected = select(partition.history, partition.remaining, partition.archived_end)
         while (part := await in_thread(lambda: next(selected, None))) is not None:
             if isinstance(part, Lacking):

@@ -1,4 +1,8 @@
-"""The reasons for which archiving stops until an operator decides. Each error names the command that goes on."""
+"""The reasons for which archiving stops until an operator decides. Each error names the command that goes on.
+
+A `ChainId` names one *life* of a topic, from its creation or restore on, and its *chain*: the files that archive it.
+`location` is the archive's folder or URL.
+"""
 
 import shlex
 

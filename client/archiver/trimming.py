@@ -1,6 +1,7 @@
 """How far a log may be trimmed: records stay while they are young, or while a reader needs them.
 
 Readers are queues, groups with members, and other archives of the same topic.
+Each archiver commits its progress to a consumer group, so another archive is found by its group.
 Delayed and scheduled messages need no care here. A node keeps a pending timer whatever the log's start is.
 """
 
@@ -50,12 +51,12 @@ class Readers:
 
 async def find_readers(source: Source, own_group: str) -> Readers:
     """Ask the cluster for its readers, except this archive. Those that the user may not describe are not found."""
-    queues = await list_queues(source.cluster, "", source.deadline())
+    queues = await list_queues(source.cluster, name="", deadline=source.deadline())  # all of them
     answers = await ask_all_coordinators(
         source.cluster,
         lambda to, t: to.groups.ListGroups(pb.ListGroupsRequest(), timeout=t),
-        "groups",
-        source.deadline(),
+        what="groups",
+        deadline=source.deadline(),
     )
     groups: list[pb.DescribeGroupResponse] = []
 

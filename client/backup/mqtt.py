@@ -26,6 +26,7 @@ FEATURE_LEVEL: Final = 13
 SHARE_PREFIX: Final = "mqtt.share."
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _KEPT_CONFIGS: Final = {"retention.ms": "-1"}
+"""The configs of a copy, which keeps its records for ever."""
 _FREE_NAME_HINT: Final = "give --keep-mqtt-as a free name"
 
 
@@ -101,8 +102,10 @@ async def check_clearing(remote: Remote, topics: list[TopicState], keeping: Keep
     """Raise QuorumlogError if `clear` would fail now. Changes nothing."""
     seal = bp.SealLog(only_if_empty=keeping is None, validate_only=True)
     for partition in partitions_of(topics):
-        if await _seal(remote, partition, seal) and keeping is not None:
+        has_records = await _seal(remote, partition, seal)
+        if has_records and keeping is not None:
             async with keeping.connect() as client:
+                # The count does not matter here: the call raises if another topic has the copy's name.
                 await _count_kept(client, partition.topic.name, keeping.name_for(partition.topic.name))
 
 
@@ -147,9 +150,9 @@ async def _count_kept(client: Client, name: str, kept_name: str) -> int:
         )
     count = 0
     async with client.consumer(name, stop="latest") as source, client.consumer(kept_name, stop="latest") as kept:
-        originals = aiter(source)
+        source_records = aiter(source)
         async for record in kept:
-            original = await anext(originals, None)
+            original = await anext(source_records, None)
             if original is None or _content(original) != _content(record):
                 raise BackupError(f"topic {kept_name!r} has other records", hint=_FREE_NAME_HINT)
             count += 1

@@ -16,6 +16,7 @@ def check_countdown(body: Any, headers: dict[str, Any], **_: object) -> None:
     if not headers.get("eta") or not isinstance(body, tuple):  # only in Celery's protocol 2 is it a tuple
         return
     links = body[2]  # after the task's args and kwargs: its callbacks, chain and chord
+    # Each chord that waits for this task is given by its callback, which Celery also calls a body.
     for chord in bodies_ahead(links):
         # The tag is our note in a chord's options: `run` names the chord, and `expires` is its result_expires.
         tag = tag_of(chord)

@@ -45,9 +45,10 @@ class ConsumerStep(bootsteps.StartStopStep):
         Under gevent, a failed ack makes kombu reconnect silently, and the new connection has no consumer.
         """
         connection = consumer.connection
+        # `hub` is Celery's own event loop. A worker under gevent has none.
         if consumer.hub or connection.transport.driver_type != "amqp":
             return
-        original = connection.connection
+        original = connection.connection  # the AMQP connection inside kombu's, which a reconnect replaces
         drain = connection.drain_events
 
         def drain_events(**options: object) -> object:

@@ -31,6 +31,7 @@ class FaultyNetwork:
         self._thread = threading.Thread(target=self._loop.run_forever, name="quorumlog-proxy", daemon=True)
         self._thread.start()
         try:
+            # `places` has each node's addresses: those it listens on, and those that lead through the proxy.
             opening = self._stack.enter_async_context(proxied(len(nodes), running, random.Random(0)))
             self._proxy, self.places = asyncio.run_coroutine_threadsafe(opening, self._loop).result()
         except BaseException:
@@ -74,7 +75,7 @@ class FaultyNetwork:
 
         def speed_up(way: Way) -> None:
             way.delay_seconds = round(way.delay_seconds - seconds, 9)  # rounded, so that it returns to exactly 0
-            way.hurry()
+            way.hurry()  # ends the delay of the data that waits already
 
         pairs = [pair for node in self._nodes for pair in ((node, CLIENTS), (CLIENTS, node))]
         with self._changed(pairs, slow_down, speed_up):

@@ -72,7 +72,7 @@ class Moves:
 
     def begin(self, offset: int) -> None:
         """Give a letter a new number with the next update."""
-        if self._log.numbers_moves:
+        if self._log.numbers_moves:  # the feature level allows numbers
             if offset in self.numbers:
                 self.end(offset)
             self.numbers[offset] = _NOT_YET
@@ -95,7 +95,9 @@ class Moves:
         without moving the letter, and the target would then refuse it.
         """
         number = self.numbers.get(offset, _NOT_YET)
-        return MoveId(self, number) if number != _NOT_YET and self._log.continues(number >> SERIAL_BITS) else None
+        # `continues` takes the number's term, and tells whether the log has had no unsafe recovery since.
+        is_usable = number != _NOT_YET and self._log.continues(number >> SERIAL_BITS)
+        return MoveId(self, number) if is_usable else None
 
     def begin_redrive(self, offsets: Collection[int]) -> bool:
         """Number the letters of one step of a redrive. Returns whether their numbers still need a commit.
@@ -109,7 +111,9 @@ class Moves:
             self.begin(offset)
         self._unsent |= self.numbers.keys() & new
         self._unopened |= self._unsent
-        return list(map(self.numbers.get, offsets)) != list(map(self._state.moves.get, offsets))
+        current = list(map(self.numbers.get, offsets))
+        committed = list(map(self._state.moves.get, offsets))
+        return current != committed
 
     def number_ahead(self, offsets: Collection[int]) -> None:
         """Number what the next redrive step is likely to send, to save it a commit. None of them may be open."""
@@ -169,7 +173,7 @@ class Moves:
     def finished(self) -> bytes:
         """Some of the finished numbers, encoded: those before the first unfinished one, and long ranges after it."""
         if self._summary is None:
-            ranges = list(self._finished.ends(RANGES_SEARCHED))
+            ranges = list(self._finished.ends(RANGES_SEARCHED))  # the first range, and that many of the last
             longest = nlargest(RANGES_SENT, ranges[1:], key=lambda one: one[1] - one[0])
             self._summary = RangeSet(ranges[:1] + longest).encode()
         return self._summary
@@ -188,6 +192,7 @@ class Reopenings:
         """What `add` was given since the last update."""
 
     def has(self, letters: MovedLetters, number: int) -> bool:
+        """Whether the letter with this number has already arrived from the source of `letters`."""
         return number in self._known.by_source.get(key_of(letters), ())
 
     def add(self, letters: MovedLetters, numbers: RangeSet) -> None:

@@ -57,7 +57,8 @@ class Folder:
         """Return the plan; an empty one for a new folder, or one that is to be rebuilt."""
         if not self._plan.exists():
             names = {one.name for one in self.path.iterdir()} if self.path.exists() else set()
-            if names - {self.pki.name} and not self.has_authority:
+            has_other_files = bool(names - {self.pki.name})
+            if has_other_files and not self.has_authority:
                 raise SetupFailed(f"{self.path} has other files, and no {self._plan.name}: name a new folder")
             return Plan()
         try:
@@ -67,6 +68,7 @@ class Folder:
                 f"{self._plan} is damaged ({error}): restore it from your copy, or delete it and rebuild it from the "
                 f"cluster with `{self.command('create')} HOST`"
             ) from error
+        # `bundle_number` is 0 until bundles have been written, whose certificates this CA has signed.
         if plan.bundle_number and not self.has_authority:
             raise SetupFailed(
                 f"{self.authority / AUTHORITY_KEY_NAME} is missing, and the nodes trust no other authority: restore it "
@@ -87,7 +89,7 @@ class Folder:
             "QUORUMLOG_BOOTSTRAP": ",".join(plan.addresses("client").values()),
             "QUORUMLOG_CLIENT_TLS": str(self.admin_tls.absolute()),
         }
-        if plan.passwords:
+        if plan.passwords:  # clients log in with a password
             variables |= {"QUORUMLOG_USER": ADMIN, "QUORUMLOG_PASSWORD_FILE": str(self.password.absolute())}
         exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
         text = f"# Source this file, and `quorumlog` acts as the cluster's administrator.\nunset {_OTHER_LOGINS}\n"

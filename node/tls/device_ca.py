@@ -28,6 +28,7 @@ def read_device_ca(path: Path, other_authorities: bytes) -> DeviceCa:
 
     `other_authorities` are the CAs that those ports trust, in PEM.
     """
+    # `explaining` turns a failure into CertificateUnusable, with the path and this advice.
     with explaining(path, "mqtt_client_ca needs the certificates of the CAs that have signed the devices"):
         with path.open("rb") as file:
             pem = file.read(FILE_BYTES_MAX + 1)

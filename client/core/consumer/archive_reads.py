@@ -51,6 +51,7 @@ class ArchiveReads:
 
     def due(self, now: float) -> list[ArchiveRead]:
         """Return the reads to begin now. End each with `brought`, `found_nothing` or `failed`."""
+        # `archived_below` is the start of the partition's log, as a node last told it.
         behind = [cursor for cursor in self._core.cursors.values() if cursor.next_offset() < cursor.archived_below]
         held_bytes = sum([cursor.buffered_bytes for cursor in behind]) + self._in_flight * READ_BYTES
         waiting = [cursor for cursor in behind if self._core.wants_archive(cursor, now)]
@@ -79,10 +80,11 @@ class ArchiveReads:
         if not self._finish(read):
             return
         cursor = read.cursor
-        start = cursor.start
+        start = cursor.start  # None if an offset was given, and after a seek
         reset = self._core.settings.reset
         cause = "were lost before they were archived" if is_gap else "are older than the archive's oldest record"
         message = f"{cursor.tp}: offsets {read.offset} to {end - 1} {cause}"
+        # `cursor.position` is the offset at which reading began, or -1 until that is looked up.
         if not is_gap and start not in (None, "latest") and read.offset == cursor.position:
             # Nothing was delivered yet, and the offset found for `start` ("earliest" or a time) has expired since.
             # Clear the position, so that `start` is looked up again.

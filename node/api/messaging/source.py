@@ -156,6 +156,7 @@ async def require_temporary_groups(broker: Broker) -> None:
 def routed(broker: Broker, stored: pb.Queue) -> Queue | None:
     """The routing table's entry for a stored queue, which `Subscription` needs. None if it was deleted or replaced."""
     routes = broker.parts.subscriptions.locator.routes
+    # A queue that AMQP has declared is routed by its virtual host and AMQP name, not by its stored name.
     declared = broker.catalogue.amqp.replicated.get(stored.name)
     queue = routes.queue(DEFAULT_VHOST, stored.name) if declared is None else routes.current(declared)
     return queue if queue is not None and queue.definition.queue_id == stored.queue_id else None

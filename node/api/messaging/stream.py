@@ -4,7 +4,8 @@ The first request names a queue, or a topic and a group. The stream then subscri
 delivers up to a window of unsettled messages. Later requests *settle* them: ack, retry or reject.
 
 Deferred work inherits the *owner* of the code that starts it, which at first is the request with its permissions. Work
-that must outlast the request is started with `containment.run(owner, ...)`, which gives it another owner.
+that must outlast the request is started with `containment.run(owner, ...)`, which gives it another owner. The
+`reservation` of the context counts the stream's memory, and is also the owner that lasts as long as the stream.
 """
 
 from __future__ import annotations
@@ -200,7 +201,7 @@ class ConsumeStream:
     async def _send_member_heartbeats(self, member: StreamMember) -> None:
         await self._tasks.sleep(MEMBER_SECONDS)
         while not self._closing:
-            await self._broker.parts.share_groups.stream_members.tell(member, MEMBER_SECONDS)
+            await self._broker.parts.share_groups.stream_members.tell(member, timeout=MEMBER_SECONDS)
             await self._tasks.sleep(MEMBER_SECONDS)
 
     def _tick(self) -> None:
@@ -218,6 +219,7 @@ class ConsumeStream:
         except Refused as refused:
             self._fail(refused.error)
             return
+        # A message that may have crashed earlier clients runs alone. After one lease, others may follow it.
         self._window.limit_isolation(self._definition.policy.lease_ms / 1000)
         if self._broker.clock.now() >= self._heartbeat_at:
             self._heartbeat_due = True
@@ -301,14 +303,16 @@ class ConsumeStream:
         memory = self._context.reservation
         if not window.partitions and not memory.has_room:
             raise Refused(no_room())
+        # This dict is a set. It tells the node whether its streams are still busy.
         self._broker.parts.subscriptions.stream_windows[window] = None
         for number in range(len(window.partitions), queue.partitions):
             memory.hold(SUBSCRIPTION_BYTES)
+            # With `backs_off`, a message that the client returns waits for the queue's backoff.
             added = Subscription(
                 self._locator, queue, number, memory, window.on_change, consuming=True, exclusive=False, backs_off=True
             )
             added.holder_name = holder_name(self._client_name, self._context)
-            self._broker.parts.subscriptions.readers.append(added)
+            self._broker.parts.subscriptions.readers.append(added)  # for the periodic checks of its leader
             window.add(added)
 
     def take(self) -> mp.ConsumeResponse | None:
@@ -327,7 +331,7 @@ class ConsumeStream:
         return response
 
     def _next_deliveries(self) -> mp.ConsumeResponse | None:
-        as_list = self._first.lists
+        as_list = self._first.lists  # the client takes several deliveries in one response
         taken = self._window.take_list(self._window.size if as_list else 1, LIST_BYTES_MAX)
         if not taken:
             return None
@@ -414,6 +418,7 @@ class ConsumeStream:
         self._waiting_rejects.clear()
         if error is not None:
             # Retry them with a backoff. Otherwise they would come again at once, and fail the next stream too.
+            # But not if attempts are limited: a retry could use up the last one, and so drop the message.
             if not self._definition.policy.max_attempts:
                 self._settle(numbers, pb.Settlement.NACK)
             self._fail(error)
@@ -473,6 +478,7 @@ class ConsumeStream:
             self._guard.close()
             if self._stop_timer is not None:
                 self._stop_timer.cancel()
+            # Closing must outlast the call, so it gets its own owner. A bug in it aborts the stream.
             owner = RequestOwner(
                 "closing a Consume stream", partial(self._abort, make_error(pb.UNKNOWN, "internal error"))
             )
@@ -490,7 +496,7 @@ class ConsumeStream:
             self._member.leave = True
             # Only `stop` lets a temporary group end at once. A client that merely closes may open another stream.
             self._member.is_done = self._stored.temporary and self._client_stops
-            await self._broker.parts.share_groups.stream_members.tell(self._member, LEAVE_SECONDS)
+            await self._broker.parts.share_groups.stream_members.tell(self._member, timeout=LEAVE_SECONDS)
         self._end(None)
 
     def _abort(self, error: pb.Error) -> None:

@@ -28,6 +28,7 @@ def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterato
             f"free disk space on node {node_id} or lower its disk_free_bytes_min, and it continues; or "
             f"{_how_to_give_up(paused[0])}",
         )
+    # `shortage` is a text with the figures of the roomiest node, and empty unless a new replica fits on none.
     without_room = [copy for copy in copies if copy.shortage]
     if without_room:
         first = without_room[0]
@@ -40,6 +41,7 @@ def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterato
             "free disk space, grow a disk, lower disk_free_bytes_min or add a node (quorumlog cluster add), and the "
             "copying starts by itself",
         )
+    # Nearly empty copies are not worth a finding, and those that lack space are reported above.
     if any(copy.left_bytes > SMALL_BYTES and not copy.lacks_space for copy in copies):
         estimate = "" if seconds_left is None else f", about {ceil(seconds_left / 60)} min at the current rate"
         yield finding(

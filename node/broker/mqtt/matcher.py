@@ -97,7 +97,10 @@ class Matcher:
 
     @property
     def serves_fleets(self) -> bool:
-        """Whether the feature level has MQTT_FLEETS. The sessions' state may show that before this node's metadata."""
+        """Whether the feature level has MQTT_FLEETS, from which backlogs are stored as ranges.
+
+        The sessions' state may show that before this node's metadata.
+        """
         return self._state().serves_fleets or self._context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
 
     def backlog_of(self, session: StoredSession) -> SessionBacklog:
@@ -107,7 +110,7 @@ class Matcher:
     def count_owed(self, session: StoredSession) -> int:
         """An upper bound for a session's undelivered messages below `position` that the log still has."""
         backlog = self.backlog_of(session)
-        return backlog.count(max(backlog.cursor, self._replica.log_start_offset), self.position, self.position)
+        return backlog.count(max(backlog.cursor, self._replica.log_start_offset), self.position, matched=self.position)
 
     async def run(self, is_active: Callable[[], bool]) -> None:
         """Follow the log until the term ends."""
@@ -149,6 +152,7 @@ class Matcher:
         elif not fetched.batches:  # blocked by an open transaction from before MQTT used this topic
             await self._context.tasks.sleep(RETRY_SECONDS)
         for batch in batches_of(fetched, self.position):
+            # A batch comes in portions, each with the offset after it. They are unrelated to `mq.Step`.
             for records, end in batch.steps(self.position):
                 for record in records:
                     self._match(record)
@@ -162,8 +166,10 @@ class Matcher:
                 self.position = end
 
     def _match(self, record: pb.Record) -> None:
+        """Note a record for the next checkpoint: its offset under each matching filter, and a copy if retained."""
         qos, retain = qos_and_retain(record)
         topic = record.key
+        # For each matching filter, the sessions that have it. Offline sessions are owed nothing with QoS 0.
         found = self._state().index.of_filters(topic) if qos else []
         self._work += _WORK_PER_RECORD + len(found)
         if not (retain or found) or not is_topic(topic):
@@ -174,7 +180,7 @@ class Matcher:
             self._retained[topic] = copy
             self._retained_bytes += RECORD_BYTES + copy.ByteSize()
         for owners in found:
-            self._pending.add(owners.name, record.offset)
+            self._pending.add(owners.name, record.offset)  # `name` is the filter
 
     async def _checkpoint(self) -> None:
         """Store the retained messages and matches up to `position`, and then that offset itself."""
@@ -201,7 +207,7 @@ class Matcher:
             if matches is not None:
                 step.matches.append(matches)
                 offset_count += len(matches.offsets)
-                if matches.ends:
+                if matches.ends:  # these are ranges, which need not be exact below the log's start
                     step.log_start = self._replica.log_start_offset
             if len(step.matches) >= _BACKLOGS_PER_ENTRY or offset_count >= _OFFSETS_PER_ENTRY:
                 await self._commit(step)

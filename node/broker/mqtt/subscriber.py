@@ -38,6 +38,8 @@ class Subscriber:
 
     A *walk* goes through the retained messages that match one new subscription. It waits until the log has been sent up
     to its offset `since`. A delivery of a retained message has the offset NOT_IN_LOG.
+    A persistent session *stores* its walks: `walk.subscription.walk` is the number of such a walk, and otherwise 0.
+    A walk with `resend` only repeats one retained message that an earlier connection has left unacknowledged.
 
     Invariants, until it is closed (the simulator checks them):
 
@@ -89,6 +91,7 @@ class Subscriber:
         """Whether a read of the log is under way."""
         self._awaits_payload = False
         """Whether the first walk in `_owed` waits for a payload from disk."""
+        # From now on, the hub samples how far this client lags.
         hub.lag.readers[self] = hub.context.clock.now()
 
     def resume(self, stored: mq.Session, progress: mq.Progress, matched: int, resumed_at: int) -> None:
@@ -116,7 +119,7 @@ class Subscriber:
             self._own_index.put(name, subscription)
         if with_retained:
             self.walks += 1
-            (self._owed if self._behind is None else self._later).append(Walk(subscription, self._hub.position))
+            (self._owed if self._behind is None else self._later).append(Walk(subscription, since=self._hub.position))
 
     def remove(self, name: bytes) -> None:
         if self.filters.pop(name, None) is not None:
@@ -224,6 +227,7 @@ class Subscriber:
         if walk.messages is None:
             walk.messages = self._begin(walk)
         is_wanted = walk.resend is not None or walk.subscription.name in self.filters
+        # `kept` is a retained message, a `Stub` of one whose payload is on disk, or None as a chance to pause.
         for visited, kept in enumerate(walk.messages if is_wanted else ()):
             if kept is not None and self._is_owed_by(walk, message_of(kept), now_ms):
                 if not isinstance(kept, Stub):
@@ -238,7 +242,7 @@ class Subscriber:
             self.walks -= 1
             self._mark(walk, b"")
             if walk.resend is not None:
-                self._flights.abandon(walk.resend)
+                self._flights.abandon(walk.resend)  # if it was not resent, its packet id can be freed
         self.wake()
         return None
 
@@ -265,7 +269,8 @@ class Subscriber:
         """Queue a retained message in front of its walk, with what the session must store to resend it."""
         subscription_id = walk.subscription.subscription_id
         qos = min(message.qos, walk.subscription.options & QOS)
-        delivery = MqttDelivery(message, NOT_IN_LOG, qos, True, (subscription_id,) if subscription_id else ())
+        ids = (subscription_id,) if subscription_id else ()
+        delivery = MqttDelivery(message, NOT_IN_LOG, qos, retain=True, subscription_ids=ids)
         if walk.resend is not None:
             delivery.qos = walk.resend.qos
             delivery.retained = walk.resend
@@ -284,6 +289,7 @@ class Subscriber:
 
     async def _load_payload(self, walk: Walk, stub: Stub) -> None:
         try:
+            # `_owed` is empty if the subscriber was closed meanwhile.
             if (message := await self._hub.payloads.load(stub)) is not None and self._owed:
                 self._owe_retained(walk, message)
         except Refused as refused:
@@ -335,6 +341,8 @@ class Subscriber:
         if self._behind == offset and batch is not None:
             self._take(batch, offset)
         elif self._behind == offset:
+            # Retention has removed the batch. Skip to the log's start, but stop at a message that the client has
+            # finished with, so that it does not count as missed.
             end = self._flights.next_done(offset, min(self._hub.cache.log_start, self._hub.position))
             self._behind = end
             missed = end - offset if self._backlog is None else self._backlog.count(offset, end, self._matched)

@@ -83,7 +83,8 @@ class Dependencies:
             preferred = (tested | installed) if keeps_quorumlog else tested
             self._versions = {name: preferred[name] for name in preferred if name not in (*given, "quorumlog")}
         if base is not None and not choice.newest:
-            self._keep_patches(base, given if keeps_quorumlog else tested | given)
+            # An old patch gives way to a later version that was given, or with which a new quorumlog was tested.
+            self._keep_patches(base, offered=given if keeps_quorumlog else tested | given)
             # Reuse the full set of wheels that the old release has kept, if they fit this version of Python.
             if keeps_quorumlog and not given and python_series(base) == python_series(self._tools):
                 _copy(wheels_in(base / _KEPT_WHEELS), self._wheels)
@@ -137,7 +138,12 @@ class Dependencies:
         _copy(self._other_wheels(), release / _KEPT_WHEELS)
         _copy(wheels_in(self._patches), release / _KEPT_PATCHES)
         tested = _tested_versions(self._wheel)
-        untested = [f"{name} {one}" for name, one in sorted(self._versions.items()) if tested.get(name, one) != one]
+        # A package without a tested version is not reported.
+        untested = [
+            f"{name} {version}"
+            for name, version in sorted(self._versions.items())
+            if tested.get(name, version) != version
+        ]
         if untested:
             say(f"note: this release was not tested with {', '.join(untested)}")
 

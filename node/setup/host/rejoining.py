@@ -36,6 +36,7 @@ def check_may_set_aside(
     for node in nodes:
         found = f"this machine has {node.name} in {node.file}, but this bundle does not"
         is_listed = str(node.setting("node_id")) in map(str, members)
+        # `is_member` only reads the node's own data. `is_ready` asks the running node; a removed one never is.
         if node.is_member and not force and (is_listed or is_ready(node)):
             raise SetupFailed(
                 f"{found}, and that node is still a member: write the bundle again while the cluster answers, and "

@@ -18,6 +18,7 @@ ROWS_MAX: Final = 2000
 
 
 def _user(arguments: Arguments) -> str | None:
+    """The user to select: None for any, and empty for clients without a login."""
     return parse_user(arguments.text("user")) if arguments.has("user") else None
 
 
@@ -55,6 +56,7 @@ def _retained_json(message: RetainedMessage) -> Json:
 async def sessions(account: Account, arguments: Arguments) -> Json:
     """Return the first sessions that meet the conditions, and whether those are all."""
     found = await account.client.mqtt.sessions(**_session_conditions(arguments), limit=ROWS_MAX + 1, timeout=TIMEOUT)
+    # `page` sorts the rows, and returns the page of them that the browser has asked for.
     return {"sessions": arguments.page(map(_session_json, found[:ROWS_MAX])), "complete": len(found) <= ROWS_MAX}
 
 
