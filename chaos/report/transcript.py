@@ -30,7 +30,7 @@ class Entry:
 
 
 def transcript(history: History) -> list[Entry]:
-    """Return the beginning and end of each fault, and each line that was kept, by time."""
+    """Return the beginning and end of each fault, and each line of output that the run recorded, by time."""
     began_ns = history.run.get("began_ns", 0)
     entries = [entry for fault in history.faults for entry in _fault_entries(fault, began_ns)]
     entries += [entry for line in history.output for entry in _line_entries(line, began_ns)]
@@ -39,6 +39,7 @@ def transcript(history: History) -> list[Entry]:
 
 def _fault_entries(fault: Nemesis, began_ns: int) -> Iterator[Entry]:
     targets = printable(", ".join("the program's topics" if one == ANY_TOPIC else str(one) for one in fault.targets))
+    # A fault meets the program if it takes effect on something that the program uses.
     remark = "" if fault.met else " (it did not meet the program)"
     yield Entry((fault.invoked - began_ns) / SECOND, FAULT, FAULT, f"{fault.kind} begins: {targets}{remark}")
     if fault.completed != NEVER:

@@ -68,7 +68,7 @@ class Application:
         """
         variables = _variables(scene, folder)
         async with Sampler(scene, folder) as sampler:
-            if sampler.ours:
+            if sampler.ours:  # the topics of the run's own test clients, its workloads
                 self._say(f"the command must leave the workloads' topics alone: {', '.join(sorted(sampler.ours))}")
             self._say("the command starts with " + " ".join(f"{name}={value}" for name, value in variables.items()))
             contact = Contact(scene, lambda: sampler.leaders)
@@ -86,15 +86,17 @@ class Application:
                     await self._stop(scene.workers, stop_signal)
 
     def _start(self, scene: Scene, variables: Mapping[str, str], output: Output, sampler: Sampler) -> None:
+        """Start the workers, which are added to `scene.workers`, and then the command."""
         for number, words in enumerate(self._worker_words, 1):
             worker = Worker(f"worker {number}", words, variables, output, sampler.groups_stand_still)
             scene.workers.append(worker)
-            worker.supervise()
+            worker.supervise()  # the first call starts it
         self._command = Command(self._words, variables, reads_stdin=True, has_terminal=output.goes_to_a_terminal)
         output.follow(COMMAND, self._command)
 
     @contextlib.asynccontextmanager
     async def _supervising(self, workers: Sequence[Worker], output: Output) -> AsyncIterator[None]:
+        """Restart workers that exit during the block. After it, note the command's exit in the output."""
         task = asyncio.create_task(self._supervise(workers))
         try:
             yield
@@ -131,7 +133,7 @@ class Application:
             await wait(STOP_SECONDS, lambda: all(command.is_gone for command in commands))
         finally:
             for command in commands:
-                command.end()
+                command.end()  # kills what is left of it
 
 
 def _variables(scene: Scene, folder: Path) -> dict[str, str]:

@@ -158,6 +158,7 @@ class Mqtt:
             raise ValueError(f"limit must be a positive integer or None; got {limit!r}")
         found: list[Any] = []
         while True:
+            # A limit of 0 asks for as many as fit a page.
             request.limit = 0 if limit is None else min(limit - len(found), _PAGE_ROWS_MAX)
             page = await self._ask(method, request, timeout)
             found.extend(getattr(page, field))
@@ -185,9 +186,10 @@ class Mqtt:
 
 
 def _check_texts(**given: str | None) -> None:
+    """Raise InvalidRequest for an argument that is neither None nor a string that UTF-8 can encode."""
     for name, value in given.items():
         if value is not None:
-            text(name, value, "pass it as a str")
+            text(name, value, hint="pass it as a str")
 
 
 def _session_selector(

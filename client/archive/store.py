@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 from quorumlog.errors import ArchiveError
 
 _PROBE = ".~probe"
-"""No topic can have this name."""
+"""The file that `check_conditional_writes` leaves in the root, where it marks an archive. No topic has this name."""
 
 
 class Page(NamedTuple):
@@ -75,6 +75,7 @@ def is_archive(store: Store) -> bool:
 def check_conditional_writes(store: Store) -> None:
     """Raise ArchiveError if the store lets a write replace a file. Call it before archiving; it leaves a tiny file."""
     store.put_if_absent(_PROBE, secrets.token_hex(16).encode())
+    # The file exists now, so a write of other bytes must be refused.
     if store.put_if_absent(_PROBE, secrets.token_hex(16).encode()):
         raise ArchiveError(
             f"the store of {store.location} ignores conditional writes, so records could be lost or archived twice",

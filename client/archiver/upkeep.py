@@ -1,6 +1,7 @@
 """What follows the copying: trimming the cluster (`--local`), and expiring files (`--keep`).
 
-A chain is the sequence of files that holds one partition's records.
+A chain is the sequence of files that holds one partition's records. `trimming` and `expiring` are each a `Duty`:
+it records the outcome of an attempt instead of raising its error, and sets the time of the next attempt.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,11 +41,13 @@ class Trimmer:
         """The messages that were already passed to `note`."""
 
     async def trim(self, due: Sequence[PartitionWork]) -> None:
-        """Trim these partitions, or as many as a round has time for."""
+        """Trim these partitions, or as many as `for_a_round` reaches within its time limit."""
         trimmable = []
         for work in due:
             assert work.archiver is not None
-            if work.archiver.newest is not None and work.archiver.log_start < work.archiver.newest.end:
+            newest_file = work.archiver.newest
+            cluster_has_archived_records = newest_file is not None and work.archiver.log_start < newest_file.end
+            if cluster_has_archived_records:
                 trimmable.append(work)
             else:
                 work.trimming.succeed(self._interval_seconds)
@@ -64,7 +67,7 @@ class Trimmer:
         with work.trimming.attempt(self._interval_seconds):
             # With `--local 0`, compare no times: if our clock is behind the cluster's, that would hold records back.
             end = await work.archiver.trimmable_end(wall_ms() - self._local_ms if self._local_ms else None)
-            hold = await readers.hold(work.log)
+            hold = await readers.hold(work.log)  # the lowest offset that a queue or group still needs
             if hold is not None and hold.offset < end:
                 end = hold.offset
                 self._tell_once(f"{work.log.topic}: archived records stay in the cluster, because {hold.reason}")

@@ -13,7 +13,7 @@ def watch_redelivered_member(request: Any, **_: object) -> None:
     """Receives Celery's signal `task_received`. If Celery skips the task, report it to its chord before the ack."""
     if not (request.delivery_info["redelivered"] and request.app.conf.worker_deduplicate_successful_tasks):
         return
-    if not tag_of(request.chord):
+    if not tag_of(request.chord):  # it is in no chord, or in one that uses Celery's polling
         return
     acknowledge = request.on_success
 

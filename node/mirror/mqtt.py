@@ -18,6 +18,7 @@ def has_lost_its_mark(topic: Topic) -> bool:
 
     A mirror of release 0.6 does not copy it.
     """
+    # `mirror` is kept after the promotion, but `mirrored` is true only until then.
     if topic.mirror is None or topic.mirrored or is_marked(topic):
         return False
     return MQTT_MARK in topic.mirror.report.configs_not_copied

@@ -99,7 +99,7 @@ class Retained:
 
     As memory fills up:
     - from half of the budget, large payloads stay on disk, and only a `Stub` is kept;
-    - near the budget, `has_room` refuses MQTT clients, by the rule of `leaves_reserve`;
+    - near the budget, `has_room` refuses MQTT clients, the largest owners first (see `leaves_reserve`);
     - from twice the budget, `apply` leaves out new topics, unless their owner is within its share.
 
     Invariant: `total` is the sum of `_by_owner`, whose entries each have at least one message.
@@ -116,7 +116,10 @@ class Retained:
         self._by_owner: dict[bytes, RetainedUsage] = {}
         """By user. The empty name has the messages from release 0.6, clients without a login, and other protocols."""
         self._oversized: dict[bytes, RetainedUsage] = {}
-        """The entries of `_by_owner` that exceed USER_SHARE_MAX, through messages that cannot be refused."""
+        """The entries of `_by_owner` that exceed USER_SHARE_MAX, the fraction of the budget that one user may take.
+
+        That happens through messages that cannot be refused.
+        """
         self._messages = Trie[Kept]()
         self._expiring = 0
         """How many of the messages have an expiry."""
@@ -148,7 +151,7 @@ class Retained:
         for kept in loaded._messages.of_all_topics():
             if kept is not None:
                 self._messages.put(message_of(kept).topic, kept)
-                self._account(kept, 1)
+                self._account(kept, sign=1)
 
     def _share_of(self, usage: RetainedUsage) -> float:
         return max(usage.size_bytes / self.size_bytes_max, usage.payload_bytes / self._payload_bytes_max)
@@ -174,7 +177,7 @@ class Retained:
         fits = len(message.payload) <= SMALL_BYTES or size_bytes + len(message.payload) <= self.size_bytes_max // 2
         kept = message if fits else Stub.of(message)
         self._messages.put(message.topic, kept)
-        self._account(kept, 1)
+        self._account(kept, sign=1)
         return True
 
     def remove(self, topic: bytes) -> bool:
@@ -182,7 +185,7 @@ class Retained:
         self._left_out.discard(hash(topic))
         if (old := self._messages.get(topic)) is not None:
             self._messages.delete(topic)
-            self._account(old, -1)
+            self._account(old, sign=-1)
         return old is not None
 
     def _account(self, kept: Kept, sign: int) -> None:
@@ -228,7 +231,8 @@ class Retained:
         """
         if not payload_bytes or self._may_grow(owner, payload_bytes):
             return True
-        if properties_bytes > SMALL_BYTES and not self._may_grow(owner, 0):  # properties always stay in memory
+        # Properties always stay in memory.
+        if properties_bytes > SMALL_BYTES and not self._may_grow(owner, payload_bytes=0):
             return False
         old = self._messages.get(topic)
         return old is not None and payload_bytes <= max(SMALL_BYTES, payload_bytes_of(old))
@@ -238,7 +242,7 @@ class Retained:
 
         Wills may exceed the budget. Otherwise a lost device's retained status would stay "online".
         """
-        return self.fullness < WILLS_PER_MEMORY or self.has_room(owner, topic, payload_bytes, 0)
+        return self.fullness < WILLS_PER_MEMORY or self.has_room(owner, topic, payload_bytes, properties_bytes=0)
 
     def remove_expired(self, now_ms: int) -> None:
         """Check the next few messages, and remove the expired ones. Repeated calls go round all messages."""

@@ -53,9 +53,7 @@ def filter_bytes(name: bytes) -> int:
 
 
 def received_in(stored: mq.Session) -> dict[int, int]:
-    """The checksums of a stored session's unreleased messages with QoS 2, by packet id; see
-    `StoredSession.received`.
-    """
+    """By packet id: the checksum of each message with QoS 2 that awaits the client's PUBREL, or 0 if it is unknown."""
     return dict(zip_longest(stored.received, stored.checksums, fillvalue=0))
 
 
@@ -66,6 +64,7 @@ class StoredSession:
     key: bytes
     """The user, a NUL byte, and the client id."""
     backlog: SessionBacklog
+    """Where in the log its undelivered messages are. It needs none below the offset `backlog.cursor`."""
     hub: int = 0
     """The id of the hub (a node's side of MQTT) that has its connection; 0 while it is offline."""
     connection: int = 0
@@ -84,7 +83,7 @@ class StoredSession:
     filters: dict[bytes, Filter] = field(default_factory=dict)
     """By name. Only `put_filter` and `remove_filter` change them."""
     progress: bytes = b""
-    """An encoded `Progress`, without its cursor."""
+    """An encoded `mq.Progress`: how far delivery has come. Its cursor is left out, because `backlog` has it."""
     received: dict[int, int] = field(default_factory=dict)
     """By packet id: the checksum of each message with QoS 2 that awaits the client's PUBREL, or 0 if it is unknown."""
     protocol: int = 0

@@ -114,7 +114,8 @@ class StoredSessions:
         self.filter_backlogs = {one.filter: OffsetRanges(one.offsets[:], one.ends[:]) for one in stored.filter_backlogs}
         """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
-        self.by_key = SessionTable(stored, self._index_all)
+        self.by_key = SessionTable(stored, on_decoded=self._index_all)
+        """The sessions, each decoded at its first use. After `mark_changed`, one is encoded again for snapshots."""
         self.index = FilterIndex[StoredSession, int]()
         """The sessions by filter, each with the filter's first offset. It has only the filters whose messages are kept
         for an offline session: QoS above 0, and not shared. It is complete once `by_key.is_decoded`.
@@ -230,9 +231,9 @@ class StoredSessions:
     def _add_to_filter(self, matches: mq.Matches, log_start: int) -> None:
         ranges = self.filter_backlogs.setdefault(matches.filter, OffsetRanges())
         self._range_count -= len(ranges)
-        ranges.drop_below(matches.cursor)
+        ranges.drop_below(matches.cursor)  # no session with this filter is owed anything below it
         ranges.update(OffsetRanges(matches.offsets[:], matches.ends[:]))
-        ranges.coarsen(self._ranges_max, log_start)
+        ranges.coarsen(self._ranges_max, log_start)  # joins neighbouring ranges if there are too many
         self._range_count += len(ranges)
         if not ranges:
             del self.filter_backlogs[matches.filter]
@@ -327,7 +328,7 @@ class StoredSessions:
             # If a user of this name was deleted since the session began, the session belongs to that former user.
             is_of_deleted_user = claim.user_deleted_ms > session.user_deleted_ms
             if claim.clean or is_of_deleted_user:
-                session.expiry_seconds = 0
+                session.expiry_seconds = 0  # so it expires at once
             self._apply_deadline(session, now_ms)
         return claim.key not in self.due_wills
 
@@ -347,7 +348,7 @@ class StoredSessions:
             return  # its client has been back since the leader decided
         if ending.HasField("user_deleted_ms") and session.user_deleted_ms >= ending.user_deleted_ms:
             return  # it belongs to a new user with the deleted one's name
-        session.expiry_seconds = 0
+        session.expiry_seconds = 0  # so it expires as soon as it is offline
         if session.hub:
             self._evict(session)
             self.hubs[session.hub].ended.add(session.connection)
@@ -419,6 +420,7 @@ class StoredSessions:
         self.index.discard(name, session)
 
     def _store_progress(self, session: StoredSession, progress: mq.Progress) -> None:
+        """Advance the backlog to the cursor, forget the packet ids that PUBREL has released, and keep the rest."""
         self._range_count -= len(session.backlog.ranges)
         session.backlog.advance(progress.cursor)
         self._range_count += len(session.backlog.ranges)

@@ -1,4 +1,8 @@
-"""Counts each user's MQTT sessions and their memory, and limits them so that no user can lock out the others."""
+"""Counts each user's MQTT sessions and their memory, and limits them so that no user can lock out the others.
+
+A user must leave a *reserve* free for the others, which grows with what it holds itself (`leaves_reserve`). So one user
+gets at most the fraction USER_SHARE_MAX of a limit.
+"""
 
 from __future__ import annotations
 
@@ -85,8 +89,9 @@ class Usage:
         """Whether the user of the session `key` may add `size_bytes` of memory and `count` sessions."""
         user = user_of(key)
         is_limited = self.has_own_limit(user)
-        own_count = self._counts.get(user, 0) + count if is_limited else 0
-        own_bytes = self._sizes.get(user, 0) + size_bytes if is_limited else 0
+        # A user who counts as holding 0 needs to leave no reserve, so only the totals limit it.
+        own_count = (self._counts.get(user, 0) + count) if is_limited else 0
+        own_bytes = (self._sizes.get(user, 0) + size_bytes) if is_limited else 0
         total_bytes = self.size_bytes + size_bytes
         if total_bytes > self.size_bytes_max and self._sizes:
             # Packet ids and progress are never refused, so a user can outgrow its share. Others must not pay for that.

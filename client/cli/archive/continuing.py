@@ -1,4 +1,8 @@
-"""`quorumlog archive continue`."""
+"""`quorumlog archive continue`: decides where a restored, promoted, recovered or new topic goes on in the archive.
+
+A *chain* is the sequence of files that holds a partition's records. Such a topic begins new chains. Their *link* is a
+stored file that says which older chains they continue, and a *joint* is the offset at which one partition does so.
+"""
 
 import argparse
 import asyncio
@@ -46,7 +50,7 @@ def _joint(text: str) -> tuple[int, int]:
     partition, equals, offset = text.partition("=")
     if not equals:
         raise ValueError(f"{text!r} is not PARTITION=OFFSET, such as 0=1500")
-    return parse_whole(partition, 0), parse_whole(offset, 0)
+    return parse_whole(partition, least=0), parse_whole(offset, least=0)
 
 
 async def _continue(arguments: argparse.Namespace) -> int:

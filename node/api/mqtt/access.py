@@ -20,6 +20,7 @@ from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.oidc.names import group_principal
 
 OPERATION: Final = "mqtt_connect"
+"""The name of an MQTT connection in `api/rules.py`, where it needs only a valid login."""
 _REASONS: Final = {
     pb.UNAUTHENTICATED: Reason.NOT_AUTHORIZED,
     pb.TOKEN_EXPIRED: Reason.NOT_AUTHORIZED,
@@ -75,11 +76,13 @@ class TopicAccess:
         access = self._api.access
         context = self._context
         access.check(context, OPERATION)
+        # No ACL applies while permissions are off, or to an operator who has logged in as the recovery user.
         if not access.enabled or context.login == RECOVERY_LOGIN:
             self.read = ALL
             self.write = ALL
         else:
             principal = context.principal or ""
+            # An ACL on MQTT_MESSAGES, the log that stores all MQTT messages, counts for every MQTT topic.
             self.read = rights_of(access.state.policy, principal, "read", MQTT_MESSAGES, self._client_id)
             self.write = rights_of(access.state.policy, principal, "write", MQTT_MESSAGES, self._client_id)
 
@@ -114,7 +117,7 @@ class TopicAccess:
         members that it may not receive.
         """
         _log_emqx_prefix(name)
-        shared = shared_filter(name)
+        shared = shared_filter(name)  # the FILTER of $share/GROUP/FILTER; None for an ordinary subscription
         allowed = self.read.allow(name) if shared is None else self.read.allow_whole(shared)
         return None if allowed else self._denial("mqtt_subscribe", "read", shared or name)
 
@@ -127,6 +130,7 @@ class TopicAccess:
         access.audit.refusal(
             self._context, "denied", operation=operation, resource=f"{MQTT_TOPIC}:{shown}", needs=needs
         )
+        # Collect the denying ACLs: those on the whole log, and those on MQTT topics that overlap `name`.
         denies = policy.denies(principal, needs, "topic", MQTT_MESSAGES) + [
             acl
             for acl, acl_filter in mqtt_acls(policy, principal, needs, self._client_id)

@@ -45,11 +45,12 @@ class QueueLocator:
         """The node that serves a queue; 0 if none is known."""
         if (topic := self.catalogue.topic_by_id(queue.topic_id)) is None or partition >= len(topic.partitions):
             return queue.node_id
-        return self.router.live_leader(topic.partitions[partition].group_id)[0]
+        leader_id, _ = self.router.live_leader(topic.partitions[partition].group_id)
+        return leader_id
 
     def choose_node(self, queue: Queue, partition: int, attempt: int) -> int:
         """The node for this `attempt` of a request: normally the leader, but retries may try other replicas."""
         if queue.node_id:
             return queue.node_id
-        found = self.router.find(queue.topic_id, "", partition)
+        found = self.router.find(queue.topic_id, topic_name="", partition=partition)
         return self.node_id if isinstance(found, pb.Error) else self._calls.choose(found.partition.group_id, attempt)

@@ -30,7 +30,10 @@ class Subscriptions(Service):
         self.locator = QueueLocator(context)
         self.readers: list[RelayedReader] = []
         self.stream_windows: dict[Window, None] = {}
-        """The windows of this node's `Consume` streams, each until its last settlement is committed."""
+        """The windows of this node's `Consume` streams, each until its last settlement is committed.
+
+        A window tracks the messages that one client holds. A settlement is the client's answer to one, such as an ack.
+        """
         self._catalogue = context.catalogue
         self._contact = context.contact
         # When the next check of leaders and the next sweep are due, in seconds of the monotonic clock.

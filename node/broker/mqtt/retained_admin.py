@@ -24,6 +24,7 @@ STEP_NODES: Final = 1024
 
 class _RetainedPage(NamedTuple):
     messages: list[Kept]
+    """As they are held in memory, where a large one may lack its payload."""
     next: bytes
     """The last topic, if more may follow."""
 
@@ -41,7 +42,7 @@ async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_m
     for visited, kept in enumerate(walk, 1):
         if not visited % STEP_NODES:
             await pause()
-        if kept is None:
+        if kept is None:  # the walk yields None between messages, so that it can be paused
             continue
         message = message_of(kept)
         if owner in (None, message.owner) and not message.has_expired(now_ms):
@@ -79,7 +80,7 @@ async def clear_retained(
     if page.messages and not request.dry_run:
         retain = pb.Header(name=RETAIN_HEADER, value=b"1")
         records = [pb.Record(key=message_of(kept).topic, value=b"", headers=[retain]) for kept in page.messages]
-        # Clearing frees space, so no limit may refuse it.
+        # Clearing frees space, so no limit may refuse it. The topic has only partition 0.
         send = partial(producer.send, hub.messages_topic.topic_id, 0, records, exempt=Exempt.ALL)
         check(await uninterrupted(Callback[pb.Error | None](send)))
     return ma.ClearRetainedResponse(cleared=len(page.messages), next=page.next)

@@ -72,7 +72,7 @@ class RetainedWriter:
         self._context = context
         self._write = write
         self._turns = Turns()
-        """The lock that keeps the invariant."""
+        """The lock that keeps the invariant. Of the tasks that wait for it, the one with the lowest `place` is next."""
         self._next_expiry_ms = -inf
         """No stored message expires before this time. A new leader does not know it, and so sweeps once."""
         self._sweep_at = context.clock.now() + PAUSE_SECONDS_MIN
@@ -80,7 +80,7 @@ class RetainedWriter:
 
     async def copy(self, records: list[pb.Record]) -> None:
         """Store the latest retained messages of their topics. Raises Refused."""
-        await self._turns.take(0)
+        await self._turns.take(place=0)
         try:
             expiries = [one for one in map(expiry_of, records) if one is not None]
             self._next_expiry_ms = min([self._next_expiry_ms, *expiries])
@@ -90,10 +90,11 @@ class RetainedWriter:
 
     def tick(self, now: float) -> None:
         """Begin a sweep if a message may have expired, and the pause after the last sweep is over."""
+        # `earlier_wall_ms` is the cluster's time for expiry: the lower median of the nodes' clocks.
         if now < self._sweep_at or self._context.clock.earlier_wall_ms() < self._next_expiry_ms:
             return
         topic = self._context.catalogue.topics.get(MQTT_RETAINED)
-        if topic is not None and refuse_use(topic) is None:
+        if topic is not None and refuse_use(topic) is None:  # it is MQTT's own, and not being restored or mirrored
             self._sweep_at = inf
             self._context.tasks.spawn(self._sweep(topic))
 
@@ -101,10 +102,10 @@ class RetainedWriter:
         context = self._context
         sweep = _Sweep(context.clock.earlier_wall_ms())
         try:
-            end = await read_to_end(context, topic, 0, sweep.take)
-            await self._turns.take(1)  # waiting copies, which pass 0, get the lock first
+            end = await read_to_end(context, topic, offset=0, take=sweep.take)
+            await self._turns.take(place=1)  # waiting copies get the lock first
             try:
-                await read_to_end(context, topic, end, sweep.take)  # what was copied during the first read
+                await read_to_end(context, topic, offset=end, take=sweep.take)  # what was copied meanwhile
                 await self._write_tombstones(sweep.expired)
                 self._next_expiry_ms = sweep.next_expiry_ms
             finally:

@@ -2,9 +2,10 @@
 
 - The *hub* serves the node's own MQTT clients. It starts with the first of them.
 - The *keeper* runs while the node leads the topic `mqtt`. It appends the *steps* of all hubs: batches of their clients'
-  messages and session changes.
+  messages and session changes. When it *gives a hub up* as lost, it releases the sessions of that hub.
 
 MQTT uses the topics `mqtt` and `mqtt.retained` only if they are *marked* as its own, by the config MQTT_MARK.
+The keys of NEW_CONFIGS are these two names. Work runs in a supervisor's *part*, so that a bug stops only that part.
 """
 
 from __future__ import annotations
@@ -124,7 +125,8 @@ class MqttService(Service):
         """Return the hub once it has read all messages that were stored before this call. Raises Refused."""
         try:
             hub = await self.open_hub()
-            await hub.reach((await hub.call(mq.Call())).end_offset)
+            answer = await hub.call(mq.Call())  # an empty call changes nothing, but its answer has the end of the log
+            await hub.reach(answer.end_offset)
         except MqttError as error:
             raise Refused(make_error(pb.NOT_YET_AVAILABLE, str(error))) from None
         return hub
@@ -259,7 +261,7 @@ class MqttService(Service):
         if self.keeper is not None and (response.mqtt_step.lost or response.mqtt_read.lost):
             self.keeper.leader.confirm(send)
         else:
-            send(True)
+            send(is_certain=True)
 
     def _serve_step(self, session: RelaySession, request: Request) -> None:
         reply = partial(self._reply, session, request.id)
@@ -306,12 +308,12 @@ class MqttService(Service):
         wanted = pb.FetchRequest(max_bytes=read.max_bytes, kafka_batches=True)
         wanted.partitions.add(topic_id=read.topic_id, offset=read.offset, merging=pb.MERGE_SMALL)
         if keeper is not None:
-            keeper.polls[interrupt] = read
+            keeper.polls[interrupt] = read  # the keeper calls `interrupt` when it has news for this hub
             wanted.max_wait_ms = int(1000 * HEARTBEAT_SECONDS)
         cancel = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
 
     def _serve_operator(self, session: RelaySession, request: Request) -> None:
-        """List or end sessions for an operator."""
+        """List or end sessions for an operator. That needs the feature level MQTT_FLEETS (`serves_fleets`)."""
 
         async def answer(keeper: Keeper) -> None:
             try:
@@ -329,10 +331,12 @@ class MqttService(Service):
             self._reply(session, request.id, failure(not_the_keeper()))
 
     def _serve_lookup(self, session: RelaySession, request: Request) -> None:
+        """Look up records by key for a hub, in the index that this leader keeps."""
+
         def answer(found: pb.LookupResponse) -> None:
             self._reply(session, request.id, failure(found.error) if found.error.code else Response(mqtt_lookup=found))
 
-        Lookup(self._context, self._indexer, request.mqtt_lookup, answer, UNLIMITED).start()
+        Lookup(self._context, self._indexer, request.mqtt_lookup, answer, reservation=UNLIMITED).start()
 
     def findings(self) -> Iterator[pb.Finding]:
         """Warnings for the operator about missed messages, nearly full limits and slow subscribers."""

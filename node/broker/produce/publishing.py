@@ -1,4 +1,7 @@
-"""Serves `Publish` on any node: assigns the messages to partitions, and stores them through the internal producer."""
+"""Serves `Publish` on any node: assigns the messages to partitions, and stores them through the internal producer.
+
+A *chunk* is as many of a request's records for one partition as a batch can hold.
+"""
 
 from __future__ import annotations
 
@@ -49,6 +52,7 @@ class PublishHandler:
         self._appender = appender
         self._producer = producer
         self._linger = PublishLinger(context)
+        """Holds concurrent requests back for a moment, so that they share a commit."""
         self._open_calls: set[_PublishCall] = set()
         """The requests that are not answered yet."""
 
@@ -68,7 +72,7 @@ class PublishHandler:
                 call.end(chunks)
             else:
                 store = partial(call.store, topic.topic_id, chunks)
-                self._linger.add(store, len(request.messages), len(self._open_calls))
+                self._linger.add(store, records=len(request.messages), open_requests=len(self._open_calls))
 
         async def look_again() -> Topic | pb.Error:
             await self._context.metadata.current()
@@ -105,8 +109,11 @@ class PublishHandler:
         if isinstance(checked, pb.Error):
             return checked
         records = checked.records
-        if (error := publisher.check(topic.topic_id, map(records.record, records.headers))) is not None:
+        # The keys of `headers` are the positions of the records that have any.
+        with_headers = map(records.record, records.headers)
+        if (error := publisher.check(topic.topic_id, with_headers)) is not None:
             return error
+        # The digest identifies the request. The chunks get ids from it, by which a partition recognizes a repeat.
         digest = digest_of(publisher.user, request.request_id, checked.encoded) if request.request_id else None
         chunks = cut(records, digest, len(topic.partitions), limits, self._context.rng)
         if publisher.traceparent:

@@ -39,7 +39,8 @@ def merge(text: str, before: Mapping[str, object], now: Mapping[str, object]) ->
     """
     for name, value in now.items():
         present = tomllib.loads(text)
-        if present.get(name) != before.get(name) or value == before.get(name):
+        operator_has_changed_it = present.get(name) != before.get(name)
+        if operator_has_changed_it or value == before.get(name):
             continue
         line = "" if value is None else _line(name, value)
         if name in present:

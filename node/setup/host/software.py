@@ -119,7 +119,8 @@ def best_wheel(folder: Path, python: Path) -> Path:
         return wheels[0]
     with tempfile.TemporaryDirectory() as chosen:
         options = "--isolated", "--no-index", "--no-deps", f"--find-links={folder}", f"--dest={chosen}"
-        run("no wheel of quorumlog fits this machine", python, "-I", "-m", "pip", "download", *options, "quorumlog")
+        failure = "no wheel of quorumlog fits this machine"
+        run(failure, python, "-I", "-m", "pip", "download", *options, "quorumlog")
         return folder / next(Path(chosen).iterdir()).name
 
 
