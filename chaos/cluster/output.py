@@ -26,7 +26,7 @@ _CHUNK_BYTES = 1 << 16
 _STDOUT_FD = 1
 _STDERR_FD = 2
 _LAST_OUTPUT_SECONDS = 0.2
-"""How long `note_end` waits for an ended process's last output. This blocks the event loop, and so the proxy."""
+"""How long `note_end` waits for an ended process's last output. This blocks the event loop, and so proxied traffic."""
 _DRAIN_SECONDS = 5.0
 """How long `close` waits for the last output. A process of another user may keep a pipe open for ever."""
 
@@ -99,7 +99,7 @@ class Output:
         with pipe:
             while chunk := _next_chunk(pipe):
                 *lines, unfinished = (unfinished + chunk).split(b"\n")
-                unfinished = unfinished[:_CHUNK_BYTES]
+                unfinished = unfinished[:_CHUNK_BYTES]  # bounds the memory of a line that never ends
                 take(lines)
                 if source == COMMAND:
                     _write(target, chunk)

@@ -56,17 +56,18 @@ class WorkerKill(Fault):
 
     async def _kill_repeatedly(self, worker: Worker) -> None:
         """Let the worker work, wait for the moment to strike, and kill it. The kinds of moment take turns."""
-        patience_seconds = FIRST_KILL_SECONDS  # the longest wait for it to work
+        work_timeout_seconds = FIRST_KILL_SECONDS
         for wait_for_moment in cycle((self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)):
             # Wait until it has worked for `every_seconds` in a row, counted from now.
-            await wait(patience_seconds, partial(worker.has_worked, self.parameters["every_seconds"], monotonic()))
+            has_worked = partial(worker.has_worked, self.parameters["every_seconds"], since=monotonic())
+            await wait(work_timeout_seconds, until=has_worked)
             command = worker.command
             pids = worker.pids()
             await wait_for_moment(worker)
             if pids and worker.command is command:  # it has not been restarted meanwhile
                 worker.kill(pids)
                 self.bit["kills"] = self.bit.get("kills", 0) + 1  # `bit` is a fault's observed effect
-                patience_seconds = NEXT_KILL_SECONDS
+                work_timeout_seconds = NEXT_KILL_SECONDS
 
     async def _after_an_ack(self, worker: Worker) -> None:
         """Return just after the worker's next ack, or after a timeout. A short pause first lets jobs pile up for it."""
@@ -122,6 +123,7 @@ class WorkerPause(Fault):
 
 
 async def _after_a_reply(worker: Worker) -> None:
+    """Return just after a node next sends the worker something, which may be a job, or after a timeout."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(TRAFFIC_SECONDS):
             await worker.next_traffic(Direction.REPLY)

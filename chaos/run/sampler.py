@@ -36,7 +36,7 @@ class Sampler:
         self._scene = scene
         self._recorder = Recorder(folder, "samples")
         addresses = [node.client_address for node in scene.supervisor.nodes]
-        self._cluster = Cluster(addresses, "chaos", random.Random(0))
+        self._cluster = Cluster(addresses, client_id="chaos", rng=random.Random(0))
         self.ours: set[str] = set()
         """The topics of the run's own workloads: those that existed before sampling began. They are not sampled."""
         self.leaders: set[int] = set()
@@ -84,6 +84,7 @@ class Sampler:
                 await asyncio.wait_for(self._stopping.wait(), sample.at + PERIOD_SECONDS - monotonic())
 
     async def _take(self) -> Sample:
+        """Ask all nodes at once for their status, and for the consumer groups that each coordinates."""
         at = monotonic()
         found = Examination()
 
@@ -100,14 +101,14 @@ class Sampler:
 
     def _record(self, sample: Sample) -> None:
         """Update `leaders`, and write the sample to the run's history. `silent` lists nodes that did not answer."""
-        leaders = {}
+        leader_by_partition = {}
         self.leaders = set()
         for group_id, partition in sample.partitions.items():
             log = partition.latest
             if self._is_user_topic(log.topic):
                 self._ends[log.topic, group_id] = max(self._ends.get((log.topic, group_id), 0), log.high_watermark)
                 if partition.leader is not None:
-                    leaders[f"{log.topic}/{log.partition}"] = partition.leader
+                    leader_by_partition[f"{log.topic}/{log.partition}"] = partition.leader
                     if self._ends[log.topic, group_id]:
                         self.leaders.add(place_of(partition.leader))  # from the node's id to its number in the run
         written = Counter[str]()
@@ -115,10 +116,16 @@ class Sampler:
             written[topic] += end
         silent = [one.number for one in self._scene.supervisor.nodes if one.client_address not in sample.found.answers]
         self._recorder.tell(
-            "sample", at=int(sample.at * 1e9), written=written, lags=self._lags(sample), leaders=leaders, silent=silent
+            "sample",
+            at=int(sample.at * 1e9),
+            written=written,
+            lags=self._lags(sample),
+            leaders=leader_by_partition,
+            silent=silent,
         )
 
     def _note_commits(self, sample: Sample) -> None:
+        """Notice whether one of the application's consumer groups has committed since the previous sample."""
         for name, group in sample.groups.items():
             if group.members and any(self._is_user_topic(place.topic) for place in group.lags):
                 offsets = sum(group.offsets.values())
@@ -140,5 +147,6 @@ class Sampler:
         partitions = Counter(one.latest.topic for one in sample.partitions.values())
         for name, stats in stats_by_queue(sample.found.answers.values()).items():
             if self._is_user_topic(name) and len(stats) >= partitions[name]:
-                lags[f"queue {stats[0].own_name or name}"] = sum(one.ready + one.leased for one in stats)
+                shown_name = stats[0].own_name or name  # only an AMQP queue has an `own_name`
+                lags[f"queue {shown_name}"] = sum(one.ready + one.leased for one in stats)
         return lags

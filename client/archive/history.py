@@ -3,6 +3,9 @@
 A chain is a sequence of files in which each begins where the one before it ends. A topic that is restored, promoted or
 created again is a new *life* of its name with a new chain, which may take its lower offsets from an older chain.
 An *accepted gap* is a range of offsets that were lost before they were archived, as an operator has confirmed.
+
+A file holds its records in *row groups*, which are downloaded one by one, and a *footer* describes it. Its
+`name_offset`, the offset in its name, is where the file before it ends, or 0 for the first file of a chain.
 """
 
 from bisect import bisect_left, bisect_right
@@ -88,9 +91,10 @@ class History:
             oldest = span.chain.oldest()
             if oldest is not None:
                 first = min(max(oldest.footer.start, span.start), span.end)
-                if oldest.footer.name_offset > 0:
+                has_expired_files = oldest.footer.name_offset > 0
+                if has_expired_files:
                     break  # An older chain still has its newest file, but what followed that has expired.
-            elif span.end < OFFSET_MAX:
+            elif span.end < OFFSET_MAX:  # only the newest chain may have no file yet
                 raise self.ends_early(span.end)
         return first
 
@@ -103,7 +107,7 @@ class History:
     def search(self, timestamp_ms: int, below: int) -> TimeMatch:
         """Find a time among the offsets under `below`."""
         # With one chain, its listing leaves the expired files out, and that saves a listing here.
-        first = 0 if len(self._spans) == 1 else self.first_offset() or 0
+        first = 0 if len(self._spans) == 1 else (self.first_offset() or 0)
         match = TimeMatch()
         for span in self._spans:
             offsets = range(max(span.start, first), min(span.end, below))
@@ -151,7 +155,7 @@ class History:
 
 
 def _file_at(chain: Chain, offset: int, last_file: ArchiveFile | None) -> ArchiveFile | None:
-    """Like `Chain.locate`, but without a listing for a reader that goes straight on."""
+    """Return the first file that ends after `offset`, if any. A reader that goes straight on needs no listing."""
     if last_file is not None and last_file.footer.chain == chain.id.name:
         if last_file.footer.start <= offset < last_file.footer.end:
             return last_file
@@ -165,12 +169,12 @@ def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -
     footer = file.footer
     groups = footer.row_groups
     number = bisect_right(groups, offset, key=lambda group: group.end)
-    # Markers and aborted records may follow the file's last record.
+    # The last row group reaches to the file's end: transaction markers and aborted records may follow its records.
     end = min(limit, groups[number].end if number < len(groups) - 1 else footer.end)
     end_epoch = (footer.leader_epoch if end == footer.end else None) or NO_EPOCH
     group = groups[number] if number < len(groups) else None
     if group is None or group.max_timestamp_ms < times_ms.start or group.min_timestamp_ms >= times_ms.stop:
-        return Stretch(Rows.empty(), end, end_epoch, 0, file)
+        return Stretch(Rows.empty(), end, end_epoch, size_bytes=0, file=file)
     all_rows = file.read_row_group(number)
     if all_rows is None:
         return None
@@ -182,7 +186,7 @@ def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -
 
 def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
     """Find a time among `offsets`. Takes one listing, and bisects the footers."""
-    first, names = chain.names_below(offsets.stop)
+    oldest_name_offset, names = chain.names_below(offsets.stop)  # some of the names may not be of the chain's files
     open_file = cache(chain.open)
 
     def readable_from(index: int) -> ArchiveFile | None:
@@ -198,22 +202,24 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
         file = readable_from(index)
         return file is None or file.footer.chain_max_timestamp_ms >= timestamp_ms
 
+    # Skip the files in which all records are earlier than the time.
     earlier_count = bisect_left(range(len(names)), True, key=reaches_time)
     last_earlier = readable_from(earlier_count - 1) if earlier_count else None
     if last_earlier is None:
-        name_offset = first
+        name_offset = oldest_name_offset
     elif last_earlier.footer.records:
         name_offset = last_earlier.footer.end
     else:  # it may record a gap
         name_offset = last_earlier.footer.name_offset
     gap_start = None
-    # Usually the first file has the answer. Not so if the record that had set the chain's maximum has expired.
+    # Walk on from there. Usually the first file has the answer, but not if the record that had set its
+    # `chain_max_timestamp_ms` (the largest timestamp of the chain so far) has expired.
     while name_offset < offsets.stop:
-        file = open_file(name_offset) or chain.follow(name_offset)
+        file = open_file(name_offset) or chain.follow(name_offset)  # `follow` passes over expired files
         if file is None:
             break
         footer = file.footer
-        if footer.gap and footer.name_offset > first:  # one before the oldest record counts as expired
+        if footer.gap and footer.name_offset > oldest_name_offset:  # a gap before the oldest record counts as expired
             gap_start = footer.gap.start
         match = _search_file(file, timestamp_ms, offsets, gap_start)
         if match.offset is not None:
@@ -221,7 +227,7 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
         if footer.records:
             gap_start = None
         name_offset = footer.end
-    return TimeMatch(None, gap_start)
+    return TimeMatch(offset=None, gap_start=gap_start)
 
 
 def _search_file(file: ArchiveFile, timestamp_ms: int, offsets: range, gap_start: int | None) -> TimeMatch:

@@ -12,10 +12,11 @@ from quorumlog.util.threads import in_thread
 
 
 async def shared_end(source: Source, log: Log, history: History, offsets: range) -> int:
-    """The first of `offsets` after the last record that the log and the archive share, or their end.
+    """Return the offset of the log's first record after all that it shares with the archive, or else `offsets.stop`.
 
     The log agrees with the archive up to some offset, and differs from there on. So a binary search finds it.
-    Only an equal record proves it. Where the archive has none to compare, as after expiry, the log's may be new.
+    Only an equal record proves agreement. Where the archive has none to compare, as after expiry, the log's record
+    may be new. Only records within `offsets` are looked at.
     """
     low = offsets.start
     high = offsets.stop
@@ -26,8 +27,8 @@ async def shared_end(source: Source, log: Log, history: History, offsets: range)
             high = middle
         else:
             low = shared + 1
-    own = await _next_record(source, log, range(low, offsets.stop))
-    return offsets.stop if own is None else own.offsets[0]
+    first_unshared = await _next_record(source, log, range(low, offsets.stop))
+    return offsets.stop if first_unshared is None else first_unshared.offsets[0]
 
 
 async def _next_shared(source: Source, log: Log, history: History, offsets: range) -> int | None:
@@ -37,7 +38,7 @@ async def _next_shared(source: Source, log: Log, history: History, offsets: rang
         archived = await in_thread(partial(history.read, offset, offsets.stop))
         if isinstance(archived, Stretch):
             return offset if archived.rows.between(offset, offset + 1).columns == record.columns else None
-        offsets = range(archived.end, offsets.stop)
+        offsets = range(archived.end, offsets.stop)  # the archive lacks the offsets up to there
     return None
 
 
@@ -46,7 +47,7 @@ async def _next_record(source: Source, log: Log, offsets: range) -> Rows | None:
     position = offsets.start
     while position < offsets.stop and (batches := (await source.read(log, Offset(position))).batches):
         for batch in batches:
-            if not batch.flags & CONTROL:
+            if not batch.flags & CONTROL:  # a control batch has no committed records
                 columns, batch_offsets = read_batch(TopicPartition(log.topic, log.partition), batch)
                 rows = Rows(list(batch_offsets), [batch.leader_epoch] * len(batch_offsets), columns)
                 rows = rows.between(offsets.start, offsets.stop)

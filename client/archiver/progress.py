@@ -112,7 +112,8 @@ async def check_not_vanished(group: ArchiveGroup, source: Source, archiver: Part
     if not path.startswith(f"{archiver.chain.id.folder}/"):
         return
     try:
-        await source.batch_at(archiver.log, archiver.position)
+        await source.batch_at(archiver.log, archiver.position)  # only to see whether the cluster still has that offset
     except OffsetOutOfRange:
-        if not await archiver.find_end():  # or another archiver has written that file just now
+        has_file_now = await archiver.find_end()  # another archiver may have written one just now
+        if not has_file_now:
             raise stops.vanished(archiver.location, path, group.name) from None

@@ -2,7 +2,8 @@
 
 Tidying up is trimming (deleting archived records from the cluster) and expiring (deleting old files).
 A chain is the sequence of files of one partition. A `Duty` holds the latest error and the next due time of one kind
-of recurring work. `is_last_stretch` means that the run is finishing: it stores what waits, and then returns.
+of recurring work. `with duty.attempt()` records a block's QuorumlogError there, instead of raising it.
+`is_last_stretch` means that the run is finishing: it stores what waits, and then returns.
 """
 
 import asyncio
@@ -50,7 +51,10 @@ class Options(NamedTuple):
 
 
 class ArchiveRun:
-    """One archiver. It keeps no state of its own: the files say how far each partition is."""
+    """One archiver. It keeps no state of its own: the files say how far each partition is.
+
+    `note` takes messages for the user.
+    """
 
     def __init__(
         self, source: Source, store: Store, options: Options, totals: Totals, note: Callable[[str], None]
@@ -65,6 +69,7 @@ class ArchiveRun:
         self._trimmer = None if options.local_ms is None else Trimmer(source, options.group, options.local_ms, note)
         self._expirer = None if options.keep_ms is None else Expirer(store, options.keep_ms)
         self._describing = Duty()
+        """Asking the cluster for the topics' descriptions. Nothing is archived while that fails."""
         self._committing = Duty()
         self._failure_log = FailureLog(note)
 
@@ -118,13 +123,14 @@ class ArchiveRun:
         patience = self._source.timeout
         if self._describing.has_failed_for(patience):
             return True
-        if any(duty.error is not None and not duty.has_failed_for(patience) for _, duty in self._duties()):
+        may_recover = any(duty.error is not None and not duty.has_failed_for(patience) for _, duty in self._duties())
+        if may_recover:
             return False
         if not all(work.is_finished or work.copying.error is not None for work in self._partitions()):
             return False
         upkeep = [work.trimming for work in self._open_partitions() if self._trimmer]
         upkeep += [work.expiring for work in self._open_partitions() if self._expirer]
-        return not any(duty.is_requested for duty in upkeep)
+        return not any(duty.is_requested for duty in upkeep)  # a requested duty still waits for an attempt
 
     def _partitions(self) -> list[PartitionWork]:
         return [work for topic in self._topics for work in topic.partitions.values()]
@@ -161,7 +167,7 @@ class ArchiveRun:
                     with topic.checking.attempt():
                         await self._follow(topic, described[topic.name])
                 if topic.checking.error is not None:
-                    topic.refuse(described[topic.name])
+                    topic.refuse(described[topic.name])  # nothing of it is archived until a check succeeds
         if isinstance(self._describing.error, WrongCluster):
             raise self._describing.error
 
@@ -174,7 +180,7 @@ class ArchiveRun:
         if described is known:
             return
         check_not_compacted(described)
-        if known is None or chain_id_of(known) != chain_id_of(described):
+        if known is None or chain_id_of(known) != chain_id_of(described):  # it is new, or needs another chain
             await self._accept(described)
         elif self._trimmer and _has_retention(described) and not _has_retention(known):
             self._note(
@@ -184,8 +190,9 @@ class ArchiveRun:
         topic.accept(described)
 
     async def _check_kind(self, topic: TopicDescription) -> None:
+        """Raise QuorumlogError if the topic is compacted, or belongs to a queue."""
         check_not_compacted(topic)
-        for queue in await list_queues(self._source.cluster, "", self._source.deadline()):
+        for queue in await list_queues(self._source.cluster, name="", deadline=self._source.deadline()):  # all queues
             if queue.owns_topic and queue.topic_id == topic.topic_id:
                 raise stops.owned_by_queue(topic.name, queue.name)
 

@@ -50,7 +50,7 @@ def _store(data: bytes) -> bytes:
     key: bytes = backend.get_key_for_chord(uuid4().hex)
     for number, start in enumerate(starts):
         write = partial(backend.store.write, b"%b/%d" % (key, number), data[start : start + _PIECE_BYTES])
-        through_outages("store the arguments of a chord's body", write, Retriable)
+        through_outages("store the arguments of a chord's body", write, outage=Retriable)
     return b"%d %b" % (len(starts), key)
 
 
@@ -59,7 +59,7 @@ def _load(reference: bytes | str) -> bytes:
     if count == b"0":
         return rest
     read = partial(current_app.backend.store.read, [b"%b/%d" % (rest, number) for number in range(int(count))])
-    records = through_outages("read the arguments of a chord's body", read, Retriable)
+    records = through_outages("read the arguments of a chord's body", read, outage=Retriable)
     if None in records:
         raise ChordError("the arguments of this chord's body have expired: raise result_expires")
     return b"".join(cast("bytes", record.value) for record in records)

@@ -48,7 +48,7 @@ def configure(app: Celery) -> None:
     """
     if not isinstance(app, Celery):
         raise TypeError(f"configure takes a Celery app, not {type(app).__name__}")
-    if app.configured:
+    if app.configured:  # Celery has read its settings already, and tasks may have copied the unsafe defaults
         for name in "acks_late", "reject_on_worker_lost":
             if not _is_set(app.conf, f"task_{name}") and not all(getattr(one, name) for one in app._tasks.values()):
                 raise ImproperlyConfigured(
@@ -62,9 +62,9 @@ def configure(app: Celery) -> None:
     app.amqp_cls = partial(_create_amqp, app.amqp_cls)
     if "amqp" in vars(app):  # it was created before this call
         keep_expired_tasks(app.amqp)
-    read_together(app)
-    app.steps["worker"].add(PoolCheck)
-    app.steps["consumer"].add(ConsumerStep)
+    read_together(app)  # a group's results are read in batches
+    app.steps["worker"].add(PoolCheck)  # refuses eventlet
+    app.steps["consumer"].add(ConsumerStep)  # holds tasks for long, counts crashes, and notices a lost connection
 
 
 def _create_amqp(amqp_cls: object, app: Celery) -> object:
@@ -83,7 +83,8 @@ def _apply(sender: Celery, **_: object) -> None:
             conf[name] = value
     for name, options in _OPTIONS.items():
         present = conf[name] or {}
-        merged = options | present if _is_set(conf, name) else present | options
+        # The app's own entries win over ours, and ours over Celery's defaults.
+        merged = (options | present) if _is_set(conf, name) else (present | options)
         conf[name] = merged
         for spelling in _spellings(conf, name):  # Celery prefers a name with the app's namespace, so set that too
             if any(spelling in layer for layer in conf.maps[:-1]):

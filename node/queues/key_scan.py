@@ -111,7 +111,7 @@ class KeyScan:
         matches = KeyMatches(self, key_filters(queue.policy), wake)
         self.queues[queue.queue_id] = matches
         for name in matches.filters:
-            self._index.add(name, matches, None)
+            self._index.add(name, owner=matches, value=None)
         return matches
 
     def remove(self, queue_id: int) -> None:
@@ -143,7 +143,10 @@ class KeyScan:
         return has_more
 
     def _is_refresh_due(self, now: float) -> bool:
-        """Whether all queues must run: to store their positions, or to count the messages that the log has lost."""
+        """Whether all queues must run: to store their positions, or to count the messages that the log has lost.
+
+        If so, it records the refresh as done.
+        """
         passed = self.position - self._refreshed_position
         removals = self._log.start, self._log.passes
         is_old = passed > 0 and now >= self._refreshed_at + REFRESH_SECONDS
@@ -160,7 +163,7 @@ class KeyScan:
         work = 0
         while self.position < log.end and work < STEP_RECORDS:
             offsets, rows = log.read_run(self.position, log.end)
-            if not offsets:
+            if not offsets:  # these offsets have no records
                 self.position = max(self.position + 1, log.skip_gap(self.position))
                 work += 1
             for offset, (record, _) in zip(offsets, rows, strict=True):
@@ -177,7 +180,7 @@ class KeyScan:
     def _owners_of(self, record: pb.Record) -> list[Owners[KeyMatches, None]]:
         """The queues that may want a record, grouped by filter: by its key, or by a tag header naming a filter."""
         found = self._index.of_filters(record.key)
-        for header in record.headers[:]:
+        for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
             if header.name == TAG and (owners := self._index.get(header.value.removeprefix(_KEY_TAG))):
                 found.append(owners)
         return found

@@ -35,13 +35,14 @@ class BundleWriter:
     def write(self, host: Host, software: Mapping[str, bytes]) -> None:
         """Write the bundle of a host. `software` has the content of wheels and systemd units, by file name."""
         plan = self._plan
+        # `joined` lists the nodes that are known to have been members, so it is empty for a new cluster.
         needs_first_password = plan.passwords and not plan.joined
         manifest = {
             "host": host.name,
             "number": plan.bundle_number,  # lets a host refuse an older bundle
             "authority_key": b64encode(self._authority.public_key).decode(),
             "nodes": [self._node_entry(host, node_id) for node_id in host.node_ids],
-            "slots": len(host.nodes),
+            "slots": len(host.nodes),  # a slot is a node's position on its host, and may be vacant
             "members": [node_id for one in plan.hosts for node_id in one.node_ids if node_id in plan.joined],
             "first_password": self._folder.first_password() if needs_first_password else None,
             "device_ca": plan.mqtt_client_ca,

@@ -42,6 +42,9 @@ class Gathering(Withholding):
     """Collects one list from any partitions. The base class keeps the collected records from being committed.
 
     Until `finish`, the program has seen none of them, so a rebalance can take a partition away without waiting.
+
+    From the base class come `_sources`, which has a `Source` for each partition whose commits are held back, and
+    `_current`, the source of the current chunk. `on_rewind` lets a waiting rebalance go on.
     """
 
     def __init__(self, limits: ListLimits, on_rewind: Callable[[], None], *, in_group: bool) -> None:
@@ -100,8 +103,8 @@ class Gathering(Withholding):
         for reading, source in list(self._sources.items()):
             cursor = source.cursor
             was_revoked = self._in_group and not cursor.active
-            if was_revoked or (cursor.reading is not reading and cursor.reading.sought):
-                self._drop(reading)
+            if was_revoked or (cursor.reading is not reading and cursor.reading.sought):  # a seek replaces the reading
+                self._drop(reading)  # marks the source as `dropped`, and undoes its progress
         # The program is done with all that came before this list. From here on, the usual rules for commits apply.
         for reading, source in self._sources.items():
             reading.last_processed = source.last_delivered

@@ -46,7 +46,7 @@ def mqtt(parser: argparse.ArgumentParser) -> None:
         _add_user(one, f"only those that this user has published; {ANONYMOUS} for those without a known user")
 
     for one in sessions, listing:
-        count = argument_type(lambda text: parse_whole(text, 1))
+        count = argument_type(lambda text: parse_whole(text, least=1))
         one.add_argument("--limit", type=count, metavar="N", help="only the first N")
     for one in end, clear:
         one.add_argument("-d", "--dry-run", action="store_true", help="only count them")
@@ -137,6 +137,7 @@ def _end(client: Client, arguments: argparse.Namespace) -> None:
     conditions = _session_conditions(arguments)
     if not (conditions or arguments.all):
         raise UsageError("no session was selected", "add a condition such as --for-user or --offline-for, or --all")
+    # `everything` only permits a call without conditions. Those that are given still apply.
     count = client.mqtt.end_sessions(
         **conditions, everything=True, dry_run=arguments.dry_run, timeout=arguments.timeout
     )

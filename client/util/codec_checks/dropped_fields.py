@@ -23,7 +23,7 @@ def warn_of_dropped(data: bytes, value: Any) -> None:
         known = type(value).FromString(data)
         known.DiscardUnknownFields()
         if known.ByteSize() < value.ByteSize():
-            _warn(type(value), "some")
+            _warn(type(value), fields="some")  # protobuf does not send the names of fields
     elif not isinstance(value, str | bytes):
         with suppress(ValueError, RecursionError):  # pydantic may have decoded JSON that `json` refuses
             for cls, names in _dropped(json.loads(data), value):
@@ -47,18 +47,19 @@ def _dropped(stored: Any, value: Any, *, renamed: bool = False) -> Iterator[tupl
     dataclass is reported only if the JSON has more keys than it has fields.
     """
     kind: Any = type(value)
-    if hasattr(kind, "model_config"):
+    if hasattr(kind, "model_config"):  # a pydantic model, whose aliases also apply to the dataclasses in it
         renamed = bool(kind.model_config.get("alias_generator"))
-    renamed |= hasattr(kind, "__pydantic_decorators__") and dataclasses.is_dataclass(kind)
+    is_pydantic_dataclass = hasattr(kind, "__pydantic_decorators__") and dataclasses.is_dataclass(kind)
+    renamed |= is_pydantic_dataclass
     parts: Any = ()  # the children to compare next, as pairs of JSON and decoded value
     if getattr(kind, "__pydantic_root_model__", False):
         parts = [(stored, value.root)]
     elif type(stored) is dict and (attributes := _attributes(kind)) is not None:
         extras = getattr(value, "model_extra", None) or {}
-        names = stored.keys() - attributes.keys() - extras.keys()
+        unknown_keys = stored.keys() - attributes.keys() - extras.keys()
         may_be_aliases = renamed and dataclasses.is_dataclass(kind) and len(stored) <= len(attributes)
-        if names and not may_be_aliases:
-            yield kind, names
+        if unknown_keys and not may_be_aliases:
+            yield kind, unknown_keys
         parts = [(item, getattr(value, attributes[key], None)) for key, item in stored.items() if key in attributes]
     elif type(stored) is dict and isinstance(value, dict):
         parts = zip(stored.values(), value.values(), strict=False)

@@ -21,6 +21,8 @@ def takes_rejects(stored: pb.Queue, routed: Queue) -> bool:
 
     That is so if the queue has a dead-letter route, or belongs to a temporary group. Such a group drops rejected
     messages, because a dead-letter queue would outlive it.
+
+    `stored` is the queue's definition, and `routed` its entry in AMQP's routing table.
     """
     return bool(stored.policy.dead_letters or stored.temporary or "x-dead-letter-exchange" in routed.arguments)
 
@@ -45,7 +47,7 @@ async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Brok
         if refused.error.retriable:
             raise
         raise _reject_refused(queue, f"there is no dead-letter queue, and {refused.error.message}") from None
-    await broker.context.metadata.current()
+    await broker.context.metadata.current()  # wait until this node knows the new route
 
 
 def _drops_by_choice(policy: pb.QueuePolicy) -> bool:
@@ -74,6 +76,7 @@ async def _add_route(api: ClientApi, context: RequestContext, broker: Broker, qu
         # The cluster must have a record of a user with a token before anything is stored in that user's name.
         check(await Callback(partial(api.tokens.users.record, context)))
     else:
+        # An administrator's name is not stored. Without permissions, even this call returns no name.
         request.by_administrator = bool(access.maker(context, even_administrator=True))
     response = await uninterrupted(Callback[pb.QueueResponse](partial(broker.parts.queue_admin.change, request)))
     check(response.error)

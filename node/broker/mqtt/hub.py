@@ -58,7 +58,10 @@ PROGRESS_SECONDS: Final = 0.25
 HEARTBEAT_SECONDS: Final = 2.0
 """How often an idle hub contacts the keeper, which gives up on silent hubs."""
 STEP_OFFERS: Final = 4096
-"""The hub lets the event loop run after this many offers, so that Raft's heartbeats get through."""
+"""The hub lets the event loop run after this many offers, so that Raft's heartbeats get through.
+
+"Step" in this name and the next means a stretch of work, not a step of the uplink.
+"""
 STEP_WAKES: Final = 256
 """It also lets the event loop run after waking this many subscribers."""
 RECORD_OFFERS: Final = 8
@@ -133,7 +136,7 @@ class Hub:
         """Reads the payloads that `retained` has no memory for."""
         self.lag = LagWatch()
         """Lists the subscribers, and measures how far each is behind."""
-        self.uplink = Uplink(context, messages, self.hub_id, self.part, self.end)
+        self.uplink = Uplink(context, messages, self.hub_id, owner=self.part, fail=self.end)
         """Sends the clients' messages and session changes to the keeper, one step at a time."""
         self._claims = Turns(CLAIMS_MAX)
         """Limits how many claims of sessions are under way."""
@@ -205,7 +208,11 @@ class Hub:
             claim.force = busy_seconds >= FORCE_SECONDS
 
     async def _await_matches(self, number: int, answer: Answer) -> Answer:
-        """Give a new keeper time to match the log, or each returning device would scan the rest of it by itself."""
+        """Give a new keeper time to match the log, or each returning device would scan the rest of it by itself.
+
+        Below `answer.matched`, the keeper has noted where the session's messages are. The session's `cursor` is how far
+        its client has come. The result keeps the `end_offset` (the log's end) of the first answer.
+        """
         end_offset = answer.end_offset
         for _ in range(MATCH_WAITS_MAX):
             if answer.session is None or end_offset - max(answer.matched, answer.session.cursor) <= UNMATCHED_MAX:
@@ -216,9 +223,9 @@ class Hub:
 
     async def _run(self) -> None:
         try:
+            # An empty call registers the hub. The keeper has copied the retained messages below `copied` to
+            # `mqtt.retained`, so the log is needed only from there on.
             start = (await self.call(mq.Call())).copied
-            # The empty call above has registered the hub. The retained messages below `start` are in `mqtt.retained`,
-            # so the log is needed only from there on.
             await self._load_retained(partial(self._retain, self.retained))
             self._advance(start)
             await self._follow()
@@ -239,7 +246,7 @@ class Hub:
                 continue
             end = fetched.high_watermark if fetched.batches else offset
             for batch in batches_of(fetched, offset):
-                for records, _ in batch.steps(offset):
+                for records, _ in batch.steps(offset):  # decodes a limited number of records at a time
                     for message in messages_of(records):
                         message.offset = NOT_IN_LOG
                         message.retain = True
@@ -271,6 +278,7 @@ class Hub:
             self.retained.take_over(loaded)
 
     def _retain(self, retained: Retained, message: MqttMessage) -> None:
+        """Make it the retained message of its topic. One that is left out for lack of memory counts as dropped."""
         if message.expires_ms is not None and message.has_expired(self.context.clock.wall_ms()):
             retained.remove(message.topic)
         elif not retained.apply(message):
@@ -287,25 +295,27 @@ class Hub:
             wanted.hub = self.hub_id
             wanted.evictions = evictions
             response = (await ask_leader(self.context, topic, Request(mqtt_read=wanted))).mqtt_read
+            # `lost` means that the keeper has given up on this hub.
             if response.lost or is_trimmed(response.fetched, self.position):
                 self.end(given_up())
                 return
             evictions = response.evictions
             self.cache.log_start = max(self.cache.log_start, response.fetched.log_start_offset)
-            ended = set(response.ended)
+            ended = set(response.ended)  # those of the evicted connections whose sessions an operator has ended
             for number in response.evicted:
                 if (end := self.connections.get(number)) is not None:
                     end(_session_ended() if number in ended else taken_over())
             for batch in batches_of(response.fetched, self.position):
                 self.cache.add(batch)
-                for records, after in batch.steps(self.position):
+                for records, next_offset in batch.steps(self.position):
                     await self._offer(records)
-                    self._advance(after)
+                    self._advance(next_offset)
             await self._wake_offered()
 
     async def _offer(self, records: list[pb.Record]) -> None:
         for record in records:
-            found = self.index.of_filters(record.key)
+            found = self.index.of_filters(record.key)  # for each filter that matches, its subscribers
+            # Without subscribers, a record matters only if it is retained, which one of its headers would say.
             if (found or record.headers) and is_topic(record.key):
                 message = MqttMessage(record)
                 if message.retain:

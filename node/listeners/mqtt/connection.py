@@ -63,6 +63,9 @@ class MqttConnection(BaseConnection):
 
     Packets are handled in order, and none while `_is_waiting` or `_throttled` is set.
 
+    The base class schedules the work. `_run` calls `_work` for one time slice now, `wake` soon, and `_retry_later`
+    after a short pause. `defer` puts an action into `_deferred`, which the next time slice runs first.
+
     Invariants (the simulator checks them):
 
     - At most one of `_is_waiting` and `_throttled` is set.
@@ -211,25 +214,25 @@ class MqttConnection(BaseConnection):
         """Work for one time slice. Returns whether work is left."""
         while self._deferred:
             self._deferred.popleft()()
-        is_throttled = self.link.throttled
+        is_over_time_share = self.link.throttled  # it has used too much event-loop time; this is not the user's quota
         again = False
         if not self._is_ending:
             self._check_session()
-            again = not is_throttled and self._read_packets()
+            again = not is_over_time_share and self._read_packets()
             self._check_session()
         if self._is_ending:
             return False
-        self._is_held_back = is_throttled or not self._may_go_on()
+        self._is_held_back = is_over_time_share or not self._may_go_on()
         # End once the client has closed and its last packets are handled. End at once if it has closed during its
-        # login, because that login may never return.
+        # login (it waits, and has no session yet), because that login may never return.
         if self._is_gone and (not (again or self._is_held_back) or (self._is_waiting and self._session is None)):
             self._end(None if self._websocket is None else self._websocket.error)
             return False
-        polls = self._send()
+        must_poll = self._send()
         is_paused = (self._is_held_back and len(self._buffer) > READ_AHEAD_BYTES) or self._is_short_of_memory()
         self._is_held_back |= is_paused
         self.link.set_reading(not is_paused)
-        if polls or is_paused or is_throttled or self._throttled is not None:
+        if must_poll or is_paused or is_over_time_share or self._throttled is not None:
             self._retry_later()
         return again
 
@@ -293,7 +296,7 @@ class MqttConnection(BaseConnection):
     def _on_packet(self, first: int, body: bytes) -> None:
         """Decode a packet from its `first` byte and its body. Handle it, unless it must wait for the user's quota."""
         if self._encoder is None:
-            self._encoder = Encoder(packets.version_of(body), {})
+            self._encoder = Encoder(packets.version_of(body), properties={})
             self._memory.hold(len(body))  # the session keeps the will
             self._wait_for(self._open(packets.decode_connect(body)))
             return
@@ -324,13 +327,13 @@ class MqttConnection(BaseConnection):
             self._wait_for(session.subscribe(packet))
         elif isinstance(packet, packets.Unsubscribe):
             self._wait_for(session.unsubscribe(packet))
-        elif not isinstance(packet, Disconnect):
+        elif not isinstance(packet, Disconnect):  # only PINGREQ is left
             session.client.output.append(packets.PONG)
         elif packet.expiry_seconds and not session.client.is_persistent:
             raise protocol_error("DISCONNECT sets a session expiry, but CONNECT had none")
         else:
             self._disconnect = packet
-            self._end(None)
+            self._end(error=None)
 
     def _wait_for(self, work: Awaitable[None]) -> None:
         """Handle no further packet until the work has ended."""
@@ -356,18 +359,19 @@ class MqttConnection(BaseConnection):
         self._context = await log_in(self._api, self._shared.config, self._context, connect, origin)
         session = await prepare(self._api, self._context, connect, self.wake)
         if self._is_ending:
-            session.close(None, lambda: None)
+            session.close(disconnect=None, done=lambda: None)
             return
         self._session = session
         self._client_id = session.client.client_id
-        await session.open(connect, lambda: not self._is_gone or bool(self._buffer))
+        # A client that has closed still needs its session if it has sent further packets.
+        await session.open(connect, is_wanted=lambda: not self._is_gone or bool(self._buffer))
         if not self._is_ending:
             close = partial(self._end_soon, Reason.ADMINISTRATIVE_ACTION)
             listed = self._api.connections.add("mqtt", self._context, self._clock, close)
             self._listed = listed
             listed.name = shown(self._client_id.decode())
             listed.add_details = self._add_details
-            listed.consumers[self._consumers] = None
+            listed.consumers[self._consumers] = None  # the dict is a set of functions that list consumers
             self._keepalive_seconds = connect.keepalive_seconds
             self._heard_at = self._clock.now()
             if self._keepalive_seconds:
@@ -400,9 +404,11 @@ class MqttConnection(BaseConnection):
         described.properties["version"] = f"MQTT {version}" + " over WebSocket" * (self._websocket is not None)
 
     def _consumers(self) -> Iterator[DescribedConsumer]:
+        """Describe each subscription for operators, as a consumer without jobs. Only a shared one has a queue."""
         if self._session is not None and (deliverer := self._session.deliverer) is not None:
             plain = [(one, "") for one in deliverer.subscriber.filters.values()]
-            for one, queue in plain + [(one.subscription, one.queue_name) for one in deliverer.members.values()]:
+            shared = [(one.subscription, one.queue_name) for one in deliverer.members.values()]
+            for one, queue in plain + shared:
                 yield ap.Consumer(queue=queue, tag=shown(one.name.decode()), no_ack=not one.options & packets.QOS), ()
 
     def _check_handshake(self) -> None:

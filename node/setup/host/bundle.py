@@ -87,6 +87,7 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
         """Read the nodes' files anew each time, because the steps below change them and the manifest."""
         return [_wanted(machine, manifest, described, record["nodes"]) for described in manifest["nodes"]]
 
+    # Check that the bundle may be installed here.
     _check_fits(manifest, describe(), patience)
     if manifest["number"] < record["number"] and not patience.force:
         raise SetupFailed(
@@ -97,12 +98,15 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
     former = former_nodes(machine, {one.node.file: one.settings["node_id"] for one in describe()})
     if former:
         check_may_set_aside(former, manifest["members"], path, asked=rejoin, force=patience.force)
-    # If it has only former nodes, the whole host was removed from the cluster, and is now joining it again.
+
+    # Provide the software. A host with only former nodes was removed from the cluster, and is now joining it again.
     is_returning = bool(former) and all(node in former for node in nodes_of(machine))
     is_new_host = is_returning or Releases(machine).current is None
     release = _install_software(machine, path, manifest, choice) if is_new_host else None
     set_aside(machine, former)
     release = _use_software(machine, release, choice, patience)
+
+    # Write the nodes' files, and record what was installed.
     _drop_unknown_settings(manifest, release)
     machine.add_user()
     if manifest["first_password"]:
@@ -115,6 +119,8 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, patienc
     _apply(machine, release, wanted, patience)
     record |= {"number": manifest["number"], "nodes": {one.node.file.name: one.settings for one in wanted}}
     write_record(machine, record)
+
+    # Start the nodes, set up or turn off the backup timer, and report.
     nodes = [one.node for one in wanted]
     machine.start([node.unit for node in nodes])
     write_record(machine, record | {"backup": provide_timer(machine, release, manifest, record.get("backup"))})
@@ -156,10 +162,11 @@ def _wanted(machine: Machine, manifest: dict[str, Any], described: dict[str, Any
     node = Node(file, unit_variables(machine))
     tls = TlsContent(described["tls"], manifest["authority_key"])
     if not file.exists():
-        return _Wanted(node, values, tls, None, settings.render(values))
+        return _Wanted(node, values, tls, before=None, after=settings.render(values))
     text = read_settings(file)
     # If no bundle has written this file, all of it counts as the operator's, and the merge changes nothing.
-    return _Wanted(node, values, tls, text, settings.merge(text, recorded.get(file.name, values), values))
+    merged = settings.merge(text, before=recorded.get(file.name, values), now=values)
+    return _Wanted(node, values, tls, before=text, after=merged)
 
 
 def _check_fits(manifest: dict[str, Any], wanted: Sequence[_Wanted], patience: Patience) -> None:
@@ -223,7 +230,7 @@ def _use_software(machine: Machine, installed: Path | None, choice: SoftwareChoi
         raise SetupFailed("quorumlog is installed already: to change its release, run `quorumlog-host upgrade`")
     release = installed or releases.current
     assert release is not None
-    if release != machine.current:
+    if release != machine.current:  # that is the link's path, where only an installation by hand lies
         releases.use(release)
     # The program is the command `quorumlog-host`, for later upgrades.
     if installed is not None or not releases.has_program:
@@ -239,7 +246,9 @@ def _check_settings(machine: Machine, release: Path, one: _Wanted) -> None:
     with tempfile.TemporaryDirectory(dir=machine.settings, prefix=".tls") as folder:
         one.tls.write(Path(folder), machine.group)
         try:
-            check_runs(machine, release, one.node, settings.merge(one.after, tomllib.loads(one.after), {"tls": folder}))
+            # These are the new settings, with `tls` pointing to the copy.
+            trial_text = settings.merge(one.after, before=tomllib.loads(one.after), now={"tls": folder})
+            check_runs(machine, release, one.node, trial_text)
         except SetupFailed as error:  # the copy is gone when the operator reads this
             raise SetupFailed(str(error).replace(folder, str(one.tls_folder))) from error
 

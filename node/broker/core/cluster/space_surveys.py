@@ -61,7 +61,10 @@ class _ProgressInputs(NamedTuple):
 
 
 class SpaceSurveys(Service):
-    """Answers the surveys of other nodes, and makes them while this node leads `__cluster`."""
+    """Answers the surveys of other nodes, and makes them while this node leads `__cluster`.
+
+    `cluster.takes_requests` is true while it leads and its metadata is up to date. `gate` knows its free disk space.
+    """
 
     def __init__(
         self,
@@ -116,12 +119,13 @@ class SpaceSurveys(Service):
 
     @property
     def _interval(self) -> float:
-        return INTERVAL_SECONDS + len(self.latest.sizes) * INTERVAL_PER_GROUP_SECONDS
+        group_count = len(self.latest.sizes)
+        return INTERVAL_SECONDS + group_count * INTERVAL_PER_GROUP_SECONDS
 
     async def refresh(self) -> None:
         """Wait for a new survey. Returns at once if one has just ended, or this node may make none."""
-        is_new = self._clock.now() - self._ended_at < len(self.latest.sizes) * REUSE_PER_GROUP_SECONDS
-        if self._is_enabled and self._cluster.takes_requests and not is_new:
+        has_just_ended = self._clock.now() - self._ended_at < len(self.latest.sizes) * REUSE_PER_GROUP_SECONDS
+        if self._is_enabled and self._cluster.takes_requests and not has_just_ended:
             await Callback[None](self._await_survey)
 
     def progress(self) -> CopyProgress | None:
@@ -169,6 +173,7 @@ class SpaceSurveys(Service):
             self._mailbox.forward(node_id, Forwarded(space_query=self._serial))
 
     def _on_query(self, sender: int, query: Forwarded) -> None:
+        # With less free space than `floor_bytes`, no new replica is built on this node.
         report = SpaceReport(serial=query.space_query, floor_bytes=self._gate.copy_floor_bytes)
         if isfinite(self._gate.disk_free_bytes):
             report.free_bytes = int(self._gate.disk_free_bytes)

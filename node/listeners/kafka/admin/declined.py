@@ -1,6 +1,7 @@
 """Kafka APIs that a node advertises but always answers with an error: delegation tokens, and changes of brokers.
 
 Web consoles infer a broker's release from its list of APIs. Without these, they would take a node for Kafka 1.0.
+../layout.py explains the notation of `request` and `response`.
 """
 
 from __future__ import annotations
