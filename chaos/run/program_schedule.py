@@ -75,6 +75,7 @@ def draw_named(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds
             plan.append(_cut_on_all_nodes(rng, layout, one.fault, one.at_seconds, lasts))
             next_cut_at = one.at_seconds + ROUND_SECONDS
             cut_ends_at = one.at_seconds + lasts
+        # A further `lost_replies` stays short. It is dropped if it begins before clients recover from the long cut.
         elif one.at_seconds >= cut_ends_at + RECONNECT_SECONDS:
             plan.append(one)
     # A fault that may destroy data is not aimed: it must stay on its planned node, so that a majority stays intact.
@@ -104,19 +105,23 @@ class _Round:
         if "lost_replies" in self._kinds:
             cut_seconds = _cut_seconds(self._rng, length, CUT_SHARE_WITH_WORKERS if has_workers else CUT_SHARE)
         if has_workers:
+            # The first part of the round has the worker kills, and the mild faults beside them.
             kills_end = self._now + KILLS_SHARE * max(length - cut_seconds, length / 2)
             kills_seconds = kills_end - self._now
             self._add("worker_kill", self._now, max(kills_seconds - RECONNECT_SECONDS, kills_seconds / 2))
             self._spread(MILD, kills_end)
         if cut_seconds:
+            # Then come the cuts. `lost_requests` begins by pausing the workers for BACKLOG_SECONDS, to make them busy.
             self._cut("lost_requests", LOST_REQUESTS_SECONDS + (BACKLOG_SECONDS if has_workers else 0.0))
             self._cut("lost_replies", cut_seconds)
+        # The rest of the round has the pause of a worker, and the remaining short faults.
         if has_workers:
             self._add("worker_pause", self._now, self._end - self._now)
         self._spread(HARSH if has_workers else HARSH + MILD, self._end)
         return self._plan
 
     def _add(self, kind: str, at_seconds: float, seconds: float) -> None:
+        """Plan one aimed fault with random parameters. Unlike `_cut` and `_spread`, this does not advance `_now`."""
         if seconds > 0:
             parameters = FAULTS[kind].draw(self._rng, self._layout)
             self._plan.append(Planned(round(at_seconds, 3), kind, parameters, round(seconds, 3), aimed=True))

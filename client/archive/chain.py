@@ -88,14 +88,14 @@ class Chain:
 
         With `known`, the name of any file that the chain has had, only later names are listed.
         """
-        while True:
+        while True:  # it repeats if the files change between the listing and the read
             page = self._page_from(known)
             name_offset = self._last_name(OFFSET_MAX, page)
             first = max(_marks(page.names), default=0)
             if name_offset is not None and name_offset >= first:
                 if (file := self.open(name_offset)) is not None:
                     return file
-            elif known is not None or first:
+            elif known is not None or first:  # the chain has begun, so it must have a file
                 # A listing that ran beside a write and an expiry can miss both files, so look once more.
                 if self._page_from(known) == page:
                     raise self.missing(known or first)
@@ -128,14 +128,14 @@ class Chain:
             # In this order: if expiry deletes the file after the listing, its mark is there already.
             has_later = bool(names.name_offsets(self._page_from(name_offset).names))
             first = max(_marks(self._page_from(None).names), default=0)
-            if first > name_offset:
+            if first > name_offset:  # the file has expired
                 name_offset = first
             # The chain ends here, unless a mark names this very file, which must then exist.
             elif not has_later and (first == 0 or first < name_offset):
                 return None
             elif (file := self.open(name_offset)) is not None:  # it was written just now
                 return file
-            elif max(_marks(self._page_from(None).names), default=0) == first:
+            elif max(_marks(self._page_from(None).names), default=0) == first:  # no new expiry explains it
                 raise self.missing(name_offset)
         return file
 
@@ -154,11 +154,12 @@ class Chain:
     def _last_name(self, limit: int, page: Page) -> int | None:
         """Return the highest name up to `limit`, on `page` or after it. Takes a logarithmic number of pages."""
         if page.is_last:
-            # Parsing all names of a large folder would take longer than listing them.
+            # Search backwards from the limit: parsing all names of a large folder would take longer than listing them.
             last = bisect_right(page.names, names.file_name(limit)) - 1
             found = (names.name_offsets([page.names[index]]) for index in range(last, -1, -1))
             return next((offsets[0] for offsets in found if offsets), None)
         offsets = names.name_offsets(page.names)
+        # Skip pages that have only other names, such as marks.
         while not offsets and not page.is_last:
             page = self._store.page(self._folder, page.names[-1])
             offsets = names.name_offsets(page.names)
@@ -174,7 +175,8 @@ class Chain:
             # Jump ahead, twice as far each time. Where there is nothing, lower the limit and jump less far.
             stride *= 2
             while True:
-                probe = best + 1 if limit - best <= page_span else best + min(stride, (limit - best + 1) // 2)
+                is_near_limit = limit - best <= page_span
+                probe = best + 1 if is_near_limit else best + min(stride, (limit - best + 1) // 2)
                 page = self._page_from(probe)
                 offsets = names.name_offsets(page.names)
                 if offsets and offsets[0] <= limit:
@@ -213,7 +215,8 @@ class Chain:
 
         candidates = listing.files[:-1]
         # How many files have expired. Append times never fall along a chain, so bisection finds the first to keep.
-        due = 0 if not candidates or is_kept(candidates[0]) else bisect_left(candidates, True, 1, key=is_kept)
+        keeps_all = not candidates or is_kept(candidates[0])
+        due = 0 if keeps_all else bisect_left(candidates, True, lo=1, key=is_kept)
         first = listing.first
         if due:
             last_due = self.open(candidates[due - 1])

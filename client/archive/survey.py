@@ -56,7 +56,7 @@ class Surveyor:
             elif file is not None:  # otherwise it has expired since the listing
                 self._count(survey, file)
                 expected = file.footer.end
-        if listing.first and not listing.files:
+        if listing.first and not listing.files:  # expiry has named a file to stay, but none is listed
             _check_present(survey, listing.first)
         return survey
 
@@ -87,6 +87,7 @@ def _check_present(survey: ChainSurvey, name_offset: int) -> None:
 
 
 def _opened(chain: Chain, name_offsets: list[int]) -> Iterator[tuple[int, ArchiveFile | ArchiveDamaged | None]]:
+    """Yield each name in order, with its file, the damage that was found, or None if the file is gone."""
     with ThreadPoolExecutor(PARALLEL_READS) as pool:
         for first in range(0, len(name_offsets), FILES_AT_ONCE):
             part = name_offsets[first : first + FILES_AT_ONCE]

@@ -17,7 +17,7 @@ async def check_may_report(source: Source, group: str) -> None:
     """
     nothing = pb.CommitOffsetsRequest(group=group)
     coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=group))
-    await coordinator.ask(lambda to, t: to.groups.CommitOffsets(nothing, timeout=t), source.timeout)
+    await coordinator.ask(lambda node, seconds: node.groups.CommitOffsets(nothing, timeout=seconds), source.timeout)
 
 
 async def check_sees_all_readers(source: Source) -> None:

@@ -10,7 +10,10 @@ from quorumlog.util.clock import wall_ms
 
 
 async def verify_old_files(folder: Folder, on_progress: OnProgress, *, everything: bool = False) -> Rotation:
-    """Read the files that are due, or `everything`. `folder` remembers the damaged ones, which the run copies again."""
+    """Read the files that are due, or `everything`. `folder` remembers the damaged ones, which the run copies again.
+
+    Returns the *rotation*, which records when each file was last found intact, and so decides which are due.
+    """
     sizes = {name: size for name, size in (await asyncio.to_thread(folder.sizes)).items() if is_data_file(name)}
     rotation = await asyncio.to_thread(folder.load_rotation)
     due = rotation.advance(sizes, wall_ms())

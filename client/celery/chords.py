@@ -17,7 +17,8 @@ Sending a chord needs no result topic. Each member's message holds the body, and
     name     Names the part of a member from `add_to_chord`. The others go by their task id.
     added    How many members this one has added with `add_to_chord`. A retry or a replacement inherits the count.
 
-`keeper.py` keeps the parts of a slow chord from expiring.
+`keeper.py` keeps the parts of a slow chord from expiring. `through_outages(purpose, action, error_type)` repeats an
+action for as long as it raises that error.
 """
 
 import json
@@ -93,6 +94,7 @@ def start(backend: Any, header: ResultSet, body: Signature) -> None:
     tree = _ids(header)
     run = _name_run(backend.app.current_worker_task, next(_leaves(tree), ""))
     body.options[_TAG] = {"run": run, "expires": backend.expires, "sent_ms": wall_ms()}
+    # Remember the header for `before_last_member`, and forget the chords whose body no longer exists.
     unfinished = ((reference, ids) for reference, ids in _sending.get() if reference() is not None)
     _sending.set((*unfinished, (weakref.ref(body), json.dumps(tree, separators=(",", ":")))))
 
@@ -221,6 +223,7 @@ class Member:
         header = self._header()
         parts = None if header is None else self._all_parts(header.shuffled, last_offset)
         if header is None or parts is None:
+            # Ending the chord is left to another member. Until then, its parts must not expire.
             if self._backend.keeper is not None:
                 self._backend.keeper.watch(self)
         elif self._is_sender(offset, repeated):
@@ -295,7 +298,7 @@ class Member:
         if repeated and (existing := self._read([self._name])[0]) and existing.value:
             return self._write(self._name, existing.value)
         self.store_header()
-        if "name" in self._tag:
+        if "name" in self._tag:  # this member comes from `add_to_chord`
             self._write(_GROWN, b"1")
         if len(outcome) > _INLINE_BYTES_MAX:
             self._write(f"{self._name}#result", outcome)
@@ -303,6 +306,7 @@ class Member:
         return self._write(self._name, b"%d %b" % (self._tag.get("added", 0), outcome))
 
     def _header(self) -> "_Header | None":
+        """Return the chord's header, or None if the last member has not stored it yet."""
         return _header_reader(self._store, self.prefix + _HEADER.encode()).read()
 
     def _all_parts(self, names: list[str], last_offset: float) -> dict[str, _Part] | None:
@@ -339,6 +343,7 @@ class Member:
         body = self._untagged_body()
         try:
             results = self._join(tree, parts, self._outcomes(parts))
+            # `large` has the extra options of `apply_async` for large results. It is empty for small ones.
             with large_bodies.options_for(self._backend, results) as large:
                 through_outages("send a chord's body", lambda: body.apply_async((results,), **large), OperationalError)
         except Exception as error:  # noqa: BLE001 - it becomes the body's failure

@@ -68,9 +68,10 @@ class KeyPlaces:
 
 def newest(keys: Iterable[bytes], answers: Answers) -> Found:
     """Return each key's record that was appended last. At the same millisecond, the higher partition is the newer."""
-    best = dict.fromkeys(keys, Latest(None, -(2**63)))
+    best = dict.fromkeys(keys, Latest(record=None, appended_ms=-(2**63)))  # older than any answer
     for _, rows in sorted(answers.items()):
         for key, row in rows.items():
-            if (row.record or row.appended_ms) and row.appended_ms >= best[key].appended_ms:
+            has_record_or_deletion = row.record or row.appended_ms
+            if has_record_or_deletion and row.appended_ms >= best[key].appended_ms:
                 best[key] = row
     return {key: row.record for key, row in best.items()}

@@ -45,17 +45,18 @@ class ByteBalance:
 
     def steps(self) -> Iterator[None]:
         """Make exchanges until none helps. Yields once for each replica to copy, so that the caller can limit them."""
-        for number, chosen in enumerate(self._layout.sets):
-            for node_id in chosen:
+        for number, node_ids in enumerate(self._layout.sets):
+            for node_id in node_ids:
                 self._node_bytes[node_id] += self._sizes[number]
         exchanged = True
         while exchanged:
             exchanged = False
+            # Try the widest gap first. The `fit_nodes` leave out those that are dead, in repair or being emptied.
             pairs = permutations(self._layout.fit_nodes, 2)
             for heavy, light in sorted(pairs, key=lambda pair: -self._gap_bytes(*pair)):
                 for _ in self._even_out(heavy, light):
                     exchanged = True
-                    yield
+                    yield  # an exchange copies two replicas
                     yield
 
     def _gap_bytes(self, heavy: int, light: int) -> int:
@@ -68,6 +69,8 @@ class ByteBalance:
         """Exchange large replicas of the node `heavy` for small ones of the node `light`. Yields after each exchange.
 
         Each replica of `heavy` is tried once, the largest first, against the smallest that `light` can give.
+        `layout.can_take(number, source, target)` says whether a replica may move, given disk space, hosts and racks.
+        `layout.has_more(topic, one, other)` says whether the first node has more of the topic's replicas.
         """
         if not self._is_uneven(heavy, light):
             return
@@ -90,6 +93,7 @@ class ByteBalance:
             if not layout.can_take(large, heavy, light) or not self._leaves_room(large, heavy, light):
                 continue
             topic = layout.topic_of(large)
+            # A small replica of the same topic leaves every topic's counts as they are, so it is tried first.
             candidates = [_last_eligible(can_return, offers_by_topic[topic])]
             if layout.has_more(topic, heavy, light):  # then another topic may go the other way
                 candidates.append(_last_eligible(is_surplus, offers))
@@ -105,6 +109,7 @@ class ByteBalance:
         return self._budget.room_bytes(light) - self._sizes[number] >= self._budget.room_bytes(heavy) / 2
 
     def _is_worthwhile(self, large: int, small: int, gap_bytes: int) -> bool:
+        """Whether these partitions differ enough in size, yet not by so much that an exchange overshoots the gap."""
         differs = self._sizes[large] > max(SMALL_BYTES, SIZE_RATIO_MIN * self._sizes[small])
         return differs and self._sizes[large] - self._sizes[small] <= SHIFT_SHARE_MAX * gap_bytes
 

@@ -42,6 +42,7 @@ class NodeUsage:
         self.delivered = Counter[str]() if delivered is None else delivered
         """Deliveries by topic."""
         self.drops = Drops() if drops is None else drops
+        """Counts the dropped messages, by reason."""
         self.open = 0
         """The open messages of all queues, as each last reported them."""
         self.open_max = open_bytes_max // OPEN_MESSAGE_BYTES
@@ -51,10 +52,11 @@ class NodeUsage:
         self.outcomes: defaultdict[str, Counter[str]] = defaultdict(Counter)
         """By queue name: how many messages have had each outcome, such as `coalesced`, on this node."""
         self.scans = NodeScans()
+        """The queues' log readers that are behind their logs, and take turns."""
 
 
 class TableCapacity:
-    """The limits on the table of one queue on one partition."""
+    """The limits on the *table*, which holds the open messages of one queue on one partition."""
 
     def __init__(self, table: MessageTable, log: QueueLog, usage: NodeUsage) -> None:
         self._table = table
@@ -79,6 +81,7 @@ class TableCapacity:
     def blocked_room(self) -> int:
         """How many more messages may wait for their key."""
         blocked = self._table.counts[Status.BLOCKED]
+        # With nothing blocked, the lower limit is reported at any feature level.
         packs = blocked and self._log.feature_level >= FeatureLevel.PACKED_MESSAGES
         return (BLOCKED_PACKED_MAX if packs else BLOCKED_MAX) - blocked
 

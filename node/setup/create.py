@@ -79,6 +79,7 @@ class _Creation:
         folder = self._folder
         plan = self._plan
         options = self._options
+        # Bring the plan up to date, and gather the software.
         self._check_options()
         if options.passwords and not plan.passwords and plan.joined:
             say("warning: after these bundles, programs that have only a certificate cannot log in", error=True)
@@ -90,6 +91,7 @@ class _Creation:
         needing_software = [host for host in plan.staying if self._needs_software(host)]
         new_software = _gather_software(options.sources or [_installed_from()]) if needing_software else {}
 
+        # Save the plan, and write a bundle for each host that stays (one that is not being removed).
         authority = self._open_authority()
         # A host refuses a bundle with a lower number than its last one. Using the time keeps the number rising even if
         # the folder was lost and rebuilt. The + 1 keeps it rising if the clock was set back.
@@ -103,7 +105,7 @@ class _Creation:
         for host in plan.staying:
             if host in needing_software:
                 writer.write(host, new_software)
-            else:
+            else:  # reuse the software of the host's last bundle, unless the cluster now runs another release
                 writer.write(host, software_in(folder.bundle(host), self._running_versions))
             noun = "nodes" if len(host.node_ids) > 1 else "node"
             timer = ", and the backup timer" if host.name == plan.backup_host else ""
@@ -148,9 +150,9 @@ class _Creation:
     def _consult_cluster(self) -> list[Host]:
         """Correct the plan if the cluster answers. Returns the hosts that were dropped, as they have no node left."""
         plan = self._plan
-        self._open_authority()
+        self._open_authority()  # for the administrator's new certificate, which the login below may need
         # Also ask the first node of each host in the arguments: a plan that is being rebuilt has no addresses.
-        named = [host.slot_address("client", 0) for host in self._options.hosts]
+        named = [host.slot_address("client", slot=0) for host in self._options.hosts]
         with closing(AdminAccess(self._folder, plan)) as access:
             try:
                 found = access.examine([*plan.all_addresses("client"), *named])
@@ -162,11 +164,12 @@ class _Creation:
                 return []
             corrections = access.correct_plan(found)
         self._running_versions = {answer.version for answer in found.answers.values()}
-        if corrections is not None:
+        if corrections is not None:  # a member has answered
             backups = {answer.backup.last.location for answer in found.answers.values()} - {""}
             if backups and self._is_rebuild and not self._options.backup:
                 say(f"The cluster has backups in {min(backups)}. If bundles had set that up, pass --backup again.")
             return corrections.dropped
+        # No warning is needed for a new cluster: its nodes answer, but none has ever been a member.
         if plan.joined or not found.answers:
             reason = next((f" ({one.message})" for one in found.failures.values()), "")
             say(

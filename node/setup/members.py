@@ -76,6 +76,7 @@ def correct(plan: Plan, cluster: Membership) -> Corrections:
     was_behind = plan.last_node_id < max(cluster.members)
     plan.last_node_id = max(plan.last_node_id, *cluster.members, *cluster.removed)
     node_counts = {host.name: len(host.node_ids) for host in plan.hosts}
+    # Take wrong node ids off the hosts, add the missing members, and then give new ids where they are needed.
     to_renumber = []
     for host in plan.hosts:
         needs_new_ids = _remove_wrong_ids(plan, host, cluster, corrections)
@@ -89,6 +90,7 @@ def correct(plan: Plan, cluster: Membership) -> Corrections:
             _add_missing_member(plan, member, cluster, corrections)
     for host in to_renumber:
         plan.fill(host, 0 if host.leaving else node_counts[host.name])
+    # Drop the hosts without nodes, and copy what the cluster knows of the others.
     corrections.dropped = [host for host in plan.hosts if not host.node_ids]
     plan.hosts = [host for host in plan.hosts if host.node_ids]
     for host in plan.staying:
@@ -114,11 +116,13 @@ def _remove_wrong_ids(plan: Plan, host: Host, cluster: Membership, corrections: 
         if member is not None and not _runs_on(host, member, cluster):
             corrections.notes.append(f"node {node_id} is at {member.address}, not on {host.name}")
             needs_ids |= not has_joined
+        # A former member that the leader does not list was removed, even if the cluster does not report removed ids.
         elif member is None and (node_id in cluster.removed or (has_joined and cluster.is_current)):
             corrections.notes.append(f"the cluster has removed node {node_id}, so {host.name} no longer has it")
         else:
             continue
         host.vacate(node_id)
+        # The bundle of a host that has yet to join still has this id, so it must not be run.
         if not (has_joined or host.leaving or host in corrections.misnumbered):
             corrections.misnumbered.append(host)
     return needs_ids
@@ -134,9 +138,10 @@ def _runs_on(host: Host, member: pb.NodeInfo, cluster: Membership) -> bool:
 def _add_missing_member(plan: Plan, member: pb.NodeInfo, cluster: Membership, corrections: Corrections) -> None:
     """Add a member that the plan lacks. Its slot (its position on its host) follows from its client port."""
     name = _host_of(member.address)
-    _, port = split_address(member.address, "client_advertised")
+    _, port = split_address(member.address, name="client_advertised")
     slot = port - PORTS["client"]
     host = plan.find(name) or Host(name)
+    # The member cannot be placed if its port belongs to no slot, or if another member has that slot.
     if not 0 <= slot < NODES_PER_HOST_MAX or host.node_in(slot) in cluster.members:
         corrections.notes.append(
             f"warning: node {member.node_id} at {member.address} has other ports than a bundle would give it, so it "

@@ -25,6 +25,7 @@ def broken_invariants(connections: Iterable[StreamHandler]) -> Iterator[str]:
 def _of_amqp(one: AmqpConnection) -> Iterator[str]:
     client = one._client
     state = one._state
+    # The states are ordered: NEW, HANDSHAKE, OPENING (of the session), OPEN, CLOSING, CLOSED.
     is_closing = state >= _State.CLOSING
     if not is_closing and (one._session is not None) != (state >= _State.OPENING):
         yield "an AMQP connection's session and state disagree"
@@ -32,11 +33,13 @@ def _of_amqp(one: AmqpConnection) -> Iterator[str]:
         yield "an AMQP connection has channels while it is not open"
     if one._failed and not is_closing:
         yield "an AMQP connection goes on after it has failed"
+    # A `leaving` client takes no more deliveries. `_blocked` and `_publish_waits` say that publishing is held up.
     if is_closing and (not client.leaving or one._blocked or one._publish_waits):
         yield "a closing AMQP connection still delivers or blocks"
     unhandled_bytes = len(one._buffer) - one._position
     if unhandled_bytes < 0 or (state is not _State.CLOSED and client.memory._held_bytes < unhandled_bytes):
         yield "an AMQP connection has lost count of its input"
+    # `_unread_bytes` counts deliveries written to a full socket, and `_unsent` is output that waits for the link.
     if one._unread_bytes < 0 or (client.disconnected and (one._unread_bytes or one._unsent is not None)):
         yield "an AMQP connection has lost count of its output"
 

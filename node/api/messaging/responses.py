@@ -15,7 +15,10 @@ _NUMBER_DIGITS_MAX: Final = 19
 
 
 def response_for(stream_tag: str, taken: list[Taken], *, as_list: bool) -> mp.ConsumeResponse:
-    """The response that carries these messages. Without `as_list`, there must be exactly one."""
+    """The response that carries these messages. Without `as_list`, there must be exactly one.
+
+    Each of `taken` is a pair: the stream's note of the unsettled delivery, and its record.
+    """
     response = mp.ConsumeResponse()
     for one, record in taken:
         target = response.deliveries.add() if as_list else response

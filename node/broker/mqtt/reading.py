@@ -49,6 +49,7 @@ class Batch(NamedTuple):
             return [], self.end
         total = len(rows.offsets)
         first = bisect_left(rows.offsets, offset)
+        # How many records of average size make STEP_BYTES; at least one.
         count_by_size = STEP_BYTES * total // (rows.size_bytes + 1) + 1
         stop = min(total, first + count, first + count_by_size)
         return rows.decode(first, stop), rows.offsets[stop] if stop < total else self.end
@@ -83,9 +84,9 @@ async def ask_leader(context: BrokerContext, topic: Topic, request: Request) -> 
         topic.partitions[0].group_id,
         request,
         TIMEOUT_SECONDS,
-        wanted=lambda: context.catalogue.topic_by_id(topic.topic_id),
+        wanted=lambda: context.catalogue.topic_by_id(topic.topic_id),  # it gives up if the topic is deleted
     )
-    check(response.work.error)
+    check(response.work.error)  # `work` carries the error of any relayed call
     return response
 
 
@@ -165,7 +166,8 @@ class BatchCache:
             found = self.find(offset)
             if found is not None or offset < self.log_start:
                 return found
-            fetched = await read(self._context, self._topic, offset, 1 if alone else READ_BYTES)
+            # A read returns at least one batch, so asking for one byte gets exactly one.
+            fetched = await read(self._context, self._topic, offset, size_bytes=1 if alone else READ_BYTES)
         finally:
             self._turns.release()
         if is_trimmed(fetched, offset):

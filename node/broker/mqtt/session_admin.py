@@ -1,4 +1,7 @@
-"""Lists and ends MQTT sessions for an operator, a page at a time. It runs on the keeper: the leader of `mqtt`."""
+"""Lists and ends MQTT sessions for an operator, a page at a time. It runs on the keeper: the leader of `mqtt`.
+
+A session's *key* is its user, a NUL byte, and its client id. Pages follow the order of the keys.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +54,8 @@ async def list_sessions(keeper: Keeper, request: ma.ListSessionsRequest) -> ma.L
 async def end_sessions(keeper: Keeper, request: ma.EndSessionsRequest) -> ma.EndSessionsResponse:
     """End one page of the selected sessions, or with `dry_run` only count them. Raises Refused."""
     selector = request.selector
-    page = await _select(keeper, selector, request.after, PAGE_SESSIONS if request.dry_run else STEP_SESSIONS)
+    count_max = PAGE_SESSIONS if request.dry_run else STEP_SESSIONS  # as many as the keeper ends in one step
+    page = await _select(keeper, selector, request.after, count_max)
     now_ms = keeper.context.clock.wall_ms()
     # Check again: sessions may have changed while `_select` yielded to the event loop.
     sessions = [one for one in page.sessions if _is_selected(keeper, one, selector, now_ms)]
@@ -64,7 +68,7 @@ async def end_sessions(keeper: Keeper, request: ma.EndSessionsRequest) -> ma.End
 
 async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, count_max: int) -> _SessionPage:
     """Up to `count_max` sessions that the selector matches, in order, from those after the key `after`."""
-    await keeper.leader.confirmed()
+    await keeper.leader.confirmed()  # raises Refused unless this node still leads
     keys = await _next_keys(keeper, selector, after)
     now_ms = keeper.context.clock.wall_ms()
     found = []
@@ -86,21 +90,21 @@ async def _next_keys(keeper: Keeper, selector: ma.SessionSelector, after: bytes)
     id_start = b"\0" + selector.client_id_prefix.encode()
     id_end = b"\0" + selector.client_id.encode() if selector.HasField("client_id") else b""
     keys = list(keeper.state.by_key)
-    first: list[bytes] = []
+    lowest: list[bytes] = []
     for start in range(0, len(keys), STEP_KEYS):
-        first += [
+        lowest += [
             key
             for key in keys[start : start + STEP_KEYS]
             if key > after and key.startswith(user_part) and id_start in key and key.endswith(id_end)
         ]
-        first = sorted(first)[:EXAMINED_MAX]
+        lowest = sorted(lowest)[:EXAMINED_MAX]
         await pause()
-    return first
+    return lowest
 
 
 def _is_selected(keeper: Keeper, session: StoredSession, selector: ma.SessionSelector, now_ms: int) -> bool:
     """Whether a session meets the selector's conditions other than user and client id. An expired one never does."""
-    is_online = bool(session.hub)
+    is_online = bool(session.hub)  # the id of the hub that has its connection, or 0
     if keeper.expiry_limits.has_expired(session, now_ms):
         return False
     if selector.HasField("online") and selector.online != is_online:

@@ -38,6 +38,7 @@ class HubWrite:
     """A message to append. `done` gets None after the commit, or why it was not stored."""
 
     connection: int
+    """The hub's number for the connection that has sent it."""
     record: pb.Record
     size_bytes: int
     packet_id: int
@@ -86,7 +87,8 @@ def given_up() -> MqttError:
 class Uplink:
     """The queue of writes and calls of one hub (a node's side of MQTT).
 
-    If the keeper cannot be reached, or has given the hub up, it calls `fail`. The hub must then `close` it.
+    If the keeper cannot be reached, or has given the hub up and released its sessions, the uplink calls `fail`. The hub
+    must then `close` it. `owner` is what an unexpected exception in the sending task stops.
     """
 
     def __init__(
@@ -128,7 +130,7 @@ class Uplink:
             self._send_soon()
 
     def close(self) -> None:
-        """Drop all writes, and answer all calls with NOT_OWNER."""
+        """Drop all writes, and answer all calls with NOT_OWNER: their connection no longer owns its session."""
         unanswered = [*self._calls, *self._waiting_calls]
         self._is_closed = True
         self._writes = []
@@ -142,6 +144,7 @@ class Uplink:
         if not self._is_sending:
             self._is_sending = True
             tasks = self._context.tasks
+            # Wait for the next event-loop iteration, so that all that this one queues can share a step.
             tasks.later(0, lambda: tasks.spawn(self._send_all()), self._owner)
 
     async def _send_all(self) -> None:
@@ -152,13 +155,14 @@ class Uplink:
             except Refused as refused:
                 self._fail(MqttError(Reason.SERVER_UNAVAILABLE, explain(refused.error)))
                 return
-            if response.lost or self._is_closed:
+            if response.lost or self._is_closed:  # `lost` says that the keeper has given the hub up
                 self._fail(given_up())
                 return
             self._finish(request.mqtt_step.step, response)
         self._is_sending = False
 
     def _next_step(self) -> Request:
+        """Move the waiting writes and calls that fit one step into `_writes` and `_calls`, and build its request."""
         self._sequence += 1
         request = Request()
         sent = request.mqtt_step
@@ -176,6 +180,7 @@ class Uplink:
             step.calls.append(call)
             free_bytes -= call.ByteSize()
             self._calls.append(waiting.popleft())
+        # The writes travel beside the step, as one list for each of their fields.
         sent.records.extend([one.record for one in self._writes])
         sent.senders.extend([one.connection for one in self._writes])
         sent.packet_ids.extend([one.packet_id for one in self._writes])

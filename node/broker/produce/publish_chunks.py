@@ -62,7 +62,8 @@ def check_messages(request: PublishRequest, limits: BatchLimits) -> CheckedMessa
     if limits.keys_required and None in records.keys:
         position = records.keys.index(None)
         return _invalid(f"message {position} has no key, but topic {request.topic!r} is compacted", "set its key")
-    # A message with only a value, and perhaps a key, has the same bytes as its record.
+    # A `Message` with only a value, and perhaps a key, serializes to the same bytes as its `pb.Record`. The loop below
+    # encodes the others again.
     encoded = list(map(Message.SerializeToString, messages))
     for position, message in enumerate(messages):
         if message.headers or message.tombstone or not records.values[position]:
@@ -100,7 +101,8 @@ def _too_large(topic: str, sizes: Sequence[int], limits: BatchLimits) -> pb.Erro
 
 def digest_of(user: str, request_id: str, encoded: list[bytes]) -> bytes:
     """A hash that identifies a request. It covers the messages too, since two programs may choose the same id."""
-    # The records as a serialized `pb.Rows`. With `map`, no Python code runs for a record whose prefix is cached.
+    # `rows` is the records as a serialized `pb.Rows` (a list of records): each one's prefix, and then its bytes.
+    # With `map`, no Python code runs for a record whose prefix is cached.
     prefixes = map(_row_prefix, map(len, encoded))
     rows = b"".join(map(add, prefixes, encoded))
     digest = blake2b(digest_size=32)

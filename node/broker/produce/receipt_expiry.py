@@ -43,7 +43,7 @@ REQUEST_MEMORY_BYTES: Final = 128
 
 
 def live_queue_ids(catalogue: CatalogueState) -> set[int]:
-    """The ids of all existing queues. Only those may still move messages."""
+    """The ids of all existing queues, including AMQP's transient ones. Only those may still move messages."""
     return {queue.queue_id for queue in catalogue.queues.values()} | catalogue.amqp.transient.keys()
 
 
@@ -59,6 +59,7 @@ class DeletedSources:
 
     def watch(self, moves: MoveReceipts, live: set[int], now: float) -> None:
         """Note which sources are not among the `live` queues."""
+        # NO_QUEUE stands for a source that is not a queue, and so is never deleted.
         missing = sorted({queue_id for queue_id, _, _ in moves.by_source} - live - {NO_QUEUE})
         self._missing_since = {queue_id: self._missing_since.get(queue_id, now) for queue_id in missing}
 
@@ -166,14 +167,16 @@ class ReceiptExpiry(Service):
             return
         ages = self._ages[group_id]
         added = receipts.requests_added
+        # Ids are numbered from 0 as they arrive, so `added` is the next number. Those under `below` are to go.
         below = max(ages.expired_below, added - count_max)
         if receipts.request_count >= count_max:
             ages.lifetime_seconds = _age_seconds([*ages.samples, _RequestCount(now, added)], added - count_max)
             ages.full_at = now
         deleted = ages.sources.take_due(now)
         oldest_kept = added - receipts.request_count
-        if deleted or oldest_kept < below <= added:
+        if deleted or oldest_kept < below <= added:  # there are queues or ids to forget
             control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
+            # Nobody waits for the result. With `wall_ms=0`, the entry takes the time of the one before it.
             leader.propose(EntryKind.CONTROL, control.SerializeToString(), lambda _: None, wall_ms=0)
 
 
@@ -201,6 +204,7 @@ def _age_seconds(samples: list[_RequestCount], number: int) -> float:
 
 def fair_share(counts: Iterable[int], total_max: int) -> int:
     """The highest cap on each of `counts` that keeps their sum within `total_max`; REQUEST_IDS_MAX if all fit."""
+    # Grant the smallest count in full while all the others could have as much. Then the rest share what is left.
     waiting = sorted(counts, reverse=True)
     while waiting:
         if waiting[-1] * len(waiting) > total_max:

@@ -30,6 +30,7 @@ async def log_in(
     if is_default or not connect.password:
         return _without_password(api, context, origin)
     start = partial(log_in_with_secret, api, config, context, connect.user or "", connect.password)
+    # This calls `start(done)`, and waits for what is passed to `done`.
     result = await Callback[RequestContext | pb.Error](start)
     if isinstance(result, RequestContext):
         return result
@@ -45,6 +46,7 @@ def _without_password(api: ClientApi, context: RequestContext, origin: str | Non
     Remote web pages get neither: any page can make a browser connect from the user's machine, with its certificate.
     """
     needs_login = api.access.needs_login or not api.access.allow_anonymous
+    # At this point, only a client certificate can have set `context.principal`.
     if origin is not None and not _is_local_page(origin):
         text = f"a web page from {origin[:100]!r} must log in with a password or a token"
     elif context.principal is not None or (is_loopback(context.host) and not needs_login):

@@ -33,7 +33,10 @@ class WebSocket:
 
     @property
     def is_own_origin(self) -> bool:
-        """Whether Origin names this port. It serves no pages, so only a library such as paho sends that."""
+        """Whether the Origin header names this very host and port, as that of a client library such as paho does.
+
+        The port serves no web pages.
+        """
         return self.origin in (f"http://{self._host}", f"https://{self._host}")
 
     def receive(self, data: bytes) -> bytes:

@@ -35,13 +35,13 @@ class TlsContent:
     def write(self, folder: Path, group: int) -> None:
         """Write the files for a service's group. Authorities that the operator has added stay trusted."""
         folder.mkdir(parents=True, exist_ok=True)
-        os.chown(folder, -1, group)
+        os.chown(folder, uid=-1, gid=group)  # -1 keeps the owner
         folder.chmod(0o750)
         authorities = self.files[_AUTHORITIES] + "".join(
             f"{pem}\n" for pem in self._other_authorities_in(folder).values()
         )
         for name, content in (self.files | {_AUTHORITIES: authorities}).items():
-            write(folder / name, content.encode(), 0o640, group)
+            write(folder / name, content.encode(), mode=0o640, group=group)
 
     def _other_authorities_in(self, folder: Path) -> dict[bytes, str]:
         """The authorities that the folder trusts, but that are not the bundle's."""

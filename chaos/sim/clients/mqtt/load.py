@@ -5,7 +5,7 @@
 
 In this file, `first` is a packet's first byte. Its upper four bits are the packet's type.
 The devices speak MQTT 3.1.1, so they pass None for a packet's MQTT 5 properties. The arguments of `sent.publish` are
-topic, payload, QoS, packet id, properties and flags.
+topic, payload, QoS, packet id, properties and flags; those of `sent.subscribe` are filter, QoS and properties.
 
 From `Workload`: `repeat(connection, until)` runs one connection after another, and ignores Disconnected.
 `spawn_writer` repeats so while `active`, and `spawn_reader` until the workload is stopped.
@@ -84,9 +84,9 @@ class MqttLoad(Workload):
     def __init__(self, world: World, metadata: CommittedMetadata, replicas: int, level: int) -> None:
         super().__init__(world, metadata)
         for name, configs in NEW_CONFIGS.items():
-            create_topic(world, name, 1, configs, replicas=replicas)
-        self._meters = {one.name: one for one in (_Meter(b"meters/a", 1), _Meter(b"meters/b", 2))}
-        self._readers = _Reader(b"billing", 2), _Reader(b"charts", 1)
+            create_topic(world, name, partitions=1, configs=configs, replicas=replicas)
+        self._meters = {one.name: one for one in (_Meter(b"meters/a", qos=1), _Meter(b"meters/b", qos=2))}
+        self._readers = _Reader(b"billing", qos=2), _Reader(b"charts", qos=1)
         self._running = len(self._meters)
         """How many meters have not finished yet."""
         for reader in self._readers:
@@ -188,6 +188,7 @@ class MqttLoad(Workload):
 
     def _on_packet(self, socket: Socket, reader: _Reader, first: int, body: bytes) -> None:
         if first >> 4 == SUBACK:
+            # The body of SUBACK is two bytes of packet id, and then the granted QoS.
             self.require(body[2] == reader.qos, f"a subscription is answered {body!r}")
             reader.is_subscribed = True
         elif first >> 4 == PUBREL:
@@ -221,12 +222,13 @@ class MqttLoad(Workload):
         stored: set[bytes] = set()
         await self.repeat(partial(self._retain_settings, stored), lambda: len(stored) == len(SETTINGS))
         for _ in range(SETTINGS_READERS):
-            device = _Reader(b"", 2)
+            device = _Reader(b"", qos=2)  # `_take_settings` gives it a name
             await self.repeat(partial(self._take_settings, device), partial(_has_settings, device))
 
     async def _retain_settings(self, stored: set[bytes]) -> None:
+        """One connection that publishes the SETTINGS which are not in `stored` yet, and adds them to it."""
         with Socket(self.any_node(), "mqtt") as socket:
-            await self._resume(socket, _Meter(b"installer", 2))
+            await self._resume(socket, _Meter(b"installer", qos=2))
             for packet_id, topic in enumerate(SETTINGS, 1):
                 if topic not in stored:  # no PUBREL is sent, so the session recognizes a repeat by its packet id
                     socket.write(sent.publish(topic, b"1", 2, packet_id, None, sent.RETAIN))
@@ -235,6 +237,7 @@ class MqttLoad(Workload):
                     stored.add(topic)
 
     async def _take_settings(self, device: _Reader) -> None:
+        """One connection of a device that reads the SETTINGS. It ends at random, or when the device has them all."""
         with Socket(self.any_node(), "mqtt") as socket:
             # Until it has a SUBACK, it takes a new client id: a second SUBSCRIBE would rightly bring duplicates.
             if not device.is_subscribed:
@@ -262,6 +265,7 @@ class MqttLoad(Workload):
         if self.login is None:
             return
         with Socket(self.any_node(), "mqtt") as socket:
+            # FORBIDDEN is the payload by which that workload would recognize this user's messages.
             will = sent.Will(b"meters/a", FORBIDDEN.encode()) if self.rng.random() < 0.3 else None
             socket.write(sent.connect(self._readers[0].name, None, will=will, login=(OUTSIDER.encode(), PASSWORD)))
             _, connack = await next_packet(socket)
@@ -282,7 +286,7 @@ class MqttLoad(Workload):
             reader.counts[meter.name] < meter.count for reader in self._readers for meter in meters
         ):
             await self.sleep(0.25)
-        watcher = _Reader(b"dashboard", 0)
+        watcher = _Reader(b"dashboard", qos=0)
         all_offline = {b"states/" + name: b"offline" for name in self._meters}
         await self.repeat(partial(self._read_states, watcher), lambda: watcher.states == all_offline)
 
