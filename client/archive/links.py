@@ -30,9 +30,10 @@ class Link:
     continues: ChainId | None
     offsets: Mapping[int, int] = field(default_factory=dict)
     recovery: bool = False
-    """Whether the link follows `cluster recover`, which made the same life, `continues`, use offsets again.
+    """Whether the link was made after `cluster recover`, which may give archived offsets to new records.
 
-    Only the partitions in `offsets` then go on in the new folder. The others stay in the old one.
+    That starts no new life: `continues` is the topic's present one. Only the partitions in `offsets` go on in the new
+    folder. The others stay in the old one.
     """
 
 
@@ -56,7 +57,7 @@ def write_link(store: Store, chain: ChainId, link: Link) -> bool:
 
 def read_link(store: Store, chain: ChainId) -> Link | None:
     """Return the link of `chain`; None if it has none, like a topic's first life. Raises ArchiveDamaged."""
-    text = store.read(link_path(chain), 0, _FILE_BYTES_MAX)
+    text = store.read(link_path(chain), start=0, end=_FILE_BYTES_MAX)
     return None if text is None else parse_link(text, f"{store.location}/{link_path(chain)}")
 
 
@@ -67,7 +68,7 @@ def parse_link(text: bytes, where: str) -> Link:
         raise damaged(where, "it does not match its checksum")
     try:
         if fields["continues"] is None:
-            return Link(None)
+            return Link(continues=None)
         topic, _, name = fields["continues"].partition("/")
         offsets = {int(partition): offset for partition, offset in fields["offsets"].items()}
     except (KeyError, AttributeError, ValueError):
@@ -77,7 +78,7 @@ def parse_link(text: bytes, where: str) -> Link:
         raise damaged(where, "it names no chain")
     if not all(is_int64(number) and number >= 0 for number in [*offsets, *offsets.values()]):
         raise damaged(where, "it has an invalid partition or offset")
-    return Link(older, offsets, fields.get("recovery") is True)
+    return Link(older, offsets, recovery=fields.get("recovery") is True)
 
 
 def _crc(fields: Mapping[str, object]) -> int:

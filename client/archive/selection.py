@@ -37,21 +37,24 @@ def select(history: History, wanted: Selection, end: int) -> Iterator[Rows | Lac
     first = history.first_offset()
     if first is None:
         return
+    # A start of 0 means "from the oldest record", so nothing is lacking before that.
     if 0 < wanted.offsets.start < min(first, end):
         yield Lacking(range(wanted.offsets.start, min(first, end)), is_gap=False)
     offset = max(first, wanted.offsets.start)
     if wanted.times_ms.start > 0:
-        match = history.search(wanted.times_ms.start, end)
+        match = history.search(wanted.times_ms.start, below=end)
         # If lost offsets directly precede the match, they may have held selected records: start there to report them.
         first_match = match.offset if match.gap_start is None else match.gap_start
         if first_match is None:
             return
-        if 0 < first == first_match and wanted.offsets.start == 0:  # the time may lie before the oldest record
+        # If the oldest record already matches, the records that once preceded it may have matched too.
+        may_lack_earlier_matches = first > 0 and first == first_match
+        if may_lack_earlier_matches and wanted.offsets.start == 0:  # a later start was dealt with above
             yield Lacking(range(first), is_gap=False)
         offset = max(offset, first_match)
-    last_file = None
+    last_file = None  # passing it to the next read saves a listing of the files
     while offset < end:
-        found = history.read(offset, end, last_file, wanted.times_ms)
+        found = history.read(offset, below=end, last_file=last_file, times_ms=wanted.times_ms)
         if isinstance(found, Absence):
             yield Lacking(range(offset, found.end), is_gap=True)
         else:

@@ -1,6 +1,8 @@
 """The copying in one round of `archive run`: find the chains' ends, look at the logs, write the files that are due.
 
 A chain is the sequence of files that holds one partition's records; the next file begins at its end.
+A topic that is restored, promoted or created again is a new *life* of its name, with chains of its own.
+`for_a_round` works on a few partitions at a time, and leaves those that it does not reach soon to the next round.
 `is_last_stretch` means that the run is finishing: it stores what the logs hold now, however little, and then exits.
 """
 
@@ -32,7 +34,10 @@ class Totals:
 
 
 class Copier:
-    """Copies records to files. Methods raise nothing: a failure is recorded in its partition's `copying` duty."""
+    """Copies records to files. Methods raise nothing: a failure is recorded in its partition's `copying` duty.
+
+    That `Duty` keeps the latest error, and is not due again until a pause has passed.
+    """
 
     def __init__(self, source: Source, store: Store, group: ArchiveGroup, limits: FileLimits, totals: Totals) -> None:
         self._source = source
@@ -53,6 +58,7 @@ class Copier:
         if topic.description is None or not closed:
             return
         try:
+            # This raises if an operator has yet to say how this life relates to older ones, or has named its successor.
             lives = await decided_lives(self._store, chain_id_of(topic.description))
         except QuorumlogError as error:
             for work in closed:
@@ -65,7 +71,9 @@ class Copier:
             stage = next(lives.stages(life, work.log.partition))
             archiver = PartitionArchiver(self._source, self._store, work.log, stage)
             try:
-                if not await archiver.find_end():
+                has_files = await archiver.find_end()
+                if not has_files:
+                    # Raise if the chain once had files, and the cluster no longer has their records.
                     await check_not_vanished(self._group, self._source, archiver)
             except QuorumlogError as error:
                 work.copying.fail(error)
@@ -79,6 +87,7 @@ class Copier:
         works = {log: work for topic in topics for log, work in topic.partitions.items() if work.copying.is_due}
         archivers = {log: work.archiver for log, work in works.items() if work.archiver is not None}
         found = await self._source.bounds({log: archiver.position for log, archiver in archivers.items()})
+        # The logs that refuse a fetch at the end of their chain, each with its refusal.
         misplaced: dict[Log, OffsetOutOfRange | Diverged] = {}
         answered = []
         for log, result in found.items():
@@ -93,6 +102,7 @@ class Copier:
                     works[log].final_offset = result.last_stable_offset
 
         async def reposition(log: Log) -> None:
+            """Move on if no record is lost, as when another archiver was faster. Otherwise record a failure."""
             with works[log].copying.attempt():
                 await archivers[log].reposition(misplaced[log])
                 await archivers[log].begin_if_emptied(misplaced[log])
@@ -129,7 +139,7 @@ class Copier:
         work.last_write_at = monotonic()
         work.owes_file = True
         with work.copying.attempt():
-            await decided_lives(self._store, work.log.life)  # the topic may have been continued elsewhere
+            await decided_lives(self._store, work.log.life)  # raises if another life has taken over meanwhile
             footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_turn)
             work.owes_file = False
             work.note_move()

@@ -64,7 +64,7 @@ class Decisions:
         """Plan a chain that takes nothing from older ones. None if the topic has one already."""
         lives, life = await self._lives()
         if lives.is_undecided(life):
-            return Continuation(life, Link(None), [])
+            return Continuation(life, Link(continues=None), joints=[])
         link = lives.links.get(life)
         if link is not None and link.continues is not None:
             raise InvalidRequest(
@@ -83,7 +83,9 @@ class Decisions:
         if lives.is_undecided(life):
             older = self._find_life(lives, older_name)
             joints = await self._joints(lives, older, logs_of(self._topic), chosen)
-            if not chosen and not any(joint.offset for joint in joints) and any(joint.archived_end for joint in joints):
+            takes_nothing_over = not any(joint.offset for joint in joints)
+            older_has_records = any(joint.archived_end for joint in joints)
+            if not chosen and takes_nothing_over and older_has_records:
                 raise InvalidRequest(
                     f"topic {self._topic.name!r} has no record in common with {older.name}",
                     hint="add --unrelated if it is a new topic, or name another chain with --chain",
@@ -119,10 +121,11 @@ class Decisions:
     async def accept(self, gap: Gap) -> None:
         """Store a file without records, which tells readers of the gap."""
         chain = gap.archiver.chain
-        previous = gap.archiver.newest
+        previous = gap.archiver.newest  # the footer of the chain's newest file
         # A late start in a chain's first file does not count as a gap. So a chain without files gets two: one that
         # ends where the gap begins, and one that records the gap.
-        for start in [gap.lost.stop] if previous is not None else [gap.lost.start, gap.lost.stop]:
+        starts = [gap.lost.stop] if previous is not None else [gap.lost.start, gap.lost.stop]
+        for start in starts:
             file = FileBuilder(chain.id, chain.partition, previous, start).build()
             if not await in_thread(partial(chain.append, file)):
                 raise ArchiveError(f"the files of {gap.archiver.log} have just changed", hint="run the command again")
@@ -155,14 +158,15 @@ class Decisions:
         refusals = []
 
         async def check(log: Log) -> None:
-            archiver = PartitionArchiver(self._source, self._store, log, next(lives.stages(life, log.partition)))
+            newest_stage = next(lives.stages(life, log.partition))  # names the chain that new files extend
+            archiver = PartitionArchiver(self._source, self._store, log, newest_stage)
             await archiver.find_end()
-            while archiver.position.offset:
+            while archiver.position.offset:  # at offset 0, nothing is archived that the log could contradict
                 try:
                     await self._source.batch_at(log, archiver.position)
                 except (OffsetOutOfRange, Diverged) as refusal:
                     if await archiver.find_end():
-                        continue  # an archiver has gone on meanwhile
+                        continue  # a running archiver has extended the chain meanwhile, so ask at its new end
                     refusals.append((archiver, refusal))
                 return
 
@@ -182,10 +186,11 @@ class Decisions:
             history = History(self._store, lives.stages(older, log.partition), log.partition)
             archived_end = await in_thread(history.end_offset)
             local = await self._source.offsets(log)
-            highest = min(archived_end, local.stop)
+            highest = min(archived_end, local.stop)  # the joint can lie beyond neither the archive nor the log
             offset = chosen.get(log.partition)
             if offset is None:
-                offset = await shared_end(self._source, log, history, range(min(local.start, highest), highest))
+                comparable = range(min(local.start, highest), highest)
+                offset = await shared_end(self._source, log, history, comparable)
             elif offset > highest:
                 raise InvalidRequest(
                     f"{log} cannot go on at offset {offset}: "

@@ -2,6 +2,7 @@
 
 A chain is the sequence of files that holds one partition's records. Each `Duty` holds the latest error and the next
 due time of one kind of work: copying records to files, trimming them from the cluster, or expiring old files.
+A topic that is restored, promoted or created again is a new *life* of its name, with chains of its own.
 """
 
 from collections.abc import Container, Iterator
@@ -30,7 +31,10 @@ class PartitionWork:
 
     log: Log
     archiver: PartitionArchiver | None = None
-    """None until the chain's end is found, and again after a stop, since an operator may move it to another chain."""
+    """None until the chain's end is found.
+
+    It is None again when archiving has stopped for an operator, who may move the partition to another chain.
+    """
     final_offset: int | None = None
     """The offset to reach before the run exits: the log's end when the run began to finish. None until then."""
     last_write_at: float = 0.0
@@ -94,7 +98,7 @@ class TopicWork:
         # A running archiver does not report a brief failure, as during an election. A finished one will not retry.
         patience_seconds = 0 if healthy_state == FINISHED else REPORT_SECONDS
         for log in self.refused_logs:
-            yield log, Commit(FAILING, None)
+            yield log, Commit(FAILING, end=None)
         for log, work in self.partitions.items():
             is_failing = any(duty.has_failed_for(patience_seconds) for duty in (work.copying, work.trimming))
             end = None if work.archiver is None else ChainEnd(work.archiver.position, work.archiver.newest_path)
@@ -117,7 +121,8 @@ class TopicWork:
     def has_stopped(self) -> bool:
         """Whether nothing of it can be archived before an operator acts."""
         copying = [work.copying for work in self.partitions.values()]
-        return all(duty.needs_operator for duty in copying or [self.checking])
+        duties = copying or [self.checking]  # a topic that is not accepted has no partitions
+        return all(duty.needs_operator for duty in duties)
 
 
 def chain_id_of(topic: TopicDescription) -> ChainId:
@@ -141,7 +146,9 @@ async def decided_lives(store: Store, own: ChainId) -> Lives:
     if lives.is_undecided(life):
         raise stops.undecided(store.location, life, lives.all()[-1])
     for chain, link in lives.links.items():
-        if link is not None and link.continues == life and not link.recovery:
+        # A link says which life a chain continues. The link of a recovery stays within one life.
+        is_successor = link is not None and link.continues == life and not link.recovery
+        if is_successor:
             raise stops.superseded(store.location, chain)
     return lives
 

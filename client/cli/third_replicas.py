@@ -42,6 +42,7 @@ def third_replicas(
 def _plan(
     topics: Sequence[TopicDescription], status: ClusterStatus, only: str | None, check: Callable[[Placements], object]
 ) -> Placements:
+    """Choose the nodes a partition at a time. After each choice, `check` gets the whole plan so far."""
     nodes = {node.node_id: node for node in status.nodes}
     usable = [node for node in status.nodes if _takes_replicas(node)]
     # The cluster is already adding a replica to these partitions.
@@ -49,7 +50,8 @@ def _plan(
     total_counts = Counter(node_id for topic in topics for part in topic.partitions for node_id in part.replicas)
     placements: Placements = {}
     for topic in topics:
-        if only not in (None, topic.name):
+        is_selected = only in (None, topic.name)
+        if not is_selected:
             continue
         topic_counts = Counter(node_id for part in topic.partitions for node_id in part.replicas)
         for part in topic.partitions:

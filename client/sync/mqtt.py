@@ -10,8 +10,9 @@ class Mqtt(AdminApi):
     Each call works in pages of a few hundred, and `timeout` is for each page. All given conditions must hold.
     """
 
-    _attribute = "mqtt"
+    _attribute = "mqtt"  # the attribute of the asyncio client that gets the calls
 
+    # `timed=False` keeps `timeout` from also limiting the call as a whole.
     sessions = blocking(AsyncMqtt.sessions, timed=False)
     end_sessions = blocking(AsyncMqtt.end_sessions, timed=False)
     retained = blocking(AsyncMqtt.retained, timed=False)

@@ -39,4 +39,5 @@ class ExpiryLimits(NamedTuple):
     def has_expired(self, session: StoredSession, now_ms: int) -> bool:
         """Whether the session is offline, and has been for longer than it is kept."""
         seconds = self.seconds_for(session)
-        return not session.hub and seconds != NEVER and session.left_ms + 1000 * seconds <= now_ms
+        is_offline = not session.hub  # no node's hub has a connection for it
+        return is_offline and seconds != NEVER and session.left_ms + 1000 * seconds <= now_ms

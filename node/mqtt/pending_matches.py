@@ -2,7 +2,8 @@
 
 The leader of the topic `mqtt` does the matching (broker/mqtt/matcher.py). Matches are kept once for each distinct
 filter, however many sessions have it. The stored offsets of a session's or a filter's matches are its *backlog*.
-See "Backlogs" in docs/design/mqtt.md.
+A backlog's `cursor` is the offset below which its client has finished. To `coarsen` ranges joins neighbours, which
+saves memory, but adds offsets that do not match. See "Backlogs" in docs/design/mqtt.md.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.proto import mqtt_pb2 as mq
 
 FILTER_BACKLOGS_MAX: Final = 2048
-"""Up to this many filters that several sessions have get a stored backlog of their own."""
+"""A filter that several sessions share gets a stored backlog of its own, until this many filters have one."""
 MANY_SESSIONS: Final = 32
 """A filter with this many sessions gets its own backlog even beyond FILTER_BACKLOGS_MAX."""
 FILTER_BYTES: Final = 300
@@ -60,7 +61,7 @@ class PendingMatches:
         owed = OffsetRanges()
         for name, subscription in session.filters.items():
             for ranges in state.filter_backlogs.get(name), self._by_filter.get(name):
-                if ranges is not None and subscription.options & QOS:
+                if ranges is not None and subscription.options & QOS:  # with QoS 0, nothing is owed
                     owed.update(ranges.tail(max(backlog.cursor, subscription.since)))
         if as_ranges:
             backlog.add_ranges(owed, 2 * RANGES_MAX, log_start=0)
@@ -73,7 +74,7 @@ class PendingMatches:
         """Yield the matches that a checkpoint must store, each for a filter or for a session.
 
         It also yields None after each session that it has looked at, so that the caller can let the event loop run. The
-        state may change between items.
+        state may change between items. `as_ranges` is as in `backlog_of`.
         """
         by_session: dict[StoredSession, OffsetRanges] = {}
         free_backlogs = FILTER_BACKLOGS_MAX - len(state.filter_backlogs)
@@ -104,8 +105,8 @@ class PendingMatches:
 def finished_matches(state: StoredSessions, matched: int) -> Iterator[mq.Matches | None]:
     """Yield changes that trim each filter's backlog to the offsets which one of its sessions still needs.
 
-    Nothing from `matched` on is trimmed: a session that subscribes later may need it. Like `PendingMatches.changes`, it
-    yields None where the caller may pause.
+    `matched` is the offset up to which the log has been matched. Nothing from there on is trimmed: a session that
+    subscribes later may need it. Like `PendingMatches.changes`, it yields None where the caller may pause.
     """
     for name, ranges in list(state.filter_backlogs.items()):
         cursor = matched

@@ -66,7 +66,7 @@ class Runs:
         self._workers = workers
         self._log = log
         self._length_max = next_reach(0)
-        """The longest next run. It follows the last run's length, so that little is read in vain."""
+        """The longest next run. It is about twice the last run's length, so that little is read in vain."""
 
     def add(self, chosen: Chosen, last: Worker, backlog: PriorityBacklog, room: Room, *, resigned: bool) -> int:
         """Add a run to `chosen`, and return its length. Raises NotLoaded.
@@ -74,24 +74,29 @@ class Runs:
         The dispatcher calls it after giving one message of `backlog` to the worker `last`. With `resigned`,
         `room.window` applies to all workers: this leader has announced that it hands the partition over.
         """
-        returned = self._table.first_returned(backlog) is not None
-        available = len(backlog.returned) if returned else min(backlog.count, room.opened)
+        # Choose the workers. A run has either returned messages, which go first, or new ones.
+        has_returned = self._table.first_returned(backlog) is not None
+        available = len(backlog.returned) if has_returned else min(backlog.count, room.opened)
         count = min(room.deliveries, available)
         if self._backlogs.in_runs:  # as in a Kafka share group, the whole run goes to one worker
-            workers = [last] if last.wants_more and not returned else []
+            workers = [last] if last.wants_more and not has_returned else []
         else:
             count = min(count, self._length_max)
             workers = self._workers.next_in_line(count) if count >= RUN_MIN else []
-        run = _Run([], [], [])
+
+        # Take what fits every worker's credit and unsent bytes, and deal it out.
+        run = _Run(messages=[], records=[], sizes=[])
         taken_before = self._backlogs.taken
         if workers and all(worker.has_memory_for_run for worker in workers):
             if resigned or any(worker.needs_window for worker in workers):
                 count = min(count, room.window)
             count = min(count, len(workers) * min(worker.credit for worker in workers))
             bytes_max = min(RUN_BYTES, *(worker.unwritten_bytes_max - worker.unwritten_bytes for worker in workers))
-            take = self._take_returned if returned else self._take_new
+            take = self._take_returned if has_returned else self._take_new
             take(run, backlog, count, bytes_max, room)
             self._deal(run, workers, chosen)
+
+        # Plan the next run. `backlogs.taken` also counts the messages that were set aside.
         self._length_max = next_reach(max(len(run.messages), self._backlogs.taken - taken_before))
         if len(run.messages) < max(RUN_MIN, len(workers)) and not self._backlogs.in_runs:
             self.pause = PAUSE
@@ -108,8 +113,8 @@ class Runs:
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
             key_hash = message.key_hash
             if key_hash:
-                # An earlier message with this key is unsettled, or, in a queue that coalesces, an ack has made this one
-                # obsolete.
+                # The key is busy if an earlier message with it is in this run, or is unsettled. `must_pass` checks the
+                # latter. In a queue that coalesces, it is also true if an ack has made this message obsolete.
                 if key_hash in keys or table.must_pass(message):
                     undeliverable.append(message)
                     taken.append(message)
@@ -145,7 +150,7 @@ class Runs:
                 record, _ = self._log.read(message.offset)
                 size = record.ByteSize()
                 left_bytes -= size
-                if left_bytes <= 0 or record is NO_RECORD:
+                if left_bytes <= 0 or record is NO_RECORD:  # the latter has nothing to deliver, as after a removal
                     break
                 heappop(backlog.returned)
                 messages.append(message)

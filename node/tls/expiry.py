@@ -64,10 +64,11 @@ def is_renewal_due(begins: datetime, ends: datetime, now: datetime) -> bool:
 def client_ends(record: CertificatesInUse) -> Iterator[ClientEnd]:
     """Yield the clients of each pool that expire first, and then one entry with the earliest end among the others."""
     for pool in record.pools:
+        # `clients_of` gives a list of used certificates for each client. Both are sorted by the earliest end.
         for position, uses in enumerate(record.clients_of(pool)):
             certificate = uses[0].certificate
             if position == _named_max(pool):
-                yield ClientEnd(pool.protocol, None, certificate.ends)
+                yield ClientEnd(pool.protocol, name=None, ends=certificate.ends)
                 break
             yield ClientEnd(pool.protocol, certificate.name, certificate.ends)
 
@@ -79,6 +80,7 @@ def client_findings(record: CertificatesInUse, now: datetime) -> Iterator[pb.Fin
         for uses in ending[: _named_max(pool)]:
             yield _client_finding(uses, now)
         if unnamed := ending[_named_max(pool) :]:
+            # Once the record is full, there may be more clients than it knows.
             count = f"at least {len(unnamed)}" if record.name_count == NAMES_MAX else len(unnamed)
             message = f"{count} more have a certificate of {pool.issuer} that ends within {WARNING_TIME.days} days"
             subject = f"{pool.protocol} clients"

@@ -38,6 +38,7 @@ class MqttRules:
             yield from _of_keeper(keeper)
 
     def _of_hub(self, hub: Hub) -> Iterator[str]:
+        # `hub.lag` measures how far readers are behind, and so it lists all subscribers.
         subscribers = [one for one in hub.lag.readers if isinstance(one, Subscriber)]
         if hub.position < self._positions.get(hub, hub.position):
             yield "an MQTT hub's position has fallen"
@@ -48,7 +49,8 @@ class MqttRules:
             yield "an MQTT hub has a subscriber without a connection"
         if hub.filter_memory.size_bytes != sum(one.filters_bytes for one in subscribers):
             yield "an MQTT hub has lost count of its filters"
-        # `_offered` has the subscribers that wait to be woken, which must happen before `_offers` reaches the limit.
+        # `_offered` has the subscribers that wait to be woken, and `_offers` measures the work since the last waking.
+        # The hub must wake them as soon as that reaches STEP_OFFERS, which is unrelated to the keeper's steps.
         if hub._offers >= STEP_OFFERS or (hub._offered and not hub._offers):
             yield "an MQTT hub has not woken the subscribers that it offered messages"
         for subscriber in subscribers:
@@ -83,6 +85,7 @@ def _of_subscriber(one: Subscriber, hub_position: int) -> Iterator[str]:
 def _of_keeper(one: Keeper) -> Iterator[str]:
     for hub_id, step in one._open.items():
         hub = one.state.hubs.get(hub_id)
+        # `hub.sequence` is the hub's last applied step. A hub is `lost` once the keeper has given it up.
         if hub is not None and not hub.lost and step.sequence not in (hub.sequence, hub.sequence + 1):
             yield "the MQTT keeper appends a step out of its hub's sequence"
     evicts = [step.evicts for step in one._open.values()]

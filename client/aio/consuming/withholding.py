@@ -42,7 +42,7 @@ class Withholding:
 
     @property
     def defers_end(self) -> bool:
-        """Whether the consumer must stay open after its last record, as the program has yet to process these."""
+        """Whether the consumer must stay open after its last record, until collected records are processed."""
         return False
 
     def withhold(self, chunk: Chunk) -> None:
@@ -61,11 +61,12 @@ class Withholding:
         source = self._sources.pop(reading)
         source.dropped = True
         # Reset the progress even for a revoked partition: if it comes back, it continues from this `Reading`.
-        # But never move forward: if a send made while handling an earlier record has failed, it is further back.
+        # But never move it forward. It is already further back if the program sent something while it handled an
+        # earlier record, and that send has failed.
         if source.last_delivered is None or source.last_delivered.offset < reading.next_offset():
             reading.last_taken = reading.last_processed = source.last_delivered
         reading.commit_limit = None
-        if source.cursor.reading is reading:
+        if source.cursor.reading is reading:  # a seek since then would have replaced it
             source.cursor.rewind()
-        source.cursor.is_processing = False
+        source.cursor.is_processing = False  # a rebalance need not wait for these records
         self._on_rewind()

@@ -103,6 +103,7 @@ def add_status(verbs: Any) -> None:
 def _status(arguments: argparse.Namespace) -> int:
     store = store_of(arguments)
     chains = {topic: list_chains(store, topic) for topic in arguments.topics or list_topics(store)}
+    # A topic without chains is left out, unless the user has named it.
     topics = [topic for topic in chains if chains[topic] or arguments.topics]
     if not arguments.topics and not topics and not is_archive(store):
         raise CommandFailed(
@@ -124,6 +125,7 @@ def _status(arguments: argparse.Namespace) -> int:
 
 
 def _survey(store: Store, surveyor: Surveyor, chain_id: ChainId, status: Status) -> None:
+    """Read a chain's link to an older chain, and its files. Add what they hold, and any damage, to `status`."""
     chain = status.chain(chain_id)
     try:
         link = read_link(store, chain_id)
@@ -176,6 +178,7 @@ async def _compare_with_cluster(arguments: argparse.Namespace, store: Store, top
 
 
 def _add_standing(partition: PartitionStatus, standing: PartitionStanding) -> None:
+    """Fill in the fields that come from the cluster. `standing` compares the partition's log with its files."""
     if standing.local is not None:
         partition.local_start = standing.local.start
         partition.local_end = standing.local.stop

@@ -73,8 +73,10 @@ class Pacing:
         leader = self._leaders.get(address)
         if leader is None or leader.awaited_since is None:
             return self._linger
-        queueing_seconds = leader.usual_seconds - leader.fastest_seconds  # what fewer requests can save
-        added_seconds = leader.fastest_seconds - self._linger  # what waiting for the answer then costs
+        # Wait for the pending answer only if that saves more than it costs. Fewer requests can save the time that they
+        # queue at the leader. Even then, its answer takes `fastest_seconds`, where a batch would wait only `linger`.
+        queueing_seconds = leader.usual_seconds - leader.fastest_seconds
+        added_seconds = leader.fastest_seconds - self._linger
         if queueing_seconds <= added_seconds:
             return self._linger
         return max(self._linger, min(OVERDUE_FACTOR * leader.usual_seconds, self._wait_seconds_max))

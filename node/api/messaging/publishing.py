@@ -26,6 +26,8 @@ def publish(
     Messages without a trace context get `traceparent`. Raises RequestRejected, like the methods of `ClientApi`.
     """
     with api.serving(context, "produce", request.topic) as broker:
+        # A dead letter names the queue that it came from, and a redrive moves it there. So the user must be allowed to
+        # write that queue too.
         check = partial(refuse_false_origin, api.access, context, broker.catalogue)
-        publisher = PublishCaller(context.principal or "", check, traceparent)
+        publisher = PublishCaller(user=context.principal or "", check=check, traceparent=traceparent)
         return broker.parts.publishing.publish(request, publisher, seconds, done)

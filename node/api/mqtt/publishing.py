@@ -1,4 +1,8 @@
-"""Stores a client's messages, and acknowledges them in their order once a majority has synced them."""
+"""Stores a client's messages, and acknowledges them in their order once a majority has synced them.
+
+Each message goes as a `HubWrite` to the node's *hub*, whose `uplink` sends it to the leader of the topic `mqtt`.
+A *bridge* is a client that is another broker, and forwards messages.
+"""
 
 from __future__ import annotations
 
@@ -74,13 +78,19 @@ class MqttPublisher:
         packet_id = publish.packet_id
         if Property.TOPIC_ALIAS in publish.properties:
             self._resolve_alias(publish)
+
+        # With QoS 2, recognize a repeat, and limit the messages that await PUBREL.
         checksum = checksum_of(publish) if qos == 2 else 0
         # A rebooted device begins its packet ids again, so another message under a known id is a new one.
-        if qos == 2 and self._received.get(packet_id) in (0, checksum):
+        # If the earlier checksum is unknown (0), the id alone decides.
+        is_repeat = qos == 2 and self._received.get(packet_id) in (0, checksum)
+        if is_repeat:
             self._answer_repeat(packet_id)
             return
         if qos == 2 and packet_id not in self._received and len(self._received) >= UNRELEASED_MAX:
             raise MqttError(Reason.RECEIVE_MAXIMUM_EXCEEDED, f"{UNRELEASED_MAX} messages with QoS 2 await PUBREL")
+
+        # Build the write. Its acknowledgement takes its place in the order now, but is held until the outcome is known.
         sender = sender_tag(client.key, publish.topic) if self.marks_own else b""
         record = to_record(publish, sender, owner=client.owner if publish.retain else b"")
         # A persistent session stores the id with the message, so that a later connection recognizes a repeat.
@@ -89,12 +99,14 @@ class MqttPublisher:
         ack_kind = PUBACK if qos == 1 else PUBREC
         pending = [self.replies.hold(client.encoder.ack(ack_kind, packet_id))] if qos else []
         self._writes[write] = _Unanswered(qos, packet_id, pending)
-        self._add_pending(write, 1)
+        self._add_pending(write, sign=1)
         if qos == 2:
             self._received[packet_id] = checksum
-        if client.access.drops(publish.topic):  # a bridge's state message that is acknowledged, but not stored
+
+        # Drop, store or refuse the message.
+        if client.access.drops(publish.topic):  # a bridge's report of its own state, which its user may not write
             client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1
-            self._on_done(write, None)
+            self._on_done(write, error=None)
         elif (refusal := _refuse_publish(client, publish, write.size_bytes)) is None:
             client.hub.uplink.write(write)
         else:
@@ -135,9 +147,9 @@ class MqttPublisher:
         is_oldest = write is next(iter(self._writes))
         client = self._client
         qos, packet_id, pending = self._writes.pop(write)
-        self._add_pending(write, -1)
+        self._add_pending(write, sign=-1)
         if error is not None and qos == 2 and self._received.get(packet_id) == write.checksum:
-            del self._received[packet_id]
+            del self._received[packet_id]  # it was not stored, so a resend must not count as a repeat
         if error is None:
             for reply in pending:
                 reply.is_ready = True

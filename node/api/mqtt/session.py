@@ -3,7 +3,7 @@
 All MQTT messages and changes of sessions are stored in one log, the topic `mqtt`. The *hub* is this node's reader of
 that log, which all its clients share; `hub.reach(offset)` waits until it has read that far. Changes of sessions go
 through the hub to the topic's leader, which returns an `Answer`. A *walk* is the sending of the retained messages that
-match one new subscription.
+match one new subscription. A *shared* subscription is a queue on the log, whose members divide its messages.
 """
 
 from __future__ import annotations
@@ -82,6 +82,7 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
     hub = await broker.parts.mqtt.open_hub()
     number = next(hub.numbers)
     client_id = connect.client_id or b"auto-%016x-%d" % (hub.hub_id, number)
+    # The session's key includes the user, so that nobody can take over another user's session.
     key = (context.principal or "").encode() + b"\0" + client_id
     if connect.version == V5:
         expiry_seconds = _capped_expiry(connect.properties.get(Property.SESSION_EXPIRY, 0), broker.config)
@@ -171,8 +172,10 @@ class MqttSession:
         hub = client.hub
         self._guard.verify()
         self._raise_if_ended()
+
+        # Prepare the claim, and the limits that CONNACK will announce.
         claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
-        if client.serves_fleets:  # a lower feature level cannot store these fields
+        if client.serves_fleets:  # below the feature level MQTT_FLEETS, these fields cannot be stored
             claim.protocol = V5 if connect.version == V5 else V311
             claim.user_deleted_ms = self._user_deleted_ms()
             self._claimed_deleted_ms = claim.user_deleted_ms
@@ -187,11 +190,13 @@ class MqttSession:
             limits[Property.SESSION_EXPIRY] = self._expiry_seconds
         assigned_id = b"" if connect.client_id else client.client_id
         # A trial, which raises if CONNACK is too large for the client. Fail before the claim ends an older session.
-        client.encoder.connack(False, limits, assigned_id)
+        client.encoder.connack(present=False, limits=limits, assigned_id=assigned_id)
         will = connect.will
         self._has_dropped_will = will is not None and client.access.drops(will.topic)
         if will is not None and not self._has_dropped_will:
             self._add_will(claim, will)
+
+        # Claim the session, and answer the client.
         answer = await hub.claim(client.number, claim, lambda: client.error is None and is_wanted())
         self._is_claimed = answer.outcome in (mq.DONE, mq.RESUMED)
         if not self._is_claimed:
@@ -201,7 +206,7 @@ class MqttSession:
             # A resumed session refers to offsets of the log, which this node may not have read yet.
             await hub.reach(max(answer.end_offset, answer.matched, stored.cursor))
         self._raise_if_ended()
-        client.output.append(client.encoder.connack(stored is not None, limits, assigned_id))
+        client.output.append(client.encoder.connack(present=stored is not None, limits=limits, assigned_id=assigned_id))
         await self._start_messaging(answer, window_of(connect, hub.context.config.mqtt_unacked_max))
 
     def _packet_limits(self) -> dict[str, int]:
@@ -252,6 +257,7 @@ class MqttSession:
         self.publisher.marks_own = self._is_bridge
         if answer.session is not None:
             self.deliverer.subscriber.resume(stored, progress, answer.matched, answer.end_offset)
+        # Restore all ordinary subscriptions first, and then the shared ones, whose joining may wait.
         for one in filters:
             if shared_filter(one.name) is None:
                 self._add_filter(one, with_retained=False)
@@ -314,6 +320,8 @@ class MqttSession:
         room = FilterRoom(client.hub.filter_memory, self.deliverer.subscriber)
         checked = [self._check_filter(name, options, subscription_id, room) for name, options in filters]
         wanted = [one for one in checked if isinstance(one, Filter)]
+        # Only a persistent session stores its ordinary filters. The leader is asked even if there are none to store,
+        # because its answer tells where the log ends.
         stored = [one.stored() for one in wanted if client.is_persistent or shared_filter(one.name) is not None]
         answer = await self._store_filter_change(mq.ChangeFilters(added=stored)) if wanted else Answer(mq.DONE)
         await client.hub.reach(answer.end_offset)
@@ -363,7 +371,8 @@ class MqttSession:
         name = wanted.name
         options = wanted.options
         is_shared = shared_filter(name) is not None
-        if answer.outcome in (mq.FULL, mq.SHARES_FULL) and (self.client.is_persistent or is_shared):
+        needs_storing = self.client.is_persistent or is_shared
+        if answer.outcome in (mq.FULL, mq.SHARES_FULL) and needs_storing:
             return _no_room_error(answer.outcome)
         if is_shared:
             assert answer.session is not None
@@ -414,6 +423,7 @@ class MqttSession:
         """Release the session after the client's last messages. Call it while no coroutine of this class runs."""
         client = self.client
         release = mq.Release()
+        # No will is sent if the client has none, or if its CONNECT was never accepted.
         release.drop_will = not self._will_topic or self.deliverer is None
         if self._user_deleted_ms() > self._claimed_deleted_ms:
             release.drop_will = True  # the leader of `mqtt` may not know of the deletion yet

@@ -56,6 +56,7 @@ class ConsumerServer:
         locator.relay.servers["close"] = self._on_close
 
     def _on_consume(self, session: RelaySession, request: Request) -> None:
+        """Open a consumer, or pass it a later request, such as credit or acks. Those repeat the id of the first."""
         if request.consume.work.HasField("open"):
             self._open(session, request)
         elif (consumer := self.consumers.get((session, request.id))) is not None:
@@ -91,7 +92,7 @@ class ConsumerServer:
             consumer = self.consumers.pop((broken, request_id))
             consumer.served.await_consumers()  # they may reconnect, so the queue does not count as unused yet
             if self._is_stopping(broken.peer):
-                consumer.release_all()
+                consumer.release_all()  # after an orderly shutdown, its messages do not lose an attempt
             self._close(consumer)
 
     def _close(self, consumer: ServedConsumer) -> None:
@@ -111,8 +112,10 @@ class ConsumerServer:
         """The partition that a request names. None unless this node runs its dispatcher."""
         topology = self._locator.catalogue.amqp
         routes = self._locator.routes
+        # A queue that was declared through AMQP knows its virtual host. Any other one is in the default host.
         declared = topology.replicated.get(source.queue) or topology.transient.get(source.queue_id)
         queue = routes.queue(DEFAULT_VHOST, source.queue) if declared is None else routes.current(declared)
+        # Another id means another queue of the same name. An AMQP stream is read without a dispatcher.
         if queue is None or queue.definition.queue_id != source.queue_id or queue.definition.stream:
             return None
         return self.served_here(queue, source.partition)

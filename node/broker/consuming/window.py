@@ -128,7 +128,7 @@ class Window:
 
     def take(self) -> Taken | None:
         """The next message, if there is one and room for it."""
-        taken = self.take_list(1, 0)
+        taken = self.take_list(count_max=1, size_bytes_max=0)
         return taken[0] if taken else None
 
     def take_list(self, count_max: int, size_bytes_max: int) -> list[Taken]:
@@ -152,6 +152,7 @@ class Window:
                 self._line[source] = None
         if self._line and not self._ready:
             self._ask()
+        # A partition that has just delivered loses the rest of its credit, unless `_ask` has given it a new turn.
         for source in sources:
             if source not in self._turns:
                 source.want(0)
@@ -164,6 +165,7 @@ class Window:
         for _ in range(min(count_max, len(inbox))):
             delivery, record = inbox[0]
             left_bytes -= record.ByteSize()
+            # A message marked `alone` may have crashed earlier clients, so it gets a list of its own.
             if taken and (left_bytes < 0 or delivery.alone):
                 return -1
             inbox.popleft()
@@ -196,9 +198,10 @@ class Window:
         if not (room := self._room):
             return
         now = self._locator.clock.now()
+        # End the turns of the partitions that have not delivered in time.
         while self._turns and now >= next(iter(self._turns.values())) + TURN_SECONDS:
             self._turns.popitem(last=False)
-            self._skips_line = True  # it is empty, and so may be many in the line
+            self._skips_line = True  # that partition is empty, and many in the line may be too
         count = len(self._line) if self._skips_line else min(len(self._line), room - len(self._turns))
         if count > 0:
             self._skips_line = False
@@ -229,7 +232,8 @@ class Window:
         if ends_isolation or len(self._settled) >= len(self.unsettled):
             self._pass_on()
             return
-        seconds = GATHER_SECONDS if newest < next(iter(self.unsettled)) else OVERTAKEN_SECONDS
+        oldest_unsettled = next(iter(self.unsettled))
+        seconds = GATHER_SECONDS if newest < oldest_unsettled else OVERTAKEN_SECONDS
         until = self._locator.clock.now() + seconds
         if self._gathering is None or until < self._gather_until:
             if self._gathering is not None:

@@ -43,6 +43,7 @@ class StreamMembers:
         self._groups = groups
         self._closed = closed
         self._temporary = temporary
+        # Each pair is the name and the type of a message between nodes: first the request, then the answer.
         self._rpc = LeaderRpc(
             context,
             ("stream_member", StreamMember),
@@ -74,9 +75,9 @@ class StreamMembers:
             )
             answer(make_error(pb.INVALID_REQUEST, f"group {group!r} exists, and commits offsets", hint=hint))
         else:
-            # Every heartbeat is a join, which changes nothing for a member, and brings back one that has timed out.
+            # Every heartbeat but a leave is a join. That changes nothing for a member, and brings back an expired one.
             heartbeat = Heartbeat(
-                Sender(member.member_id, "", LEAVE_EPOCH if member.leave else JOIN_EPOCH),
+                Sender(member.member_id, instance_id="", generation=LEAVE_EPOCH if member.leave else JOIN_EPOCH),
                 member.client_id,
                 member.client_host,
                 rebalance_timeout_ms=0,
@@ -84,6 +85,7 @@ class StreamMembers:
                 share_timeout_ms=SESSION_MS,
                 stream=True,
             )
+            # `bind` keeps the current owner for the answer, so that a bug there does not fail the coordinator.
             on_result = self._context.containment.bind(lambda result: answer(_error_of(member, result)))
             apply = partial(coordinator.consumer_heartbeat, group, heartbeat, on_result, self._context.clock.now())
             self._groups.change(coordinator, apply)

@@ -88,6 +88,7 @@ def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seco
     serving = [node for node in nodes if node.is_member and machine.is_serving(node.unit)]
     if not serving:
         return
+    # Find the HTTP addresses of the members that stay up: all but `nodes`.
     members = _probe_addresses(release, serving[0])
     own_ports = {_port(str(node.setting("http_address"))) for node in nodes}
     own_host = _host(members[0])
@@ -150,6 +151,7 @@ def _probe_addresses(release: Path, node: Node) -> list[str]:
         raise SetupFailed(f"{node.name} has no http_address to tell when it is ready: set it, or pass --force")
     try:
         local = _address_to_dial(str(node.setting("client_address")))
+        # The first argument of `run` is the text of its error, which is never shown here.
         members = json.loads(
             run("", python_of(release), "-I", "-c", _LIST_MEMBERS_SCRIPT, local, node.path("tls") or "")
         )
@@ -158,7 +160,7 @@ def _probe_addresses(release: Path, node: Node) -> list[str]:
         own = str(node.setting("peer_advertised") or node.setting("peer_address"))
         peers = node.setting("peers") or ""
         addresses = [own, *re.findall(r"[^,;\s]+", peers if isinstance(peers, str) else ",".join(peers))]
-        if own not in addresses[1:]:
+        if own not in addresses[1:]:  # a setting that lacks this node is not a list of all members
             problem = f"{node.name} does not name the other nodes, and its setting `peers` does not list them all"
             raise SetupFailed(f"{problem}: {_DOCTOR}, and pass --force") from None
     shift = _port(str(node.setting("http_address"))) - _port(addresses[0])

@@ -99,6 +99,8 @@ class Releases:
             wheels = Path(scratch, "wheels")
             wheels.mkdir()
             self.create_environment(tools)
+
+            # Get a wheel of quorumlog: from the sources, or by packing the files of `base` again.
             software.gather(choice.sources, wheels, python_of(tools))
             if keeps_quorumlog:
                 assert base is not None
@@ -106,6 +108,8 @@ class Releases:
                 for unit in base.glob("units/*"):
                     shutil.copyfile(unit, wheels / unit.name)
             wheel = software.best_wheel(wheels, python_of(tools))
+
+            # Choose the dependencies, and name the release after all that it will contain.
             dependencies = Dependencies(wheel, _extras(base), tools)
             dependencies.choose(choice, base, keeps_quorumlog=keeps_quorumlog)
             contents = (
@@ -115,6 +119,8 @@ class Releases:
                 python_series(tools),
             )
             release = self._folder_for(f"{software.version_of(wheel)}-{_short_hash(contents)}")
+
+            # Install it, unless the same release is there already.
             if not _is_usable(release):
                 shutil.rmtree(release, ignore_errors=True)
                 try:
@@ -142,7 +148,7 @@ class Releases:
         name = f"quorumlog {software.version_of(wheel)}"
         say(f"installing {name} into {release}")
         units = software.units_of(wheel)
-        if not (units or self.current):
+        if not (units or self.current):  # an upgrade can keep the installed units, but a first installation has none
             raise SetupFailed(f"the wheel of {name} has no systemd units: install that release from a clone")
         self.create_environment(release)
         dependencies.install(release)

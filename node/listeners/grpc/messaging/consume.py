@@ -33,10 +33,12 @@ class ConsumeCall(ClientService):
         changed = asyncio.Event()
         async with api_call(self.api, context) as caller:
             limiter = limiter_of(self.api, caller.principal)
+            # Wait for the user's quota. The empty request stands in for the first one, which is not read yet.
             if limiter is not None and (throttled := await admit_unary(limiter, ConsumeRequest())) is not None:
                 await fail(context, throttled)
             stream = ConsumeStream(self.api, caller, metadata_value(context, "user-agent"), changed.set)
         try:
+            # While the stream runs, operators see it among the consumers of its connection.
             with self.api.connections.of_grpc(caller, CLOCK).consuming(stream.describe):
                 await read_and_write(_read(stream, context), _write(stream, context, changed))
         finally:
