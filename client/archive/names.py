@@ -42,6 +42,7 @@ def parse_chain_id(topic: str, name: str) -> ChainId | None:
 
 def list_topics(store: Store) -> list[str]:
     """Return the names of the folders that may hold a topic. For one that does not, `list_chains` finds nothing."""
+    # Names that begin with ".~" are the store's own, as for temporary files. No topic can have one.
     return [name for name in store.folders("") if not name.startswith(".~")]
 
 

@@ -1,6 +1,7 @@
 """Collects fetched batches of one partition, and makes the next file of its chain from them.
 
 A chain is the sequence of a partition's files. Each is named by the offset at which the one before it ends.
+The files are in Parquet, which stores records in *row groups*. A reader downloads one row group at a time.
 """
 
 from bisect import bisect_left
@@ -40,7 +41,8 @@ class FileBuilder:
         chain, partition: where the file belongs.
         previous: the footer of the chain's newest file, or None if there is none.
         start: the first offset that the file covers; by default, where `previous` ends. Give it for a chain's first
-            file. In a later file, a higher `start` records an accepted gap, and the file then needs no batches.
+            file. In a later file, a higher `start` records a gap that an operator has accepted as lost,
+            and the file then needs no batches.
     """
 
     def __init__(self, chain: ChainId, partition: int, previous: Footer | None, start: int | None = None) -> None:
@@ -67,10 +69,10 @@ class FileBuilder:
         return self.end == self._name_offset
 
     def add(self, batch: pb.RecordBatch) -> None:
-        """Take the next batch of a fetch of committed records. Markers only advance `end`.
+        """Take the next batch of a fetch of committed records. Transaction markers only advance `end`.
 
         Records below `end` are left out, so the first batch may begin before `start`. Offsets that the batch skips
-        count as a hole: the caller makes sure that it has missed no batch.
+        are taken to have no records, so the caller must make sure that it has missed no batch.
         """
         end = batch.base_offset + batch.last_offset_delta + 1
         if end <= self.end:
@@ -98,7 +100,8 @@ class FileBuilder:
         for rows, size_bytes in self._row_groups():
             encoder.add_row_group(rows)
             timestamps_ms = rows.columns.timestamps_ms
-            row_groups.append(RowGroup(rows.offsets[-1] + 1, min(timestamps_ms), max(timestamps_ms), size_bytes))
+            end = rows.offsets[-1] + 1
+            row_groups.append(RowGroup(end, min(timestamps_ms), max(timestamps_ms), size_bytes))
             records += len(rows.offsets)
         footer = Footer(
             chain=self._chain.name,

@@ -28,7 +28,7 @@ class Log(NamedTuple):
 
     @property
     def life(self) -> ChainId:
-        """The name that its topic's own chain has."""
+        """Its topic as the archive identifies it: by name, id and creation time."""
         return ChainId(self.topic, self.topic_id, self.created_at_ms)
 
     def __str__(self) -> str:
@@ -111,8 +111,10 @@ class Source:
                 results[log] = NoLeader(f"{log} has no leader", hint="run quorumlog doctor")
 
         async def ask(address: str, logs: list[Log]) -> None:
+            # A limit of one byte gives just the first batch, which a node sends even if it is larger.
             wanted = [_wanted(log, positions[log], size_bytes=1) for log in logs]
             request = pb.FetchRequest(partitions=wanted, max_bytes=size_bytes, kafka_batches=True)
+            # With `awaited=False`, a slow node is not reported as something that the user waits for.
             try:
                 response: pb.FetchResponse = await self.cluster.ask(
                     address, lambda to, t: to.log.Fetch(request, timeout=t), ATTEMPT_SECONDS, awaited=False
@@ -161,6 +163,7 @@ class Source:
 
     async def offsets(self, log: Log) -> range:
         """The offsets that a log has, up to any open transaction."""
+        # A fetch below the log's start is refused. The error names that start, where the next fetch begins.
         offset = 0
         while True:
             try:

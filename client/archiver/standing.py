@@ -47,19 +47,23 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
     except QuorumlogError as error:
         standing.problems.append(error)
         return standing
+    # A topic gets a new *life* when it is restored or created again. `lives` has all that the archive knows.
     life = lives.life_of(chain_id_of(topic))
 
     async def compare(log: Log) -> None:
-        archiver = PartitionArchiver(source, store, log, next(lives.stages(life, log.partition)))
+        newest_stage = next(lives.stages(life, log.partition))  # the chain that an archiver would extend
+        archiver = PartitionArchiver(source, store, log, newest_stage)
         partition = PartitionStanding(archiver.chain.id)
         standing.partitions[log.partition] = partition
         try:
             partition.local = await source.offsets(log)
-            if not await archiver.find_end():
-                await check_not_vanished(group, source, archiver)
+            has_files = await archiver.find_end()  # moves `archiver.position` to the end of the archived records
+            if not has_files:
+                await check_not_vanished(group, source, archiver)  # raises if it had files, and they are lost
             partition.waiting_since_ms = await _waiting_since_ms(source, archiver)
             partition.lag = max(0, partition.local.stop - archiver.position.offset)
             hold = await readers.hold(log)
+            # A hold matters only if it keeps records that are archived, and that the cluster still has.
             if hold is not None and max(hold.offset, partition.local.start) < archiver.position.offset:
                 partition.hold = hold
         except QuorumlogError as error:
@@ -75,6 +79,6 @@ async def _waiting_since_ms(source: Source, archiver: PartitionArchiver) -> int 
         try:
             batch = await source.batch_at(archiver.log, archiver.position)
         except (OffsetOutOfRange, Diverged) as refusal:
-            await archiver.reposition(refusal)
+            await archiver.reposition(refusal)  # moves `position` on, or raises if records are lost
         else:
             return None if batch is None else batch.append_time_ms

@@ -4,8 +4,9 @@ The result topic deletes records after `result_expires`. So each process watches
 has received or run, and *renews* their records, by writing them again before they expire. A chord that ends within a
 third of `result_expires` is never renewed.
 
-A chord's *members* are its tasks. Its records are the *header*, which lists the members, a *part* with the result of
-each member that has ended, and `#sent` once the chord is over. The processes coordinate through three more keys:
+A Celery *chord* runs several tasks, its *members*, and then one more task, its *body*. Its records are the *header*,
+which lists the members, a *part* with the result of each member that has ended, and `#sent` once the body was sent or
+the chord has failed. The processes coordinate through three more keys:
 
     #renewal  When its records were last written again, and when it fails.
     #held     When a worker last had a member that was waiting or running.
@@ -255,9 +256,9 @@ class ChordKeeper:
         offset = self._store.write(prefix + _RENEWAL, json.dumps(renewal))
         if now_ms - progressed_ms < renewal.patience_ms:
             through_outages("renew a chord", partial(self._store.renew, records), Retriable)
-        elif chord.member.give_up(self._cause(now_ms - progressed_ms), offset):
+        elif chord.member.give_up(self._cause(now_ms - progressed_ms), since=offset):
             chord.failed_ms = now_ms
-        else:
+        else:  # the chord has ended meanwhile, or another process is ending it
             self._forget(chord)
         chord.renewed_ms = now_ms
 

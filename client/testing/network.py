@@ -44,9 +44,9 @@ async def proxied(
 ) -> AsyncIterator[tuple[Proxy, list[Place]]]:
     """Reserve loopback ports for `count` nodes, with a proxy in front of each port. Yields the proxy and the addresses.
 
-    `running` returns the number of each running node, by the id of its process.
+    Nodes are numbered from 1. `running` returns a mapping from the process id of each running node to its number.
     """
-    diallers = Diallers()
+    diallers = Diallers()  # finds the process that has opened a connection
 
     def who(own_port: int, remote_port: int) -> int | None:
         """The number of the node that has opened a connection, or None for a client."""
@@ -64,7 +64,8 @@ async def proxied(
             peer = client + 2 * count
             amqp = client + 3 * count
             mqtt = client + 4 * count
-            for_clients = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
+            # `listen` returns the port of the proxy that leads to the node's port.
+            for_grpc = await proxy.listen(number, ("127.0.0.1", client), for_clients=True)
             for_kafka = await proxy.listen(number, ("127.0.0.1", kafka), for_clients=True)
             for_amqp = await proxy.listen(number, ("127.0.0.1", amqp), for_clients=True)
             for_mqtt = await proxy.listen(number, ("127.0.0.1", mqtt), for_clients=True)
@@ -73,7 +74,7 @@ async def proxied(
                 Place(
                     client_address=f"127.0.0.1:{client}",
                     peer_address=f"127.0.0.1:{peer}",
-                    client_advertised=f"127.0.0.1:{for_clients}",
+                    client_advertised=f"127.0.0.1:{for_grpc}",
                     peer_advertised=f"127.0.0.1:{for_peers}",
                     kafka_address=f"127.0.0.1:{kafka}",
                     kafka_advertised=f"127.0.0.1:{for_kafka}",

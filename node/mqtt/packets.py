@@ -114,7 +114,10 @@ _NOT_IN_CONNACK: Final = (
 
 @dataclass(slots=True)
 class Publish:
-    """A message or a will. The topic is empty if an alias stands for it."""
+    """A message, or a *will*: the message that is published for a client whose connection breaks.
+
+    The topic is empty if an alias stands for it.
+    """
 
     topic: bytes
     payload: bytes
@@ -232,7 +235,7 @@ def decode(first_byte: int, body: bytes, version: int) -> Packet:
     if first_byte == PUBACK << 4 and len(body) == 2:  # a fast path for the most frequent packet
         packet_id = int.from_bytes(body)
         if packet_id:
-            return Ack(PUBACK, packet_id, False)
+            return Ack(PUBACK, packet_id, False)  # it has no reason code, so it has not failed
     kind = first_byte >> 4
     reader = PacketReader(body)
     if kind == PUBLISH:
@@ -281,6 +284,7 @@ def _check_message(publish: Publish) -> None:
         for name in (_P.MESSAGE_EXPIRY, _P.RESPONSE_TOPIC):
             if not publish.properties.get(name):
                 publish.properties.pop(name, None)
+    # The topic may be empty only if an alias stands for it.
     if not is_topic(publish.topic) and (publish.topic or _P.TOPIC_ALIAS not in publish.properties):
         rule = f"use 1 to {LEVELS_MAX} levels of UTF-8, without +, # or control characters"
         raise MqttError(Reason.TOPIC_NAME_INVALID, f"{publish.topic[:60]!r} is not a valid topic: {rule}")
@@ -354,6 +358,7 @@ class Encoder:
         if self.version == V5:
             reason = Reason.SERVER_UNAVAILABLE if error.reason in _NOT_IN_CONNACK else error.reason
             return self._packet_with_reason(CONNACK << 4, bytes((0, reason)), error)
+        # The bytes are the type, the length of the rest, no Session Present, and the return code.
         return (
             bytes((CONNACK << 4, 2, 0, _V3_CONNACK_CODES[error.reason])) if error.reason in _V3_CONNACK_CODES else b""
         )
@@ -383,7 +388,8 @@ class Encoder:
 
     def unsuback(self, packet_id: int, existed: Sequence[bool]) -> bytes:
         codes = bytes(0 if one else Reason.NO_SUBSCRIPTION_EXISTED for one in existed)
-        return self._packet(UNSUBACK << 4, packet_id.to_bytes(2), b"", codes if self.version == V5 else b"")
+        tail = codes if self.version == V5 else b""
+        return self._packet(UNSUBACK << 4, packet_id.to_bytes(2), properties=b"", tail=tail)
 
     def publish(self, flags: int, topic: bytes, packet_id: int, properties: bytes, payload: bytes) -> bytes:
         """`packet_id` is 0 for QoS 0."""
@@ -397,7 +403,7 @@ class Encoder:
             packet = self._packet(first_byte, head, encode_property(_P.REASON_STRING, text), tail)
             if len(packet) <= self.packet_bytes_max:
                 return packet
-        return self._packet(first_byte, head, b"", tail)
+        return self._packet(first_byte, head, properties=b"", tail=tail)
 
     def _packet(self, first_byte: int, head: bytes, properties: bytes, tail: bytes = b"") -> bytes:
         """Frame a packet. `head` is what precedes the properties, which only MQTT 5 has, and `tail` is the payload."""

@@ -82,7 +82,8 @@ class Receipts:
         request_ids = [one for one in receipt.request_ids if one in self._request_ids or one in unapplied_ids]
         moves = self.moves.repeats(receipt.moves)
         if receipt.moves and unapplied:
-            moves += MoveReceipts(letters for one in unapplied for letters in one.moves).repeats(receipt.moves)
+            unapplied_moves = MoveReceipts(moved for one in unapplied for moved in one.moves)
+            moves += unapplied_moves.repeats(receipt.moves)
         return Receipt(request_ids=request_ids, moves=moves) if request_ids or moves else None
 
     def stored(self) -> ReceiptsSnapshot | None:

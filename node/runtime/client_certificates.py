@@ -31,7 +31,8 @@ class ClientCertificateWatch:
         parsed = parse_der(der)
         if parsed is None:
             return
-        pool = Pool(sys.intern(protocol), sys.intern(common_name(parsed.issuer)))
+        # A `Pool` stands for the clients with one protocol and one CA. It has nothing to do with `MemoryPool`.
+        pool = Pool(protocol=sys.intern(protocol), issuer=sys.intern(common_name(parsed.issuer)))
         name = common_name(parsed.subject)
         account.certificate = ClientCertificate(pool, name, parsed.not_valid_before_utc, parsed.not_valid_after_utc)
         self._note(account)

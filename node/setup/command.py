@@ -1,4 +1,8 @@
-"""The command line of `quorumlog setup`: its arguments and their checks. create.py and finish.py do the work."""
+"""The command line of `quorumlog setup`: its arguments and their checks. create.py and finish.py do the work.
+
+The cluster's private *folder* holds its keys and its *plan*, which lists the hosts and nodes. A *bundle* is the
+installer for one host.
+"""
 
 from __future__ import annotations
 

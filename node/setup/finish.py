@@ -73,18 +73,21 @@ class _Finishing:
         return self._call(lambda client: client.cluster.status())
 
     def _examine(self) -> Examination:
-        """Ask all nodes for their status. Until the leader has answered once, also correct the plan."""
+        """Ask all nodes for their status.
+
+        Until the leader has answered once, also correct the plan, so that it lists the members that the cluster has.
+        """
         found = self._access.examine(self._plan.all_addresses("client"))
         corrections = None if self._is_plan_checked else self._access.correct_plan(found)
         if corrections is None:
             return found
-        if corrections.misnumbered:
+        if corrections.misnumbered:  # new hosts with a node id that is taken
             names = " ".join(shlex.quote(_as_argument(host)) for host in corrections.misnumbered)
             raise SetupFailed(
                 f"this folder was out of date, and gave {names} a node id that the cluster has used already. Run "
                 f"`{self._folder.command('create')} {names}`, and the new bundle there with --rejoin; {self._rerun}"
             )
-        self._is_plan_checked = corrections.is_final
+        self._is_plan_checked = corrections.is_final  # false without a leader
         self._folder.save(self._plan)
         return found
 
@@ -182,6 +185,7 @@ class _Finishing:
 
         def moving() -> str | None:
             found = self._call(lambda client: client.cluster.moving())
+            # Count the moving partitions that still have a replica on one of these nodes.
             count = sum(not {*one.replicas, *one.leaving}.isdisjoint(nodes) for one in found)
             return f"{count} partitions still have to move" if count else None
 

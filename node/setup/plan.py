@@ -163,6 +163,7 @@ class Plan:
             result["console_hosts"] = names
         if self.passwords:
             result["tls_client_certificates"] = False
+        # With passwords, the MQTT port by default asks for no certificates, and a node would refuse a device CA.
         if self.mqtt_client_certificates or (self.mqtt_client_ca and self.passwords):
             result["mqtt_client_certificates"] = self.mqtt_client_certificates or "optional"
         if self.mqtt_client_ca:

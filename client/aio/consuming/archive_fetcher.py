@@ -1,4 +1,8 @@
-"""The fetcher of a consumer that has an archive."""
+"""The fetcher of a consumer that has an archive: a copy of its topics' records in files outside the cluster.
+
+A *cursor* is the consumer's state of one partition. A *lookup* asks a node for the offsets at which cursors start and
+stop, when these are given as "earliest", "latest" or a time.
+"""
 
 import asyncio
 import logging
@@ -61,6 +65,7 @@ class ArchiveFetcher(Fetcher):
 
     def _start_requests(self, now: float) -> None:
         super()._start_requests(now)
+        # Forget the files of the partitions that are no longer read from the archive.
         for cursor in [one for one in self._last_files if not one.active or one.fetch_offset >= one.archived_below]:
             del self._last_files[cursor]
         for read in self._reads.due(now):
@@ -81,8 +86,8 @@ class ArchiveFetcher(Fetcher):
                 self._reads.brought(read, found.batches, found.end)
             else:
                 self._reads.found_nothing(read, found.end, is_gap=found.is_gap)
-        self.news.set()
-        self.wake()
+        self.news.set()  # wakes the consumer, if it waits for records
+        self.wake()  # starts the next reads and fetches
 
     # -- looking up
 
@@ -128,12 +133,13 @@ class ArchiveFetcher(Fetcher):
         try:
             if log_start.error.code != pb.OK:
                 raise from_wire(log_start.error)
-            place = (await self._life_of(cursor), tp.partition, log_start.offset)
+            # Both searches take the topic, the partition and the start of the log.
+            where = (await self._life_of(cursor), tp.partition, log_start.offset)
             if question.earliest:
-                offset = await self._in_thread(partial(self._source.first_offset, *place))
+                offset = await self._in_thread(partial(self._source.first_offset, *where))
             else:
                 search = partial(
-                    self._source.offset_at, *place, question.timestamp_ms, answer.offset, is_start=is_start
+                    self._source.offset_at, *where, question.timestamp_ms, answer.offset, is_start=is_start
                 )
                 offset = await self._in_thread(search)
         except Exception as error:  # noqa: BLE001 - the cursor gets it, and other partitions go on

@@ -1,6 +1,7 @@
 """The API behind `quorumlog mqtt`: lists and ends sessions, and lists and clears retained messages.
 
 The calls are defined in proto/mqtt_admin.proto. They work on any node, and are admitted like those of `ClientApi`.
+Each handler defines its work as `answer`, which uses the `broker` that the `with` statement below it provides.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ async def _has_retained(broker: Broker) -> bool:
     """Whether the cluster may have retained messages. Raises Refused if they cannot be read yet."""
     await broker.context.metadata.current()
     topic = broker.catalogue.topics.get(MQTT_MESSAGES)
-    if topic is None or not is_marked(topic):
+    if topic is None or not is_marked(topic):  # without MQTT's mark in its configs, it is an ordinary topic
         return False
     refusal = refuse_use(topic)
     if refusal is not None:  # a restore or a mirror lasts long, so use an error code that clients do not retry

@@ -3,6 +3,9 @@
 Sending is limited by the client's window (how many messages it may leave unacknowledged), its user's quota and the
 node's memory. The *progress* is what its next connection needs to continue: the position in the log, and the packet
 ids in use. A *report* sends it to the replicated session.
+
+A *walk* sends the retained messages that match a new subscription. QoS 2 takes four packets: the node's PUBLISH, the
+client's PUBREC, the node's PUBREL and the client's PUBCOMP.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ class Deliverer:
         """Set by `close`, for a report that is still queued."""
         self._counted_bytes = 0
         """How much memory the connection's reservation holds for deliveries."""
+        # Repeat each PUBREL for which an earlier connection has got no PUBCOMP.
         for packet_id in self.flights.releasing:
             self._replies.send(client.encoder.ack(PUBREL, packet_id))
 
@@ -106,7 +110,7 @@ class Deliverer:
                 if flights.was_begun(delivery.offset):  # an earlier connection has sent it with QoS 2
                     delivery.qos = 2
                 packet_id = flights.free_id(delivery) if delivery.qos else 0
-                if delivery.qos and not packet_id:
+                if delivery.qos and not packet_id:  # it must wait for an acknowledgement
                     return sent_bytes
                 subscriber.pop()
             elif (delivery := self._next_shared()) is not None:
@@ -170,7 +174,7 @@ class Deliverer:
         subscriber = self.subscriber
         memory = self._client.context.reservation
         if subscriber.owed_bytes and self._is_short_of_memory():
-            subscriber.shed()
+            subscriber.shed()  # frees the messages that wait; they are read from the log again later
         waiting_bytes = subscriber.owed_bytes + WALK_BYTES * subscriber.walks + self._replies.size_bytes
         added_bytes = waiting_bytes + self.flights.size_bytes - self._counted_bytes
         if added_bytes:
@@ -192,8 +196,9 @@ class Deliverer:
         elif kind == PUBREC and not failed and not self.flights.knows(packet_id):  # so that the client frees the id
             self._replies.send(self._client.encoder.ack(PUBREL, packet_id, unknown_packet_id(packet_id)))
         elif self.flights.on_ack(packet_id, failed=failed) and (packet_id in self.flights.releasing):
+            # `on_ack` handles PUBACK and PUBREC. Only a successful PUBREC leaves the id in `releasing`.
             self._send_after_save(self._client.encoder.ack(PUBREL, packet_id))
-            if self.flights.is_overfull:
+            if self.flights.is_overfull:  # only at feature level 12, which lists the acks that came out of order
                 text = "the client has left a message unacknowledged, and its session cannot remember more later ones"
                 raise MqttError(Reason.QUOTA_EXCEEDED, f"{text}: correct the client, or run quorumlog cluster upgrade")
         self._note_progress()
@@ -201,7 +206,7 @@ class Deliverer:
     def _note_progress(self) -> None:
         """Have the progress saved at the hub's next periodic report."""
         if self._client.is_persistent:
-            self._client.hub.progress_callbacks[self._save] = None
+            self._client.hub.progress_callbacks[self._save] = None  # the dict serves as an ordered set
 
     def _send_after_save(self, packet: bytes) -> None:
         if self._client.is_persistent:

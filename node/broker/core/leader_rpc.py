@@ -58,7 +58,11 @@ class LeaderRpc(Generic[RequestT, ResponseT]):
         done: Callable[[ResponseT], None],
         refusal: Callable[[], pb.Error | None] | None = None,
     ) -> None:
-        """`call` with a callback. See `LeaderCalls.call` for `refusal`."""
+        """`call` with a callback.
+
+        The caller's permissions are checked before each attempt. A call on behalf of several requests passes its own
+        check as `refusal`, which returns an error if the attempt must not be sent, and otherwise None.
+        """
 
         def on_result(result: ResponseT | pb.Error) -> None:
             done(self._response_type(error=result) if isinstance(result, pb.Error) else result)

@@ -49,5 +49,6 @@ class Copier:
         self._serial += 1
         number = leader.term << SERIAL_BITS | self._serial
         write_id = MoveId(_Fence(leader.replica.group_id, number), number)
+        # The records go to partition 0. The cluster has accepted them already, so limits are lifted.
         send = partial(self._producer.send, target.topic_id, 0, records, exempt=Exempt.ALL, write_id=write_id)
         check(await Callback[pb.Error | None](send))

@@ -37,7 +37,7 @@ class Payloads:
         """The last result, kept because many devices may ask for the same message."""
 
     async def load(self, stub: Stub) -> MqttMessage | None:
-        """The message with its payload. Raises Refused.
+        """Return the whole message for a `stub`, which is a message without its payload. Raises Refused.
 
         None if a newer message has replaced it. Subscribers then get that one from the log.
         """
@@ -46,14 +46,14 @@ class Payloads:
         try:
             if self._last is None or self._last.stub is not stub:
                 payload = await self._read(stub.message)
-                self._last = _Loaded(stub, stub.filled(payload))
+                self._last = _Loaded(stub, stub.filled(payload))  # `filled` checks the payload's size and CRC
             return self._last.message
         finally:
             self._turns.release()
 
     async def _read(self, message: MqttMessage) -> bytes:
         if message.offset != NOT_IN_LOG:
-            batch = await self._cache.load(message.offset, alone=True)
+            batch = await self._cache.load(message.offset, alone=True)  # without reading ahead
             if batch is not None:
                 records, _ = batch.take(message.offset, count=1)
                 return records[0].value if records else b""

@@ -32,6 +32,7 @@ def provide_timer(
 
     Returns the environment variables that the latest bundle with a timer has given it, or None if this host has no
     timer from a bundle. The caller stores that result, and passes it as `recorded` when the next bundle runs.
+    `release` is the virtual environment with quorumlog, which ships the timer's units.
     """
     if manifest["backup"] is not None:
         return _install(machine, release, manifest, recorded)
@@ -58,22 +59,22 @@ def _install(
     if not (shipped / TIMER).exists():
         raise SetupFailed(f"quorumlog {version(release)} has no backup timer to install: upgrade, and run this again")
     machine.add_user(USER)
-    user, group = machine.ids_of(USER)
+    user_id, group_id = machine.ids_of(USER)
     tls = machine.settings / _TLS_FOLDER
-    TlsContent(backup["tls"], manifest["authority_key"]).write(tls, group)
+    TlsContent(backup["tls"], manifest["authority_key"]).write(tls, group_id)
     variables = {
         "BACKUP_FOLDER": location,
         "QUORUMLOG_BOOTSTRAP": backup["bootstrap"],
         "QUORUMLOG_CLIENT_TLS": str(tls),
     }
     if backup["password"]:
-        write(tls / "password", backup["password"].encode(), 0o640, group)
+        write(tls / "password", backup["password"].encode(), 0o640, group_id)
         variables |= {"QUORUMLOG_USER": USER, "QUORUMLOG_PASSWORD_FILE": str(tls / "password")}
     # What the operator has edited stays, until a bundle brings another value.
     changed = {name: value for name, value in variables.items() if (recorded or {}).get(name) != value}
     file = machine.settings / _VARIABLES_FILE
     if "BACKUP_FOLDER" in changed:
-        _allow_location(machine, location, user, group)
+        _allow_location(machine, location, user_id, group_id)
     if file.exists():
         text = _with_variables(file.read_text(errors="surrogateescape"), changed)
     else:

@@ -35,7 +35,7 @@ def main(given: Sequence[str], machine: Machine | None = None) -> int:
     arguments = parser.parse_args(given[1:])
     patience = Patience(arguments.timeout, arguments.force)
     try:
-        if lacking := list(machine.lacks()):
+        if lacking := list(machine.lacks()):  # prerequisites, such as running as root
             raise SetupFailed("\n  ".join(["nothing was changed, because", *lacking]))
         with _installation_lock(machine):
             if arguments.command == "upgrade":

@@ -64,7 +64,7 @@ def roll_back(machine: Machine, patience: Patience) -> None:
     if not works(previous):
         say(f"{previous} no longer runs: installing it again, for {machine.python}")
         previous = releases.install(SoftwareChoice(), base=previous)
-        releases.remember(previous)
+        releases.remember(previous)  # makes the new installation the rollback target
     _switch(machine, nodes, previous, patience, remember=False)
     say("Next: do the same on each other host.")
 
@@ -78,8 +78,8 @@ def _install_and_switch(machine: Machine, choice: SoftwareChoice, patience: Pati
     for change in changed_versions(releases.current, release):
         say(f"  {change}")
     _switch(machine, nodes, release, patience, remember=remember)
-    releases.install_program(release)
-    releases.tidy()
+    releases.install_program(release)  # updates the command `quorumlog-host`
+    releases.tidy()  # deletes all releases but the current and the previous one
 
 
 def _installed_nodes(machine: Machine) -> list[Node]:
@@ -134,6 +134,7 @@ def _switch(machine: Machine, nodes: Sequence[Node], release: Path, patience: Pa
         machine.start([node.unit for node in nodes])
         wait_until_ready(machine, nodes, patience.seconds)
     else:
+        # Fail before any node is stopped if the release would refuse a node's settings or data.
         for node in nodes:
             check_runs(machine, release, node, new_texts[node.file])
         restart(machine, nodes, release, change, undo, patience)
