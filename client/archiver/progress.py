@@ -1,6 +1,7 @@
 """Commits how far each partition is archived to a consumer group, so that nodes can warn of a dead or failing archiver.
 
-The files alone say where archiving goes on. The commits serve only to notice that all files of a partition are gone.
+An archiver never resumes from these commits, but from the end of a partition's files (its *chain*). It reads the
+commits for one check: a commit that names a file reveals that a chain without files has lost them.
 """
 
 import hashlib
@@ -106,7 +107,10 @@ def _partition(log: Log) -> pb.TopicPartition:
 
 
 async def check_not_vanished(group: ArchiveGroup, source: Source, archiver: PartitionArchiver) -> None:
-    """For a chain without files: raise ArchivingStopped if it had some, whose records the cluster no longer has."""
+    """Check that a chain without files is new, or can be archived again from its start.
+
+    Raises ArchivingStopped if a commit shows that it once had files, and the cluster no longer has its first records.
+    """
     path = (await group.committed([archiver.log]))[archiver.log].path
     # Without a commit that names a file of this chain, there is no sign that it ever had one.
     if not path.startswith(f"{archiver.chain.id.folder}/"):

@@ -44,10 +44,11 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
     """Delete the backups before the newest `keep` intact ones, then unused data files. Returns warnings.
 
     A backup counts as intact unless a file of it is missing, has the wrong size, or was read and found damaged. The
-    backups `in_use` stay in any case.
+    backups `in_use` stay in any case. If `keep` is None, all backups stay.
     """
     sizes = folder.sizes()
     # Choose the backups that stay. The check before deleting reads files, and may find new damage: then choose again.
+    # `folder` remembers that damage, so the next round keeps more backups.
     while True:
         old = folder.numbers()  # the loop below takes out the backups that stay, the newest first
         needed: set[str] = set()  # the data files of the backups that stay

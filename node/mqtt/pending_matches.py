@@ -50,7 +50,7 @@ class PendingMatches:
         ranges.append(offset, offset + 1)
         self.size_bytes += RANGE_BYTES
         if len(ranges.starts) > RANGES_MAX:
-            ranges.coarsen(RANGES_MAX, log_start=0)
+            ranges.coarsen(RANGES_MAX, log_start=0)  # with 0, no gap counts as deleted, so the smallest are closed
 
     def backlog_of(self, state: StoredSessions, session: StoredSession, *, as_ranges: bool) -> SessionBacklog:
         """A session's whole backlog: its own, those of its filters, and the pending matches.

@@ -146,7 +146,7 @@ class Retained:
 
     def take_over(self, loaded: Retained) -> None:
         """Add the left-out messages, which the caller has read again into `loaded`. They must be up to date."""
-        self._left_out = loaded._left_out
+        self._left_out = loaded._left_out  # only those that did not fit into `loaded` either are still left out
         self._forgotten += loaded._forgotten
         for kept in loaded._messages.of_all_topics():
             if kept is not None:
@@ -209,7 +209,10 @@ class Retained:
             self._oversized.pop(message.owner, None)
 
     def _may_grow(self, owner: bytes, payload_bytes: int) -> bool:
-        """Whether `owner` may add a message. What other users hold beyond USER_SHARE_MAX does not count against it."""
+        """Whether `owner` may add a message. The more it holds, the more of the budget it must leave free for others.
+
+        What other users hold beyond USER_SHARE_MAX does not count against it.
+        """
         total_bytes: float = self.total.size_bytes + MESSAGE_BYTES
         total_payload_bytes: float = self.total.payload_bytes + payload_bytes
         for other, usage in self._oversized.items():

@@ -6,10 +6,12 @@ Terms (see docs/design/mqtt.md, and mqtt.proto for the messages):
 - A *call* is a connection's request within a step: claim a session, change filters, report progress or release.
 - A *match* is the offset of a message that a session's filter matches. The leader finds them, and logs them in steps.
 - A *backlog* holds the matches that a session has not received yet (backlog.py).
+- A *cursor* is the offset below which a session is owed nothing. A filter applies from the offset `since`.
 - A *walk* sends the retained messages of a new subscription (walks.py).
 - An *ending* is the leader's order to end a session: for an operator, a lowered expiry, or the deletion of its user.
 
 A connection owns its session until it releases it, another claims it by force, or its hub is lost.
+A session without an owner is *offline*, and its `hub` is 0.
 """
 
 from __future__ import annotations
@@ -245,11 +247,14 @@ class StoredSessions:
         hub = self.hubs.get(step.hub)
         if hub is None or hub.lost or step.sequence != hub.sequence + 1:
             return
-        # Note the step's messages with QoS 2. A hub below the feature level MQTT_EXACT_RESUME sends no checksums.
+        # Note each message with QoS 2 in its publisher's session, which can then recognize a resend. `receivers` has
+        # the publishers' connections. A hub below the feature level MQTT_EXACT_RESUME sends no checksums.
         for connection, packet_id, checksum in zip_longest(step.receivers, step.received, step.checksums, fillvalue=0):
             if (session := self.session_of(hub, connection)) is not None:
                 self._note_received(session, packet_id, checksum)
         hub.sequence = step.sequence
+        # `refused` has the positions of messages that were left out because their connection owned no session.
+        # `refusal` is the error if all messages were rejected, for example by a full disk.
         hub.result = mq.StepResult(
             outcomes=[self._apply_call(hub, call, step.now_ms, end_offset) for call in step.calls],
             refused=step.refused,
@@ -258,6 +263,7 @@ class StoredSessions:
         )
 
     def _apply_call(self, hub: HubState, call: mq.Call, now_ms: int, end_offset: int) -> mq.Outcome.ValueType:
+        """Apply one call, and return its outcome. RESUMED is a success whose answer also carries the session."""
         kind = call.WhichOneof("kind")
         session = self.session_of(hub, call.connection)
         if kind == "claim":
@@ -365,8 +371,8 @@ class StoredSessions:
         own = count + sum(one.user == user for one in self.shares.values())
         if not self.serves_fleets:
             return not user or own <= USER_SHARES_MAX
-        # With 0, only the total limits the user. That is for clients without a login, while no other user has a
-        # session.
+        # Clients without a login need not leave a reserve while no other user has a session. They then count as
+        # holding 0, so that only the total limits them.
         own_limited = own if self.usage.has_own_limit(user) else 0
         return leaves_reserve(total=len(self.shares) + count, own=own_limited, limit=SHARES_MAX)
 
@@ -420,7 +426,12 @@ class StoredSessions:
         self.index.discard(name, session)
 
     def _store_progress(self, session: StoredSession, progress: mq.Progress) -> None:
-        """Advance the backlog to the cursor, forget the packet ids that PUBREL has released, and keep the rest."""
+        """Store how far a client has got, so that its next connection can resume there.
+
+        `cursor` trims the backlog. `released` has the packet ids of the messages with QoS 2 that the client has
+        published and completed with PUBREL; they are forgotten. The other fields describe deliveries to the client,
+        and are stored encoded.
+        """
         self._range_count -= len(session.backlog.ranges)
         session.backlog.advance(progress.cursor)
         self._range_count += len(session.backlog.ranges)

@@ -71,6 +71,7 @@ def _of_subscriber(one: Subscriber, hub_position: int) -> Iterator[str]:
     # At most one retained message is owed. It must come first, directly before the walk that it is from.
     if retained and not (walks and owed[:2] == [*retained, walks[0]]):
         yield "an MQTT subscriber has a retained message apart from its walk"
+    # `_awaits_payload` is set while a walk waits for a retained message's payload from disk.
     if one._awaits_payload and not (owed and isinstance(owed[0], Walk)):
         yield "an MQTT subscriber awaits a payload without a walk"
     starts = [walk.since for walk in walks]

@@ -326,6 +326,7 @@ class Keeper:
             lost = [hub.hub for hub in self.state.hubs.values() if self._is_lost(hub)]
             # A new keeper collects the deadlines of wills and expiry, from a few sessions at a time.
             has_all_deadlines = self.state.prepare_some()
+            # `earlier_wall_ms` is the lower median of the nodes' clocks, so one fast clock ends no session early.
             due = self.state.take_due(self.context.clock.earlier_wall_ms(), STEP_SESSIONS)
             if not (lost or due or self.state.due_wills):
                 if has_all_deadlines:
@@ -386,7 +387,7 @@ class Keeper:
         A hub checks the permission while its client is connected, so only a delayed will needs a check here.
         """
         security = self.context.catalogue.security
-        user, _, client_id = session.key.decode().partition("\0")
+        user, _, client_id = session.key.decode().partition("\0")  # a key is the user, a NUL, and the client id
         has_outlived_user = security.deletions_ms.get(user, 0) > session.user_deleted_ms
         if has_outlived_user:
             return False

@@ -65,7 +65,8 @@ class BulkDeletions:
     def note_garbage(self, garbage_bytes: int) -> None:
         """Remember how much garbage there is before any deletion waits, so that `begin` can tell what is new.
 
-        Measure `garbage_bytes` before the call, so that it cannot include a deletion that arrives after the check here.
+        Another thread may add a deletion at any time. The caller measures first, and this checks afterwards that none
+        is waiting, so a remembered figure never includes a waiting deletion.
         """
         if not self.is_waiting():
             self._earlier_garbage_bytes = garbage_bytes
