@@ -104,6 +104,19 @@ class History:
         newest = span.chain.newest()
         return span.start if newest is None else newest.footer.end
 
+    def check_files(self, offsets: range) -> None:
+        """Read the footers of the files with these offsets. Expired files and accepted gaps are no damage."""
+        for span in self._spans:
+            needed = range(max(span.start, offsets.start), min(span.end, offsets.stop))
+            if not needed:
+                continue
+            file = span.chain.locate(needed.start)
+            while file is not None and file.footer.end < needed.stop:
+                file = span.chain.follow(file.footer.end)
+            if file is None:
+                newest = span.chain.newest()
+                raise span.chain.missing(0 if newest is None else newest.footer.end)
+
     def search(self, timestamp_ms: int, below: int) -> TimeMatch:
         """Find a time among the offsets under `below`."""
         # With one chain, its listing leaves the expired files out, and that saves a listing here.

@@ -67,9 +67,7 @@ class Copier:
         life = lives.life_of(chain_id_of(topic.description))
 
         async def open_chain(work: PartitionWork) -> None:
-            # The newest stage of the partition's history names the chain that new files extend.
-            stage = next(lives.stages(life, work.log.partition))
-            archiver = PartitionArchiver(self._source, self._store, work.log, stage)
+            archiver = PartitionArchiver(self._source, self._store, work.log, lives.stages(life, work.log.partition))
             try:
                 has_files = await archiver.find_end()
                 if not has_files:

@@ -158,8 +158,7 @@ class Decisions:
         refusals = []
 
         async def check(log: Log) -> None:
-            newest_stage = next(lives.stages(life, log.partition))  # names the chain that new files extend
-            archiver = PartitionArchiver(self._source, self._store, log, newest_stage)
+            archiver = PartitionArchiver(self._source, self._store, log, lives.stages(life, log.partition))
             await archiver.find_end()
             while archiver.position.offset:  # at offset 0, nothing is archived that the log could contradict
                 try:

@@ -11,12 +11,14 @@ Invariants:
 """
 
 import asyncio
+from collections.abc import Iterable
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final
 
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.footer import Footer
+from quorumlog.archive.history import History
 from quorumlog.archive.lives import Stage
 from quorumlog.archive.store import Store
 from quorumlog.archive.writing import FileBuilder
@@ -37,12 +39,14 @@ SMALL_FILE_BYTES: Final = 4 << 20
 class PartitionArchiver:
     """Extends the chain of one log. Call `find_end` first. Methods raise QuorumlogError, and may be called again.
 
-    `stage` names the chain, and the offset from which it holds the log's records.
+    `stages` are the chains that hold the log's records, newest first. The first is the one to extend.
     """
 
-    def __init__(self, source: Source, store: Store, log: Log, stage: Stage) -> None:
+    def __init__(self, source: Source, store: Store, log: Log, stages: Iterable[Stage]) -> None:
+        stage, *older_stages = stages
         self.log = log
         self.chain = Chain(store, stage.chain, log.partition)
+        self._history = History(store, [stage, *older_stages], log.partition)
         self._source = source
         self.location = store.location
         self._linked_start = stage.start
@@ -186,7 +190,7 @@ class PartitionArchiver:
         if before_offset > self.log_start:
             assert self.newest is not None, "only stored records may be trimmed"
             await self.find_end()  # raises if the newest file is gone
-            if self.log_start < self.newest.name_offset:  # some of the records are in older files
+            if self.log_start < self.newest.start:  # some of the records are in older files, or older chains
                 await in_thread(partial(self._check_files, range(self.log_start, before_offset)))
             await in_thread(self.chain.make_durable)
             self.log_start = await self._source.trim(self.log, before_offset, stored=self.position)
@@ -194,9 +198,7 @@ class PartitionArchiver:
     def _check_files(self, offsets: range) -> None:
         """Raise ArchiveDamaged if a file with these offsets is missing, or its footer is damaged. Blocks."""
         try:
-            file = self.chain.locate(offsets.start)
-            while file is not None and file.footer.end < offsets.stop:
-                file = self.chain.follow(file.footer.end)
+            self._history.check_files(offsets)
         except ArchiveDamaged as error:
             hint = (
                 "put it back from a copy; without one, save its records, which the cluster still has, "

@@ -51,8 +51,7 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
     life = lives.life_of(chain_id_of(topic))
 
     async def compare(log: Log) -> None:
-        newest_stage = next(lives.stages(life, log.partition))  # the chain that an archiver would extend
-        archiver = PartitionArchiver(source, store, log, newest_stage)
+        archiver = PartitionArchiver(source, store, log, lives.stages(life, log.partition))
         partition = PartitionStanding(archiver.chain.id)
         standing.partitions[log.partition] = partition
         try:

@@ -13,7 +13,7 @@ from quorumlog.aio.coordinator import Coordinator, ask_all_coordinators
 from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.archiver.source import Log, Source, end_of
 from quorumlog.backup.remote import for_each
-from quorumlog.errors import OffsetOutOfRange, UnknownGroup
+from quorumlog.errors import Diverged, OffsetOutOfRange, UnknownGroup
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.records import Offset
@@ -36,9 +36,25 @@ class Readers:
 
     async def hold(self, log: Log) -> Hold | None:
         """The lowest offset of a log that one of them needs; None if none reads its topic."""
-        holds = [_hold_of_group(group, log) for group in self._groups if _reads(group, log.topic)]
+        holds = [await self._hold_of_group(group, log) for group in self._groups if _reads(group, log.topic)]
         holds += [await self._hold_of_queue(queue, log) for queue in self._queues if queue.topic_id == log.topic_id]
         return min(holds, default=None)
+
+    async def _hold_of_group(self, group: pb.DescribeGroupResponse, log: Log) -> Hold:
+        """A group needs the log from its committed offset on, or all of it if it has committed nothing."""
+        position = _committed(group, log)
+        if not is_archive_group(group.group):
+            return Hold(position.offset, f"group {group.group!r} has members, and has not read them")
+        reason = (
+            "an archive in another place has not stored them; "
+            f"if it was moved or is no longer wanted, run {shlex.join(['quorumlog', 'group', 'delete', group.group])}"
+        )
+        try:
+            await self._source.batch_at(log, position)
+        except (Diverged, OffsetOutOfRange):
+            # A recovery has replaced records that the archive has stored, or it is behind the log's start.
+            return Hold(0, reason)
+        return Hold(position.offset, reason)
 
     async def _hold_of_queue(self, queue: pb.Queue, log: Log) -> Hold:
         request = pb.QueuePartition(queue=queue.name, queue_id=queue.queue_id, partition=log.partition)
@@ -87,20 +103,12 @@ def _has_topic(partitions: Collection[pb.TopicPartition], topic: str) -> bool:
     return any(partition.topic == topic for partition in partitions)
 
 
-def _hold_of_group(group: pb.DescribeGroupResponse, log: Log) -> Hold:
-    """A group needs the log from its committed offset on, or all of it if it has committed nothing."""
-    commits = (
-        one for one in group.offsets if (one.partition.topic, one.partition.partition) == (log.topic, log.partition)
-    )
-    offset = max((commit.offset for commit in commits), default=0)
-    if is_archive_group(group.group):
-        reason = (
-            "an archive in another place has not stored them; "
-            f"if it was moved or is no longer wanted, run {shlex.join(['quorumlog', 'group', 'delete', group.group])}"
-        )
-    else:
-        reason = f"group {group.group!r} has members, and has not read them"
-    return Hold(max(0, offset), reason)
+def _committed(group: pb.DescribeGroupResponse, log: Log) -> Offset:
+    """A group's commit for a log, or offset 0 if it has none."""
+    for commit in group.offsets:
+        if (commit.partition.topic, commit.partition.partition) == (log.topic, log.partition) and commit.offset > 0:
+            return Offset(commit.offset, commit.leader_epoch or None)
+    return Offset(0)
 
 
 async def first_offset_after(source: Source, log: Log, offsets: range, cutoff_ms: int) -> int:

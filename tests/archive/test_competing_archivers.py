@@ -133,7 +133,7 @@ class Process:
             self.world.waiting.release()
 
     async def archive(self):
-        archiver = PartitionArchiver(self.source, self.store, LOG, Stage(CHAIN, 0))
+        archiver = PartitionArchiver(self.source, self.store, LOG, [Stage(CHAIN, 0)])
         while True:
             with suppress(ArchiveUnavailable):
                 try:

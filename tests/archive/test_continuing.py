@@ -98,6 +98,71 @@ def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_
         assert read(client, "logs", archive=archive.folder) == [*range(10), *range(110, 125)]
 
 
+def test_a_trim_spares_records_whose_file_in_the_older_chain_is_missing_but_not_expired_ones(make_cluster, tmp_path):
+    cluster = make_cluster(1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        client.topics.create("logs")
+        send(client, "logs", range(10))
+        archive.run("logs")
+        send(client, "logs", range(10, 20))
+        archive.run("logs")
+        archive.program.run("backup", "create", tmp_path / "backup")
+        client.topics.delete("logs")
+        archive.program.run("backup", "restore", tmp_path / "backup")
+        assert continued(archive, "logs") == [20]
+        send(client, "logs", range(20, 25))
+
+        missing = archive.files("logs")[1]
+        missing.rename(tmp_path / "copy")
+        assert str(missing) in archive.run("logs", "--local", "0s", code=1)
+        assert read(client, "logs") == list(range(25))
+
+        (tmp_path / "copy").rename(missing)
+        archive.run("logs", "--keep", "0s")
+        assert archive.values("logs") == list(range(10, 25))
+        archive.run("logs", "--local", "0s")
+        assert read(client, "logs") == []
+
+
+def test_a_trim_spares_what_a_recovery_has_replaced_until_another_archive_has_stored_it(make_cluster, tmp_path):
+    cluster = make_cluster(3).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    other = Archive(cluster, tmp_path / "other")
+    with cluster.connect() as client:
+        client.topics.create("logs", replicas=3)
+        send(client, "logs", range(10))
+        behind = cluster.node(3)
+        until(lambda: (replica := behind.replica("logs", 0)) and replica.high_watermark == 10)
+        behind.kill()
+        send(client, "logs", range(10, 20))
+        archive.run("logs")
+        other.run("logs")
+        group = other.status()["group"]
+        with client.consumer("logs", start="earliest", stop="latest") as consumer:
+            epoch = list(consumer)[-1].leader_epoch
+    cluster.node(1).kill()
+    cluster.node(2).kill()
+    behind.start()
+    until(behind.status)
+    archive.program.run("cluster", "recover", "--all", "--accept-loss", "-b", behind.client_address)
+    # The node has missed the other archive's commit too. It would have it if only the topic's replica had lagged.
+    commit = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic="logs", partition=0), offset=20, leader_epoch=epoch)
+    with quorumlog.connect(behind.client_address) as client:
+        commit.partition.topic_id = client.topics.describe("logs").topic_id
+        assert continued(archive, "logs") == [10]
+        behind.groups.CommitOffsets(pb.CommitOffsetsRequest(group=group, offsets=[commit]), timeout=30)
+        for numbers in (range(110, 115), range(115, 125)):  # the log ends before that commit, and then after it
+            send(client, "logs", numbers)
+            assert group in archive.run("logs", "--local", "0s")
+            assert read(client, "logs") == [*range(10), *range(110, numbers.stop)]
+        assert continued(other, "logs") == [10]
+        other.run("logs")
+        archive.run("logs", "--local", "0s")
+        assert read(client, "logs") == []
+        assert read(client, "logs", archive=other.folder) == [*range(10), *range(110, 125)]
+
+
 def test_records_at_offsets_whose_files_have_expired_do_not_count_as_archived(make_cluster, tmp_path):
     cluster = make_cluster(1).up()
     archive = Archive(cluster, tmp_path / "lake")
