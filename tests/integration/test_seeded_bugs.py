@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 NODE = """
 import os, runpy, zlib, cronsim
 from quorumlog.node.api.client_api import ClientApi
-from quorumlog.node.broker.amqp.publisher import Publisher
+from quorumlog.node.broker.amqp.publisher import AmqpPublisher
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 
 def seed(place, name):
@@ -102,7 +102,7 @@ def test_a_request_that_raises_at_once_is_counted_for_the_alert(make_cluster, tm
             request()
         return metric(cluster, "quorumlog_internal_errors_total") > before
 
-    armed, sites = tmp_path / "armed", '(ClientApi, "produce"), (ClientApi, "create_topic"), (Publisher, "publish")'
+    armed, sites = tmp_path / "armed", '(ClientApi, "produce"), (ClientApi, "create_topic"), (AmqpPublisher, "publish")'
     cluster = make_cluster(1, program=["-c", NODE.format(armed=str(armed), sites=sites)])
     node, ports = cluster.node(1), zip(("http", "kafka", "amqp"), free_ports(3), strict=True)
     node.configure(**{f"{name}_address": f"127.0.0.1:{port}" for name, port in ports})

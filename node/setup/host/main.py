@@ -31,7 +31,7 @@ def main(given: Sequence[str], machine: Machine | None = None) -> int:
     """Run the program whose path is `given[0]`, and return its exit code."""
     machine = machine or Machine()
     path = Path(given[0])
-    parser = _bundle_parser(path) if _is_bundle(path) else _host_parser()
+    parser = _bundle_parser(path) if _is_bundle(path) else _parser()
     arguments = parser.parse_args(given[1:])
     patience = Patience(arguments.timeout, arguments.force)
     try:
@@ -101,7 +101,7 @@ def _bundle_parser(path: Path) -> argparse.ArgumentParser:
     return parser
 
 
-def _host_parser() -> argparse.ArgumentParser:
+def _parser() -> argparse.ArgumentParser:
     help_text = "Change the quorumlog release on this host. It never raises the cluster's feature level."
     parser = argparse.ArgumentParser(prog=NAME, description=help_text)
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
