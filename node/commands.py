@@ -201,7 +201,8 @@ def run_config_check(arguments: argparse.Namespace) -> int:
     from quorumlog.node.runtime.peer_names import resolve_own_names
 
     try:
-        checked, resolver = _load(arguments, "config"), Resolver()
+        checked = _load(arguments, "config")
+        resolver = Resolver()
         asyncio.run(resolve_own_names(checked, resolver))
         findings = list(loopback_findings(checked, resolver.addresses))
         if checked.tls is not None:

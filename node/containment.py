@@ -64,7 +64,8 @@ class RequestOwner(Owner):
         self._abort = abort
 
     def fail(self, error: Exception) -> None:
-        abort, self._abort = self._abort, lambda: None  # only once: the error reply may meet the same bug
+        abort = self._abort
+        self._abort = lambda: None  # only once: the error reply may meet the same bug
         abort()
 
 
@@ -95,7 +96,8 @@ class Containment:
 
     def run(self, owner: Owner | None, work: Callable[[*Ts], T], *arguments: *Ts) -> T | None:
         """Return the result of `work`, or None if it raised and its owner has failed."""
-        before, self.current = self.current, owner
+        before = self.current
+        self.current = owner
         try:
             return work(*arguments)
         except Exception as error:  # noqa: BLE001
@@ -121,7 +123,8 @@ class Containment:
         self, read: Callable[[S], T], done: Callable[[T], None]
     ) -> tuple[Callable[[S], Any], Callable[[Any], None]]:
         """`bind` for work in a thread and its callback. If `read` raises, the owner fails and `done` is not called."""
-        owner, raised = self.current, list[Exception]()
+        owner = self.current
+        raised = list[Exception]()
 
         def attempt(source: S) -> T | None:
             try:

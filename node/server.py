@@ -605,7 +605,8 @@ class NodeServer:
             response.findings.extend(self._oidc.findings())
             response.oidc_settings.update(shared_settings(self.config))
         response.feature_level_max = NEWEST
-        response.version, response.session_id = self.version, self._session_id
+        response.version = self.version
+        response.session_id = self._session_id
         response.storage.disk_free_bytes = free_bytes
         response.storage.uptime_seconds = self._clock.now() - self._started_at
         return response

@@ -329,6 +329,7 @@ class Core:
             raise InvariantViolation(f"term falls from {self.term} to {term}")
         self.term = term
         self.vote = NO_NODE
-        self.verified_index = self.repair_target = LogIndex(0)
+        self.verified_index = LogIndex(0)
+        self.repair_target = LogIndex(0)
         self.outbox.clear()
         self.outbox_after_sync.clear()

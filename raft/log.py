@@ -82,7 +82,8 @@ class RaftLog:
         self.pending.extend(entries)
         self._frozen = None
         size_bytes = 0
-        configures, configuration = False, EntryKind.CONFIGURATION  # looking up an enum member is slow
+        configures = False
+        configuration = EntryKind.CONFIGURATION  # looking up an enum member is slow
         for entry in entries:
             size_bytes += len(entry.data)
             if entry.kind is configuration:
@@ -103,7 +104,8 @@ class RaftLog:
         self.pending.clear()
         self._frozen = None
         self.pending_size_bytes = 0
-        self.first_index = self.pending_first = LogIndex(index + 1)
+        self.first_index = LogIndex(index + 1)
+        self.pending_first = self.first_index
         self.last_index = index
         self.run_first = index
         self.last_term = term

@@ -95,7 +95,8 @@ class Progress:
 
     def forget(self, next_index: LogIndex) -> None:
         """Resets the match index, because the peer has lost entries that it acknowledged."""
-        self.match_index = self.commit_sent = LogIndex(0)
+        self.match_index = LogIndex(0)
+        self.commit_sent = LogIndex(0)
         self.become_probe(next_index)
 
     def become_probe(self, next_index: LogIndex) -> None:

@@ -282,7 +282,8 @@ class RawNode:
         after_sync = tuple(core.outbox_after_sync)
         if core.durable_term != core.term:
             # No message of a term leaves before the term is durable; the order among them does not matter.
-            messages, after_sync = (), messages + after_sync
+            after_sync = messages + after_sync
+            messages = ()
         entries = log.frozen()
         truncate_since = log.truncate_since
         install = log.install
@@ -316,7 +317,8 @@ class RawNode:
         core.read_states.clear()
         core.reads_lost.clear()
         if core.role is not self._role_seen or core.term != self._term_seen:
-            self._role_seen, self._term_seen = core.role, core.term
+            self._role_seen = core.role
+            self._term_seen = core.term
             check_invariants(core)
         return ready
 

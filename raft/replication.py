@@ -71,7 +71,8 @@ def take_confirmed(core: Core, leadership: Leadership) -> None:
     for peer, nonce in nonces:
         progress = leadership.progress.get(peer)
         if progress is not None and progress.confirming_nonce == nonce:
-            progress.nonce, progress.repair_target = nonce, core.log.last_index
+            progress.nonce = nonce
+            progress.repair_target = core.log.last_index
             send_heartbeat(core, peer, progress)
 
 
@@ -201,7 +202,8 @@ def _heard(core: Core, leadership: Leadership, progress: Progress, message: Mess
             _trace(core, message.sender, progress)
         if message.nonce and message.nonce != progress.confirming_nonce:
             progress.confirming_nonce = message.nonce
-            progress.nonce, progress.repair_target = 0, LogIndex(0)
+            progress.nonce = 0
+            progress.repair_target = LogIndex(0)
             leadership.reads.add_nonce(message.sender, message.nonce)
 
 

@@ -233,7 +233,8 @@ def _outage_end(history: History, fault: Nemesis, ends: Mapping[int, int]) -> in
         targets = {str(hit) for one in together for hit in one.targets}
         if not isinstance(nodes, int) or somebody_is_served(nodes, history.run.get("workloads") or (), targets):
             return None
-        before, end = end, max(ends[id(other)] for other in together)
+        before = end
+        end = max(ends[id(other)] for other in together)
     return end
 
 

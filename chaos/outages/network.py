@@ -99,7 +99,8 @@ class Connection:
         return self.listener if end is self.dialler else self.dialler
 
     def _carry(self, sender: End, message: Callable[[], None]) -> None:
-        target, seconds = self._other(sender), self._network.seconds(self._hosts)
+        target = self._other(sender)
+        seconds = self._network.seconds(self._hosts)
         target.coming.append((self._timeline.clock.now() + seconds, message))
         if len(target.coming) == 1:
             self._timeline.after(seconds, lambda: self._arrive(target))

@@ -197,7 +197,8 @@ class Channel:
                 call.fail(StatusCode.UNAVAILABLE, self._failure)
             await asyncio.sleep(pause)
             pause = min(pause * BACKOFF_FACTOR, self._seconds["max_reconnect_backoff_ms"])
-        self._state, self._session = ChannelConnectivity.READY, server.accept(End(self._process, self._on_closed))
+        self._session = server.accept(End(self._process, self._on_closed))
+        self._state = ChannelConnectivity.READY
         connection = self._session.connection
         for call in self._calls:
             call.begin(self._session)
@@ -208,7 +209,8 @@ class Channel:
 
     async def _dial(self) -> Server | str:
         """Return the server that answered, or the reason for the failure."""
-        network, hosts = self._rpc.network, (self._process.host, self._address.rpartition(":")[0])
+        network = self._rpc.network
+        hosts = (self._process.host, self._address.rpartition(":")[0])
 
         def answered() -> bool:
             server = self._rpc.server_at(self._address)

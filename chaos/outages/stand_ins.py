@@ -28,7 +28,9 @@ from quorumlog.node.storage.startup.open import open_node
 @contextmanager
 def standing_in(site: Site) -> Iterator[None]:
     """Apply the patches to the whole interpreter, and send log lines to the timeline."""
-    rng, clock, rpc = site.rng, site.clock, Rpc(site.network)
+    rng = site.rng
+    clock = site.clock
+    rpc = Rpc(site.network)
 
     def this_machine() -> Machine:
         return next(machine for machine in site.nodes.values() if machine.host == this_process().host)

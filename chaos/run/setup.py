@@ -101,7 +101,8 @@ async def _separate(count: int, _: list[Node], __: random.Random) -> AsyncIterat
         for number in range(1, count + 1):
             peer_address = namespaces.address(number, PEER_PORT)
             client_address = namespaces.address(number, CLIENT_PORT)
-            kafka, within = namespaces.address(number, KAFKA_PORT), namespaces.within(number)
+            kafka = namespaces.address(number, KAFKA_PORT)
+            within = namespaces.within(number)
             amqp = namespaces.address(number, AMQP_PORT)
             places.append(
                 Place(client_address, peer_address, client_address, peer_address, kafka, kafka, amqp, amqp, within)

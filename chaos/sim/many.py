@@ -139,7 +139,8 @@ def measure(nodes: int, groups: int, say: Callable[[str], None]) -> Costs:
         world = CountingWorld(nodes, cpu, say)
         world.report(f"starting {nodes} nodes")
         world.found(120.0)
-        few, idle = world.idle_with(max(groups // 10, 1)), world.idle_with(groups)
+        few = world.idle_with(max(groups // 10, 1))
+        idle = world.idle_with(groups)
         for less, more in ((few.packets, idle.packets), (few.messages, idle.messages)):
             if more > less * (1 + DIFFERENCE_MAX) + DIFFERENCE_MAX:
                 raise Violation(f"{idle}; but {few}")

@@ -105,7 +105,9 @@ class SmallLog:
     def write(self, ready: Ready, install_term: Term) -> None:
         """Carry out what a Ready asks to be written."""
         if ready.install is not None:
-            self.entries_held, self.offset, self.offset_term = (), ready.install, install_term
+            self.entries_held = ()
+            self.offset = ready.install
+            self.offset_term = install_term
         if ready.truncate_since is not None:
             self.entries_held = self.entries_held[: ready.truncate_since - self.offset - 1]
         self.entries_held += ready.entries
@@ -113,11 +115,10 @@ class SmallLog:
     def compact(self, upto: int) -> None:
         """Drop the prefix through `upto` (inclusive)."""
         if upto > self.offset:
-            self.entries_held, self.offset, self.offset_term = (
-                self.entries_held[upto - self.offset :],
-                upto,
-                self.entries_held[upto - self.offset - 1].term,
-            )
+            dropped = upto - self.offset
+            self.offset_term = self.entries_held[dropped - 1].term
+            self.entries_held = self.entries_held[dropped:]
+            self.offset = upto
 
     def holds(self, index: int, term: int) -> bool:
         """Whether the entry is here or in the prefix dropped."""
@@ -139,7 +140,8 @@ class SmallReplica:
     def restart(self) -> None:
         """Begin from the disk: what was not synced is lost."""
         self.log = SmallLog()
-        self.log.entries_held, self.log.offset = self.disk.entries_held, self.disk.offset
+        self.log.entries_held = self.disk.entries_held
+        self.log.offset = self.disk.offset
         self.log.offset_term = self.disk.offset_term
         self.in_flight: tuple[Ready, ...] = ()
         self.snapshot_terms: tuple[tuple[int, Term], ...] = ()

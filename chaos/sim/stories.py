@@ -194,7 +194,8 @@ def up(field: FaultContext, rng: random.Random) -> bool:
 
 def recreate(field: FaultContext, rng: random.Random) -> bool:
     """A topic is deleted, or made again with another number of replicas."""
-    field.brief, field.replicas = rng.choice(list(TOPICS)), rng.randint(1, 3)
+    field.brief = rng.choice(list(TOPICS))
+    field.replicas = rng.randint(1, 3)
     return operators.recreate(field, rng)
 
 

@@ -54,7 +54,8 @@ class CpuSplit:
 @contextmanager
 def cpu_split() -> Iterator[CpuSplit]:
     """Sample the stack. A library's time goes to its caller. For the main thread."""
-    split, sampled_at = CpuSplit(), cpu_seconds()
+    split = CpuSplit()
+    sampled_at = cpu_seconds()
 
     def sample(_: int, frame: FrameType | None) -> None:
         nonlocal sampled_at

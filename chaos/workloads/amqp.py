@@ -30,7 +30,9 @@ from quorumlog.errors import Fatal
 from quorumlog.util.clock import sleep
 
 EXCHANGE = "amq.fanout"
-FOR_PIKA, FOR_GRPC = QUEUES = "for-pika", "for-grpc"
+FOR_PIKA = "for-pika"
+FOR_GRPC = "for-grpc"
+QUEUES = (FOR_PIKA, FOR_GRPC)
 PUBLISHERS = 4
 CONSUMERS = 2
 ERRORS = (AMQPError, AMQPConnectorException)

@@ -61,7 +61,10 @@ async def play(stage: Stage) -> None:
 
 
 async def _append(stage: Stage, client: aio.Client, name: str, rate: float) -> None:
-    rng, numbers, producer, end = stage.rng(name), count(), client.producer(delivery_timeout=OPERATION_SECONDS), 0
+    rng = stage.rng(name)
+    numbers = count()
+    producer = client.producer(delivery_timeout=OPERATION_SECONDS)
+    end = 0
 
     async def step() -> None:
         nonlocal end

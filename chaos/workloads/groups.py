@@ -80,7 +80,8 @@ class Consumer:
         member = Member(READERS, [self._stage.orders.topic], client_id, SESSION_SECONDS, secrets.randbits(64))
         for line in self._stage.written(self._name):
             if line["f"] == "assign":
-                member.member_id, member.member_epoch = line["member"], line["gen"]
+                member.member_id = line["member"]
+                member.member_epoch = line["gen"]
         if member.member_id:
             note_taken(self._name, f"member {member.member_id}")
         return member

@@ -50,7 +50,8 @@ async def play(stage: Stage) -> None:
 
 async def kafka_addresses(stage: Stage) -> str:
     """Ask until a node answers; empty if it is time to end first."""
-    wire, request = stage.wire(stage.orders.name), pb.MetadataRequest(no_topics=True)
+    wire = stage.wire(stage.orders.name)
+    request = pb.MetadataRequest(no_topics=True)
     try:
         while await stage.pause(POLL_SECONDS):
             with suppress(Refused):
@@ -72,7 +73,9 @@ async def _produce(stage: Stage, name: str, producer: ck.Producer, rate: float) 
 
 
 async def _send(stage: Stage, name: str, producer: ck.Producer, rate: float) -> None:
-    rng, numbers, loop = stage.rng(name), count(1), asyncio.get_running_loop()
+    rng = stage.rng(name)
+    numbers = count(1)
+    loop = asyncio.get_running_loop()
 
     async def step() -> None:
         partition = rng.randrange(stage.place.partitions)

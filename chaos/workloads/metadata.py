@@ -151,7 +151,8 @@ class Churner:
         if result != DONE[CREATE]:
             self._take_another_name()
             return
-        self._topic = self._latest = replace(place, topic_id=topic_id)
+        self._topic = replace(place, topic_id=topic_id)
+        self._latest = self._topic
         note_living(self._stage.orders.directory, self._topic)  # at once: this program may be killed
 
     def _take_another_name(self) -> None:

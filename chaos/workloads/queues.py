@@ -74,7 +74,9 @@ def _recorded(recorder: Recorder, action: str, **fields: Any) -> Iterator[dict[s
 
 
 async def _send(stage: Stage, client: aio.Client, name: str, rate: float) -> None:
-    rng, numbers, producer = stage.rng(name), count(), client.producer(delivery_timeout=OPERATION_SECONDS)
+    rng = stage.rng(name)
+    numbers = count()
+    producer = client.producer(delivery_timeout=OPERATION_SECONDS)
 
     async def send_half(queue: str, value: str, kind: str) -> None:
         with _recorded(recorder, "send", queue=queue, value=value, half=kind):
@@ -109,7 +111,8 @@ async def _send(stage: Stage, client: aio.Client, name: str, rate: float) -> Non
 
 async def work(stage: Stage, client: aio.Client, name: str, queue: str, *, failures: float) -> None:
     """Run a worker until it is time to end. It fails that share of its jobs."""
-    rng, worker = stage.rng(name), client.worker(queue, prefetch=PREFETCH)
+    rng = stage.rng(name)
+    worker = client.worker(queue, prefetch=PREFETCH)
 
     async def handle_jobs(number: int) -> None:
         with closing(Recorder(stage.orders.directory, f"{name}-{number}")) as recorder:
@@ -161,7 +164,8 @@ async def drain_queues(stage: Stage, seconds: float, queues: tuple[str, ...]) ->
                 await asyncio.wait_for(workers, seconds)
         with closing(Recorder(stage.orders.directory, f"last-{stage.orders.name}-queues")) as recorder:
             for letter in await client.queues.peek(DEAD, limit=1 << 30) if queues == QUEUES else ():
-                origin, value = dict(letter.headers)[DEAD_QUEUE] or b"", letter.value or b""
+                origin = dict(letter.headers)[DEAD_QUEUE] or b""
+                value = letter.value or b""
                 recorder.tell("queue", action="dead", queue=origin.decode(), value=value.decode())
             for queue in queues:
                 attempts = (await client.queues.describe(queue)).max_attempts

@@ -100,7 +100,8 @@ class Consumer(Subscription, Typed[V, K]):
         """Mark the delivered records as processed, because the program asks for more."""
         if self._listed:
             for cursor, reading in self._listed:
-                reading.last_processed, cursor.is_processing = reading.last_taken, False
+                reading.last_processed = reading.last_taken
+                cursor.is_processing = False
             self._listed = []
         chunk = self._chunk
         if chunk is not None:
@@ -346,7 +347,8 @@ class Consumer(Subscription, Typed[V, K]):
     @contextlib.contextmanager
     def _running(self, handler: object) -> Iterator[StopRequest]:
         """Surrounds the loop of the blocking and the asyncio `run`. Here sends count even without a group."""
-        sends, was_enabled = self._sends, self._sends.enabled
+        sends = self._sends
+        was_enabled = sends.enabled
         with exiting_on_sigterm(self.stop) as termination, collecting(()):
             try:
                 check_handler(handler)
@@ -362,7 +364,8 @@ class Consumer(Subscription, Typed[V, K]):
                 sends.enabled = was_enabled and not self._closed
 
     def _report_failure(self, error: BaseException) -> None:
-        settings, membership = self._settings, self._membership
+        settings = self._settings
+        membership = self._membership
         consequence = "call run() again to go on"
         if membership is not None:
             membership.failed_at = monotonic()
@@ -416,7 +419,8 @@ class Consumer(Subscription, Typed[V, K]):
 
     def _begin_list(self, limits: ListLimits) -> Gathering:
         self.begin_handling([])
-        gathering = self._withholding = Gathering(limits, self._rewound, in_group=self._settings.group is not None)
+        gathering = Gathering(limits, self._rewound, in_group=self._settings.group is not None)
+        self._withholding = gathering
         return gathering
 
     def _finish_list(self, gathering: Gathering) -> list[Record[V, K]]:

@@ -40,7 +40,8 @@ def set_queue_arguments(queue: pb.AmqpQueue, table: bytes, *, store_all: bool) -
         queue.declared_arguments = encode_table(stored)
     elif known.pop(STRATEGY, None) == "at-least-once":
         log_ignored("queue argument", STRATEGY, "it needs feature level 9; run quorumlog cluster upgrade")
-    queue.arguments, queue.stream = in_effect(known, {}), known.get("x-queue-type") == STREAM
+    queue.arguments = in_effect(known, {})
+    queue.stream = known.get("x-queue-type") == STREAM
 
 
 def set_exchange_arguments(exchange: pb.AmqpExchange, table: bytes, *, store_all: bool) -> None:

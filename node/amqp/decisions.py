@@ -177,7 +177,8 @@ def _add_queue(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: queues.Pl
             request.policy.max_priority = 1
             request.policy.quorum_priorities = True
         change.queues.CopyFrom(_accepted(queues.create_queue(catalogue, request, place, wanted)))
-        change.put.queues[0].stored_as, change.put.queues[0].queue_id = name, change.queues.put[0].queue_id
+        change.put.queues[0].stored_as = name
+        change.put.queues[0].queue_id = change.queues.put[0].queue_id
 
 
 def _delete_queue(catalogue: CatalogueState, queue: pb.AmqpQueue, change: ChangeAmqp) -> None:

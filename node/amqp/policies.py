@@ -112,7 +112,8 @@ def queue_under(policies: Iterable[pb.AmqpPolicy], queue: pb.AmqpQueue) -> pb.Am
     if not queue.HasField("declared_arguments"):
         changed.declared_arguments = queue.arguments
         changed.partly_stored = True
-    changed.policy, changed.arguments = policy.name, in_effect(arguments, definition)
+    changed.policy = policy.name
+    changed.arguments = in_effect(arguments, definition)
     return changed
 
 

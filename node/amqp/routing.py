@@ -87,7 +87,8 @@ class Routes:
             queue = Queue(name, node_id=found.node_id, definition=found, arguments=decode_table(found.arguments))
             if found.stored_as:
                 topic = catalogue.topics[found.stored_as if found.stream else catalogue.queues[found.stored_as].topic]
-                queue.topic_id, queue.partitions = topic.topic_id, len(topic.partitions)
+                queue.topic_id = topic.topic_id
+                queue.partitions = len(topic.partitions)
             self._queues[vhost, name] = queue
         return queue
 

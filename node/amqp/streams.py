@@ -61,7 +61,8 @@ def create(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: PlaceTopic, c
     change.queues.catalogue_version = catalogue.catalogue_version
     change.queues.topics.append(topic)
     change.put.queues.append(wanted)
-    change.put.queues[-1].stored_as, change.put.queues[-1].queue_id = name, queue_id_of(topic.topic_id)
+    change.put.queues[-1].stored_as = name
+    change.put.queues[-1].queue_id = queue_id_of(topic.topic_id)
 
 
 def follow_policy(

@@ -429,7 +429,8 @@ class Authorizer(Service):
 
     def _unknown_id(self, item: NamesTopic) -> pb.Error:
         """A handler would wait for the topic and then serve it unchecked, so the client has to ask again."""
-        unknown, topic_id = self._unknown_ids, item.topic_id[:17]
+        unknown = self._unknown_ids
+        topic_id = item.topic_id[:17]
 
         def on_caught_up(up_to_date: bool) -> None:
             if unknown.pop(topic_id, None) is not None and up_to_date:

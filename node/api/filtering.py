@@ -90,7 +90,8 @@ def filter_fetch(
     in_session: bool = False,
 ) -> Reply[pb.FetchResponse]:
     """Take refused partitions out of the request. The returned reply also checks what changed during a long poll."""
-    generation, errors = access.generation, access.topic_errors(context, "fetch", request.partitions)
+    generation = access.generation
+    errors = access.topic_errors(context, "fetch", request.partitions)
     refused = [(at, _failed(pb.FetchedPartition, request.partitions.pop(at), errors[at])) for at in reversed(errors)]
     if refused:
         request.max_wait_ms = 0
@@ -116,7 +117,8 @@ def filter_list_offsets(
     access: Authorizer, context: RequestContext, request: pb.ListOffsetsRequest, reply: Reply[pb.ListOffsetsResponse]
 ) -> Reply[pb.ListOffsetsResponse]:
     """Take refused partitions out of the request. The returned reply puts their errors in."""
-    generation, errors = access.generation, access.topic_errors(context, "list_offsets", request.partitions)
+    generation = access.generation
+    errors = access.topic_errors(context, "list_offsets", request.partitions)
     refused = [(at, _failed(pb.ListedOffset, request.partitions.pop(at), errors[at])) for at in reversed(errors)]
 
     def answer(response: pb.ListOffsetsResponse) -> None:

@@ -93,7 +93,8 @@ def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, pla
         is_queue = queue.name in catalogue.queues and queue.name not in replaced_queues
         if is_queue or queue.name in catalogue.amqp.streams:
             return make_error(pb.QUEUE_EXISTS, f"queue {queue.name!r} already exists")
-        queue.topic, queue.topic_id = topic.name, topic.topic_id
+        queue.topic = topic.name
+        queue.topic_id = topic.topic_id
         if not queue.queue_id:
             queue.policy.CopyFrom(with_defaults(queue.name, queue.policy))
         if not queue.queue_id or queue.queue_id in taken:

@@ -279,7 +279,8 @@ class Broker(ReplicaHooks):
             packet.sequence = self._statement.sequence
             packet.promised = self._statement.promised
             packet.wall_ms = self.clock.machine_wall_ms()
-            packet.disk_full, packet.stopping = self.gate.disk_full is not None, self.gate.stopping
+            packet.disk_full = self.gate.disk_full is not None
+            packet.stopping = self.gate.stopping
             packet.awake_groups = self.ticker.awake_groups
             packet.catalogue_version = self.catalogue.catalogue_version
             packet.unheard = not self.liveness.is_alive(peer)

@@ -159,7 +159,8 @@ class MirrorHandler(Service):
         if isinstance(led := find_led(self._context, request.group_id), pb.Error):
             reply(mp.MirrorLogResponse(error=led))
             return
-        (found, leader), replica = led, led[1].replica
+        found, leader = led
+        replica = leader.replica
         if request.preview_retention:
             self._preview_retention(found, leader, reply)
             return

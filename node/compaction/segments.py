@@ -85,7 +85,9 @@ class SegmentWriter:
             if differs or last - batch.base_offset > delta_max or size_bytes > BATCH_BYTES:
                 self._close_batch()
             if not self._records:
-                batch.base_offset, batch.leader_epoch, batch.flags = offset, source.leader_epoch, source.flags
+                batch.base_offset = offset
+                batch.leader_epoch = source.leader_epoch
+                batch.flags = source.flags
                 batch.first_timestamp_ms = time_ms
                 batch.max_timestamp_ms = time_ms
                 batch.format = form
@@ -93,7 +95,8 @@ class SegmentWriter:
             batch.append_time_ms = source.append_time_ms
             batch.compression = source.compression or batch.compression
             batch.max_timestamp_ms = max(batch.max_timestamp_ms, time_ms)
-            batch.last_offset_delta, delta = last - batch.base_offset, offset - batch.base_offset
+            batch.last_offset_delta = last - batch.base_offset
+            delta = offset - batch.base_offset
             self._records.append(encode_record(records, position, delta, batch.first_timestamp_ms))
             self._records_bytes += len(self._records[-1])
             if self._records_bytes >= BATCH_BYTES or len(self._records) >= SLICE_RECORDS:
@@ -157,7 +160,8 @@ class SegmentWriter:
     def _close_segment(self) -> None:
         if self._entries:
             self.ready.append(Segment(b"".join(self._entries), self._row))
-            self._entries, self._row = [], internal_pb2.CompactedSegment()
+            self._entries = []
+            self._row = internal_pb2.CompactedSegment()
 
 
 def _with_missing_timestamps(source: pb.RecordBatch, records: RecordColumns) -> RecordColumns:

@@ -62,7 +62,9 @@ class CompactionState:
 
     def apply(self, compacted: internal_pb2.Compacted, time_ms: int) -> None:
         """Take over the result of a pass."""
-        self.offset, self.passes, self.segments = compacted.offset, compacted.passes, list(compacted.segments)
+        self.offset = compacted.offset
+        self.passes = compacted.passes
+        self.segments = list(compacted.segments)
         self.tombstones_removed_below = max(self.tombstones_removed_below, compacted.tombstones_removed_below)
         times = [row for row in self._tombstones if row[0] > compacted.tombstones_removed_below]
         self._tombstones = times

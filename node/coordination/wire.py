@@ -39,7 +39,9 @@ Message = dict[str, Any]
 
 _VERSION = 1
 _REQUEST_VOTE, _RESPONSE_VOTE, _APPEND, _SNAPSHOT, _NEXT_INDEX, _COMMAND = range(1, 7)
-_REGULAR_COMMAND, _NO_OP_COMMAND = 0, 1  # type bytes of PySyncObj; the other two (membership, version) are not used
+# Type bytes of PySyncObj. The other two (membership, version) are not used.
+_REGULAR_COMMAND = 0
+_NO_OP_COMMAND = 1
 
 _ENVELOPE = struct.Struct(">BBQIQQ")
 _TWO = struct.Struct(">QQ")

@@ -240,7 +240,9 @@ class GroupsState:
             return GroupChange(group.name, fenced=GroupError.COORDINATOR_LOAD_IN_PROGRESS)
         if len(new.owners) != sum(len(member.owned) for member in convert.members):
             return _inconsistent(f"the conversion of group {group.name!r} gives a partition two owners")
-        group.classic, group.members, group.owners = None, new.members, new.owners
+        group.classic = None
+        group.members = new.members
+        group.owners = new.owners
         group.target_epoch = group.group_epoch
         group.group_epoch += 1
         return GroupChange(group.name)
@@ -252,7 +254,8 @@ class GroupsState:
         group.classic = classic
         group.members = {}
         group.owners = {}
-        group.group_epoch = group.target_epoch = classic.generation
+        group.group_epoch = classic.generation
+        group.target_epoch = classic.generation
         return GroupChange(group.name, removed=tuple(sorted(classic.members)))
 
     def _remove_members(self, command: internal_pb2.GroupCommand) -> Result:
@@ -414,7 +417,8 @@ class GroupsState:
         committed = group.offsets
         group.offsets = {}
         result = commit(command)
-        accepted, group.offsets = group.offsets, committed
+        accepted = group.offsets
+        group.offsets = committed
         merged = {TopicPartition.of(one.partition): loaded_offset(one) for one in pending} | accepted
         del pending[:]
         pending.extend(stored_offset(*one) for one in merged.items())

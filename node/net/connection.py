@@ -86,7 +86,8 @@ class BaseConnection(ABC):
         """Handle input and `_deferred` for one time slice, without raising. Returns whether to continue soon."""
 
     def _run(self) -> None:
-        scheduled, self._scheduled = self._scheduled, True
+        scheduled = self._scheduled
+        self._scheduled = True
         self._slice_end = self._clock.now() + TIME_SLICE_SECONDS
         again = self._work()
         self._scheduled = scheduled

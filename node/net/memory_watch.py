@@ -63,7 +63,10 @@ class MemoryWatch:
         self._sockets = Sockets()
         self._loop = asyncio.get_running_loop()
         self._clock = SystemClock()
-        self._round_due = self._trim_due = self._warning_due = self._clock.now()
+        now = self._clock.now()
+        self._round_due = now
+        self._trim_due = now
+        self._warning_due = now
         self._search_due = 0.0
         self._search_seconds = 0.0
         self._scans_to_skip = 0
@@ -95,7 +98,8 @@ class MemoryWatch:
         for address in set(pool.accounts) - connected:
             pool.accounts[address].user = ""
         # Use the shorter of the last two searches, so that one pause of the process does not lock users out.
-        previous, self._search_seconds = self._search_seconds, self._clock.now() - began
+        previous = self._search_seconds
+        self._search_seconds = self._clock.now() - began
         seconds = min(previous, self._search_seconds)
         # Up to a round's share can be saved up.
         self._search_due = max(self._search_due, began - ROUND_SECONDS) + seconds / SEARCH_SHARE

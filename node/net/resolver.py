@@ -80,10 +80,12 @@ class Resolver:
         except (OSError, ValueError) as error:
             state.error = error
         else:
-            state.error, self.addresses[host] = None, [str(one[4][0]) for one in found]
+            state.error = None
+            self.addresses[host] = [str(one[4][0]) for one in found]
             self.changed.set()
         finally:
-            state.running, state.seconds = None, _CLOCK.now() - state.began
+            state.running = None
+            state.seconds = _CLOCK.now() - state.began
 
     def fallback(self, host: str) -> list[str]:
         """The name's last IP addresses while its look-ups are slow or fail, otherwise none."""

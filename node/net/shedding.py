@@ -70,7 +70,8 @@ class Mark:
     """
 
     def __init__(self, memory_bytes: int, share: float, swing_share: float = STEP_SHARE) -> None:
-        self.size_bytes = self._next_bytes = memory_bytes * share
+        self.size_bytes = memory_bytes * share
+        self._next_bytes = self.size_bytes
         self._step_bytes = memory_bytes * STEP_SHARE
         self._swing_bytes = memory_bytes * swing_share
 

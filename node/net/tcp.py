@@ -179,7 +179,8 @@ class _TcpLink(asyncio.Protocol):
         owner = self._owner
         config = self._owner.config
         self._socket = cast("asyncio.Transport", transport)
-        self._address = self._socket_address = remote_address(transport)
+        self._socket_address = remote_address(transport)
+        self._address = self._socket_address
         self.host = self._address.rpartition(":")[0].strip("[]")
         self._output = owner.api.pool.open(self._address, base_bytes=1 << 10)
         self.account = self._output.account
@@ -241,7 +242,8 @@ class _TcpLink(asyncio.Protocol):
         if header.client is not None:
             ip, port = header.client
             self.host = str(ip)
-            self._address = self.account.address = f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"
+            self._address = f"[{ip}]:{port}" if ip.version == 6 else f"{ip}:{port}"
+            self.account.address = self._address
         self._begin()
         return data[header.size_bytes :]
 

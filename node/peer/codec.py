@@ -96,7 +96,8 @@ def _frame_without_raft(packets: Sequence[Packet], incarnation: bytes) -> peer_p
     if last.disk_low:
         frame.disk_low = True
     if last.disk_full or last.stopping or last.unheard or last.out_of_touch:
-        frame.disk_full, frame.stopping = last.disk_full, last.stopping
+        frame.disk_full = last.disk_full
+        frame.stopping = last.stopping
         frame.unheard = last.unheard
         frame.out_of_touch[:] = last.out_of_touch
     for packet in packets:
@@ -126,11 +127,16 @@ def packet_of(frame: peer_pb2.Frame, sender: int, receiver: int) -> Packet:
 
 def _fill(wire: peer_pb2.RaftMessage, group_id: int, message: Message) -> None:
     """Copy the message into `wire`, except for its entries."""
-    wire.group_id, wire.type, wire.term, wire.index = group_id, message.type, message.term, message.index
+    wire.group_id = group_id
+    wire.type = message.type
+    wire.term = message.term
+    wire.index = message.index
     if message.log_term or message.commit_index:
-        wire.log_term, wire.commit_index = message.log_term, message.commit_index
+        wire.log_term = message.log_term
+        wire.commit_index = message.commit_index
     if message.last_index or message.stable_index:
-        wire.last_index, wire.stable_index = message.last_index, message.stable_index
+        wire.last_index = message.last_index
+        wire.stable_index = message.stable_index
     if message.reject or message.hint_index or message.hint_term:
         wire.reject = message.reject
         wire.hint_index = message.hint_index
@@ -140,7 +146,8 @@ def _fill(wire: peer_pb2.RaftMessage, group_id: int, message: Message) -> None:
         wire.force = message.force
         wire.quiesce = message.quiesce
     if message.nonce or not message.counting:
-        wire.nonce, wire.not_counting = message.nonce, not message.counting
+        wire.nonce = message.nonce
+        wire.not_counting = not message.counting
 
 
 def _from_wire(wire: peer_pb2.RaftMessage, sender: int, receiver: int) -> tuple[int, Message]:

@@ -124,8 +124,10 @@ class _Lane:
                 return
             if not self._link.on_welcome(answer.welcome):
                 return
-            self.connected, self._session_id = True, answer.welcome.session_id
-            self._window, self._meter = SendWindow(), StreamMeter(call.segments)
+            self.connected = True
+            self._session_id = answer.welcome.session_id
+            self._window = SendWindow()
+            self._meter = StreamMeter(call.segments)
             receipts = asyncio.create_task(call.receive_each(self._on_receipt))  # ends when the peer closes
             try:
                 await self._drain_queue(receipts)

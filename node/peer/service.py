@@ -105,7 +105,8 @@ class PeerService(PeerServicer):
         peer = hello.node_id
         session_id = hello.session_id
         incarnation = hello.incarnation
-        receipts, account = ReceiveWindow(), CURRENT_RESERVATION.get().account
+        receipts = ReceiveWindow()
+        account = CURRENT_RESERVATION.get().account
 
         def on_frame(data: bytes) -> bool:
             account.on_read(len(data))  # metered per connection, since a connection may outlast this stream

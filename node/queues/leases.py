@@ -186,7 +186,8 @@ class Leases:
     def expire_stored(self) -> tuple[dict[LeaseHolder, list[int]], float]:
         """Like `expire`, for all leases with a custom duration."""
         self._deadlines.run(self._clock.now())
-        expired, self._expired = self._expired, defaultdict(list)
+        expired = self._expired
+        self._expired = defaultdict(list)
         due = self._deadlines.next_due()
         return expired, inf if due is None else due
 

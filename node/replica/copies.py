@@ -190,7 +190,8 @@ class Copies:
             elif follower.waits_since is None and not follower.missing_bytes():
                 del self.followers[key]
         for peer in self._peers.values():
-            peer.reserved, peer.reserved_bytes = {}, 0  # a read that hangs must not block cached entries
+            peer.reserved = {}  # a read that hangs must not block cached entries
+            peer.reserved_bytes = 0
             if self._ticks % RANK_TICKS == 0:
                 for follower in peer.waiting:
                     follower.update_rank()

@@ -40,7 +40,8 @@ def drop_unsound(replica: Replica, batch: WriteBatch) -> None:
 def append_unled(replica: Replica, batch: WriteBatch, term: Term, kind: EntryKind, payload: bytes) -> LogIndex:
     """Add an entry to the log of a stopped replica, in a term that nobody leads. Returns its index."""
     index = LogIndex(replica.log.last_index() + 1)
-    replica.tail.offset, replica.tail.time_ms = replica.log.log_end_offset, replica.log.last_append_time_ms
+    replica.tail.offset = replica.log.log_end_offset
+    replica.tail.time_ms = replica.log.last_append_time_ms
     _, data = replica.tail.make(kind, index, term, payload)
     replica.log.append(batch, (Entry(index, term, kind, data),))
     return index

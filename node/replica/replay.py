@@ -40,7 +40,8 @@ class Replay:
             return log.prefix_through(self.upto), None
         if (machine := self._machine or self._restore()) is None:
             return Missed.DAMAGED
-        self._machine, last = machine, min(self.upto, self._applied + STEP_ENTRIES)
+        self._machine = machine
+        last = min(self.upto, self._applied + STEP_ENTRIES)
         for entry in log.entries(LogIndex(self._applied + 1), LogIndex(last), STEP_BYTES):
             machine.apply(decode_header(entry.data), entry.data)
             self._applied = entry.index

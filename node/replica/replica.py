@@ -188,7 +188,8 @@ class Replica:
         reason = str(error)
         if not isinstance(error, UnknownCommand):
             self._hooks.on_machine_error(self, error, self._at(index))
-            self.failed, reason = True, f"unexpected {type(error).__name__}"
+            self.failed = True
+            reason = f"unexpected {type(error).__name__}"
         return f"group {self.group_id} stopped at {what}index {index}: {reason}"
 
     # ------------------------------------------------------------------------------------------------- who is in it
@@ -459,7 +460,8 @@ class Replica:
         if self.stopped is not None or not due:
             return None
         self.notice_role()
-        self._core_log.readers, self._core_log.applied = readers, raft.applied
+        self._core_log.readers = readers
+        self._core_log.applied = raft.applied
         ready = self.raft.ready(self.pacer)
         self._core_log.readers = None
         if ready.hard_state is not None:

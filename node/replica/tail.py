@@ -64,7 +64,8 @@ class LeaderTail:
 
     def appended(self, header: EntryHeader) -> None:
         """Advance past an appended entry. Append times never decrease, whatever the leaders' clocks say."""
-        self.offset, self.time_ms = header.next_offset, header.append_time_ms
+        self.offset = header.next_offset
+        self.time_ms = header.append_time_ms
 
     # EntryCodec
 
@@ -75,7 +76,8 @@ class LeaderTail:
         if last:
             self.appended(decode_header(last[0].data))
         else:
-            self.offset, self.time_ms = self._log.log_end_offset, self._log.last_append_time_ms
+            self.offset = self._log.log_end_offset
+            self.time_ms = self._log.last_append_time_ms
         header, data = self.make(EntryKind.NOOP, index, term, b"")
         self.appended(header)
         return data

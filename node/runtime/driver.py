@@ -311,7 +311,8 @@ class Driver:
 
         Raises TimeoutError where syncs and reads take longer than `timeout_seconds`.
         """
-        failed, self._failed = self._failed, True
+        failed = self._failed
+        self._failed = True
         if self._alarm is not None:
             self._alarm.cancel()
         brief = (self._sync_thread, self._votes_thread, self._read_threads)

@@ -43,7 +43,8 @@ class SecurityIo:
         # One thread, so that a flood of logins takes at most one core.
         self._hashing: ThreadPool | None = None
         self._file: _AuditFile | None = None
-        logins.offload, logins.clock = self._offload, SystemClock()
+        logins.offload = self._offload
+        logins.clock = SystemClock()
         if (path := config.admin_password_file) is not None:
             logins.first_admin = _credentials("admin_password_file", path)
         if (path := config.recovery_password_file) is not None:

@@ -62,7 +62,10 @@ def store_command(
         base_ms = now_ms + 1 if request.delay_ms else 0  # the clock rounds down
         store.due_ms.extend(max(base_ms + ms, COMMITTED + 1) for ms in times)
     for row in rows:
-        row.timestamp_ms = row.offset = row.leader_epoch = 0  # they are set when it fires
+        # These are set when it fires.
+        row.timestamp_ms = 0
+        row.offset = 0
+        row.leader_epoch = 0
         store.records.append(row.SerializeToString())
     return store
 

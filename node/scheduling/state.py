@@ -129,7 +129,8 @@ class PartitionTimers:
             old = self.table.get(self.schedule_ids.get(schedule.name, 0))
             if old is not None and old.timer_id != timer_id:
                 before = self.schedules[old.timer_id]
-                schedule.last_run_ms, schedule.skipped = before.last_run_ms, before.skipped
+                schedule.last_run_ms = before.last_run_ms
+                schedule.skipped = before.skipped
                 if schedule.skip_if_pending and before.HasField("last_offset"):
                     schedule.last_offset = before.last_offset
                 if old.due_ms == NEVER or (before.cron, before.zone) == (schedule.cron, schedule.zone):

@@ -27,7 +27,9 @@ class KeyRing:
         """Why the last fetch failed, if it did."""
         self._clock = clock
         self._refresh_seconds = refresh_seconds
-        self._trusted_until = self._fetch_at = self._search_at = -math.inf
+        self._trusted_until = -math.inf
+        self._fetch_at = -math.inf
+        self._search_at = -math.inf
 
     def update(self, listed: Sequence[SigningKey], age_seconds: float = 0.0) -> None:
         """Trust exactly these keys, which the provider listed that long ago."""
@@ -36,7 +38,8 @@ class KeyRing:
             if old not in keys:
                 old.trusted = False
                 self.withdrawn.append(old.key_id)
-        self.keys, self._trusted_until = keys, self._clock.now() + TRUST_SECONDS - age_seconds
+        self.keys = keys
+        self._trusted_until = self._clock.now() + TRUST_SECONDS - age_seconds
 
     def on_fetched(self, failure: str = "") -> None:
         """Plan the next fetch."""

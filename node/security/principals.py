@@ -88,7 +88,8 @@ class TokenLogin:
     def renew(self, token: Token) -> None:
         """Continue with another token of the same user."""
         assert token.principal == self.principal
-        self.token, self.principal.groups = token, token.groups
+        self.token = token
+        self.principal.groups = token.groups
 
     @property
     def is_current(self) -> bool:

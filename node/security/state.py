@@ -54,7 +54,9 @@ class SecurityState:
 
     def apply(self, change: ChangeSecurity) -> None:
         """Apply a change that was decided on this version."""
-        self.version, self.enabled, self.secret = change.version, change.put.enabled, self.secret or change.secret
+        self.version = change.version
+        self.enabled = change.put.enabled
+        self.secret = self.secret or change.secret
         for name in change.remove_users:
             self.users.pop(name, None)
             self.logins.pop(name, None)
@@ -66,7 +68,8 @@ class SecurityState:
             # Adding SCRAM to an imported hash changes no password.
             imported = [one for one in user.credentials if one.mechanism in IMPORTED_HASHES]
             self.logins[user.name] = b"".join(one.stored_key for one in imported or user.credentials)
-        recorded, self.token_users = self.token_users, self._token_users_after(change)
+        recorded = self.token_users
+        self.token_users = self._token_users_after(change)
         if change.put.acls or change.remove_acls or changes_grants(change) or recorded != self.token_users:
             self.policy = self.policy_after(change)
         self.record_logins(change.put)
@@ -149,7 +152,10 @@ class SecurityState:
 
     def restore(self, stored: ChangeSecurity) -> None:
         """Replace everything with a snapshot."""
-        self.users, self.logins, self.policy, self.secret = {}, {}, Policy(), b""
+        self.users = {}
+        self.logins = {}
+        self.policy = Policy()
+        self.secret = b""
         self.previous_passwords = {}
         self.token_users = {}
         self.seen_users = {}

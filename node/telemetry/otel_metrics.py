@@ -41,7 +41,8 @@ class _Instruments:
         self._deltas = deltas
         self._counters: dict[Metric, dict[Labels, tuple[int, float]]] = {}
         """The start time and total of each counter's series at the last collection."""
-        self._started_ns = self._collected_ns = clock.wall_ms() * 1_000_000
+        self._started_ns = clock.wall_ms() * 1_000_000
+        self._collected_ns = self._started_ns
         self._sample = Sample()
         self._lock = threading.Lock()
 

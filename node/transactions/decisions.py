@@ -120,7 +120,9 @@ def _add(state: State, request: Add, name: str, now_ms: int) -> Decision:
         return make_error(pb.INVALID_REQUEST, message, hint="split it into several transactions")
     state = copy(state)
     if state.phase != State.OPEN:
-        state.phase, state.serial, state.started_ms = State.OPEN, state.serial + 1, now_ms
+        state.phase = State.OPEN
+        state.serial += 1
+        state.started_ms = now_ms
         state.ClearField("previous")
     state.targets.extend(target.stored() for target in missing)
     return state

@@ -32,8 +32,8 @@ class LazyHeap(Generic[_Entry]):
     def first(self, entries: Iterable[_Entry], is_current: Callable[[_Entry], bool]) -> _Entry | None:
         """The least of `entries`, which are read only to build the heap."""
         if not self.built:
-            self.built = True
             self._heap = list(entries)
+            self.built = True
             self._length_max = 2 * len(self._heap) + STALE_MIN
             heapify(self._heap)
         for _ in range(len(self._heap) // 8 + STALE_MIN):

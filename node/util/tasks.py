@@ -90,7 +90,8 @@ class TaskRunner:
         """Await `work` in the scope of `permit`. For a task that outlives its requests, as an AMQP channel's does."""
 
         def enter(step: Callable[..., object], *arguments: object) -> object:
-            before, self.containment.current = self.containment.current, permit
+            before = self.containment.current
+            self.containment.current = permit
             try:
                 return step(*arguments)
             finally:
@@ -137,7 +138,8 @@ def pause() -> Callback[None]:
 
 def gather(starts: Iterable[Callable[[Callable[[T], None]], object]]) -> Callback[list[T]]:
     """Like `Callback` for each `start`, but all run at once. The results are in the same order."""
-    pending, results = list(starts), dict[int, T]()
+    pending = list(starts)
+    results = dict[int, T]()
 
     def start_all(done: Callable[[list[T]], None]) -> None:
         def on_result(position: int, result: T) -> None:

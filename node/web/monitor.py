@@ -60,7 +60,8 @@ class Monitor:
         """Return a recent snapshot. Raises NotAuthorized."""
         if self._sampling is None and monotonic() >= self._due:
             if self._latest is not None and monotonic() - self._latest.sample.at > STALE_SECONDS:
-                self._latest, self._history = None, History()
+                self._latest = None
+                self._history = History()
             self._sampling = asyncio.create_task(self._sample())
         if (sampling := self._sampling) is not None:
             await asyncio.wait([sampling], timeout=None if self._latest is None else WAIT_SECONDS)
@@ -87,7 +88,8 @@ class Monitor:
             self._sampling = None
         self._denied = next((error for error in found.failures.values() if isinstance(error, NotAuthorized)), None)
         if self._denied is not None:
-            self._latest, self._due = None, at + STALE_SECONDS  # each refusal is a line in the audit log
+            self._latest = None
+            self._due = at + STALE_SECONDS  # each refusal is a line in the audit log
             return
         replicas = max((len(answer.replicas) for answer in found.answers.values()), default=0)
         self._due = at + min(STALE_SECONDS / 2, max(INTERVAL_SECONDS, replicas * SECONDS_PER_REPLICA))

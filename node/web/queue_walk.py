@@ -25,7 +25,8 @@ class QueueWalk:
     """A cursor is `partition:offset`. A count adds `:end`, so that it finishes while the queue grows."""
 
     def __init__(self, queue: RemoteQueue, view: View, arguments: Arguments, *, counting: bool) -> None:
-        partition, offset, end, *_ = *arguments.text("cursor", "0:0").split(":", 2), "", ""
+        partition, _, rest = arguments.text("cursor", "0:0").partition(":")
+        offset, _, end = rest.partition(":")
         self._partition = whole_number("a cursor's partition", partition)
         self._offset = whole_number("a cursor's offset", offset, 0, OFFSET_MAX)
         self._end = whole_number("a cursor's end", end or 0, 0, OFFSET_MAX)

@@ -133,7 +133,8 @@ class NewestSearch(Search):
             if start < end and oldest > cutoff:
                 self.pending.add(partition)
                 self.ends[partition] = end
-                self.positions[partition] = self._window_starts[partition] = max(start, end - self._window)
+                self._window_starts[partition] = max(start, end - self._window)
+                self.positions[partition] = self._window_starts[partition]
         self._window *= WINDOW_GROWTH
 
     def result(self, bytes_max: int) -> tuple[list[Record], dict[int, int]]:

@@ -128,7 +128,8 @@ def _report_handshake(options: Options, port: int, host: str, error: ssl.SSLErro
 
 def _both_apps(options: Options) -> ASGIApp:
     accounts = Accounts(options)
-    console, management = create_app(options, accounts), create_management_app(options, accounts)
+    console = create_app(options, accounts)
+    management = create_management_app(options, accounts)
     header = options.forwarded_header
     proxies = TrustedProxies(() if header == "none" else options.trusted_proxies)
 

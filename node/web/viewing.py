@@ -57,7 +57,8 @@ class View(Reader):
                 try:
                     self._fetched[schema_id] = await loop.run_in_executor(_fetching, self._fetch, schema_id)
                 except (ValueError, QuorumlogError) as error:
-                    self._fetched[schema_id] = self._last_failure = str(error)
+                    self._last_failure = str(error)
+                    self._fetched[schema_id] = self._last_failure
                     self._failed_seconds += monotonic() - began
 
     def _fetch(self, schema_id: int) -> "Schema":

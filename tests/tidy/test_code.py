@@ -1,6 +1,7 @@
 """What the code may import and call. Each rule says what to do instead."""
 
 import ast
+import re
 import sys
 from collections.abc import Callable, Iterator
 
@@ -130,6 +131,7 @@ SPEAKERS = (
     "node/tls/command.py",
 )
 
+EMPTY_VALUE = re.compile(r"\[\]|\{\}|\w*\(\)|b?''|None|False|0|0\.0")
 
 RULES = []
 
@@ -292,6 +294,26 @@ def the_broker_imports_no_feature(source: Source) -> None:
         assert features.isdisjoint(module.split(".")), f"{source.name}:{line}: {module}: add a Service instead"
 
 
+def is_swap_or_take(targets: ast.Tuple, values: ast.Tuple) -> bool:
+    """`a, b = b, a`, or `taken, kept = kept, []` with any empty value."""
+    names = [ast.unparse(one) for one in targets.elts]
+    given = [ast.unparse(one) for one in values.elts]
+    if len(names) != 2 or len(given) != 2 or given[0] != names[1]:
+        return False
+    return given[1] == names[0] or EMPTY_VALUE.fullmatch(given[1]) is not None
+
+
+@each_source
+def one_assignment_stands_on_a_line(source: Source) -> None:
+    for node in nodes(source) if source.folder in ("chaos", "node", "raft") else ():
+        if not isinstance(node, ast.Assign):
+            continue
+        assert len(node.targets) == 1, f"{source.name}:{node.lineno}: give each assignment its own line"
+        if isinstance(node.targets[0], ast.Tuple) and isinstance(node.value, ast.Tuple):
+            is_allowed = is_swap_or_take(node.targets[0], node.value)
+            assert is_allowed, f"{source.name}:{node.lineno}: give each assignment its own line"
+
+
 @pytest.mark.parametrize("rule", RULES)
 def test_every_module_follows_the_rule(rule):
     for source in SOURCES:
@@ -325,6 +347,8 @@ def test_every_module_follows_the_rule(rule):
         (findings_have_codes, "node/x.py", "pb.Finding(message=text)"),
         (one_module_installs_the_clients_signal_handlers, "client/x.py", "signal.signal(15, stop)"),
         (only_the_command_line_prints, "node/server.py", "print(1)"),
+        (one_assignment_stands_on_a_line, "node/x.py", "first, last = 0, len(rows)"),
+        (one_assignment_stands_on_a_line, "raft/x.py", "first = last = 0"),
     ],
 )
 def test_a_violation_is_found(rule: Callable[[Source], None], name: str, code: str) -> None:

@@ -102,7 +102,8 @@ class LeaderRules:
         """
         answers = self._answers[replica.group_id, replica.raft.term, replica.node_id]
         asked = self._answered
-        committed, voters = self._upto.get(replica.group_id, 0), replica.raft.configuration.voters
+        committed = self._upto.get(replica.group_id, 0)
+        voters = replica.raft.configuration.voters
 
         def checked(confirmed: bool) -> None:
             if confirmed and replica.applied < committed:

@@ -88,9 +88,11 @@ class CompactionLoad:
         self._world.after(self._rng.expovariate(5.0), self._step)
 
     def _append(self) -> None:
-        number, request = next(self._numbers), pb.ProduceRequest()
+        number = next(self._numbers)
+        request = pb.ProduceRequest()
         data = request.batches.add(topic_id=self._topic_id).conditional
-        self._expected[number] = data.expected_offset = self._end
+        self._expected[number] = self._end
+        data.expected_offset = self._end
         for _ in range(self._rng.randint(1, 4)):
             key, value = draw_record(self._rng, str(number))
             data.rows.records.add(key=key.encode(), value=value.encode() if value else None, timestamp_ms=number)
@@ -112,7 +114,8 @@ class CompactionLoad:
 
     def _look_up(self, address: str) -> None:
         """The answer must be the state of the log at one moment between the call and now."""
-        request, began = pb.LookupRequest(topic_id=self._topic_id, keys=map(str.encode, KEYS)), len(self._log.certain)
+        request = pb.LookupRequest(topic_id=self._topic_id, keys=map(str.encode, KEYS))
+        began = len(self._log.certain)
 
         def on_answer(response: pb.LookupResponse) -> None:
             self._looked_up |= not self.sending and response.error.code in (pb.OK, pb.UNSUPPORTED_VERSION)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import count
-from typing import Final
+from typing import Any, Final
 
 from quorumlog.chaos.sim.clients.amqp.client import AmqpClient
 from quorumlog.chaos.sim.clients.workload import Workload
@@ -68,7 +68,11 @@ class Churn(Workload):
         )
 
     async def _queue(self) -> None:
-        name, change = next(self._names), lambda api, *rest: QueuesApi(api).change_queue(*rest)
+        name = next(self._names)
+
+        def change(api: ClientApi, *rest: Any) -> None:
+            QueuesApi(api).change_queue(*rest)
+
         create = pb.CreateQueueRequest(name=name, policy=pb.QueuePolicy(dead_letters=""))
         await self._step(change, create, lambda state: name in state.queues)
         alter = pb.AlterQueueRequest(name=name, policy=pb.QueuePolicy(lease_ms=7000), fields=["lease_ms"])
@@ -77,7 +81,11 @@ class Churn(Workload):
 
     async def _acl(self) -> None:
         acl = pb.Acl(principal=next(self._names), operation="read", resource_type="topic", name="*")
-        stored, change = acl_from_wire(acl), lambda api, *rest: SecurityApi(api).alter(*rest)
+        stored = acl_from_wire(acl)
+
+        def change(api: ClientApi, *rest: Any) -> None:
+            SecurityApi(api).alter(*rest)
+
         add = pb.AlterSecurityRequest(add_acls=[acl])
         remove = pb.AlterSecurityRequest(remove_acls=[acl])
         await self._step(change, add, lambda state: stored in state.security.policy.acls)

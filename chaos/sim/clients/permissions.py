@@ -73,7 +73,8 @@ def as_caller(principal: str | None, method: Callable[..., object], request: obj
 
 def enable_permissions(world: World, metadata: CommittedMetadata) -> None:
     """Create the users, and wait until every node enforces their ACLs."""
-    admin, request = Workload(world, metadata), security_request()
+    admin = Workload(world, metadata)
+    request = security_request()
     admin.spawn(
         admin.change(
             "enable permissions",

@@ -157,7 +157,8 @@ class QueueChecks:
             return
         self._group_id = replica.group_id
         timers = machine.timers
-        self._timers, self._intact_from = len(timers.table), machine.dirty_offset
+        self._timers = len(timers.table)
+        self._intact_from = machine.dirty_offset
         self._cron_due_ms = next((one.due_ms for one in map(timers.table.get, timers.schedules) if one), 0)
         self.require(timers.table.minimum(ENTRY) >= replica.log.first_index(), "a trim has passed a pending timer")
         if self._owned:
@@ -227,7 +228,8 @@ class QueueChecks:
     def _on_new_tags(self, queue: pb.Queue, state: QueueState) -> None:
         """Apply a new tag filter to the records not yet reached, and to those that priority cursors scan again."""
         self.require(state.tags_version > queue.tags_version, f"{queue.name} goes back to earlier tags")
-        queue.tags_version, queue.policy.tags[:] = state.tags_version, state.tags
+        queue.tags_version = state.tags_version
+        queue.policy.tags[:] = state.tags
         unsettled = self._unsettled[queue.name]
         self._world.count("tags_altered")
         for offset, record in self.log.items():
@@ -309,7 +311,8 @@ class QueueChecks:
     def on_received(self, job: Job) -> None:
         """A worker has a job. Taking it from another one costs an attempt."""
         message = self._messages[job.queue][job.offset]
-        other, message.job = message.job, job
+        other = message.job
+        message.job = job
         if other is not None and other._future is None and other.token[0] == job.token[0]:
             self.require(other.attempt != job.attempt, f"{job} has two holders")
 

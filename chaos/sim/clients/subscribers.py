@@ -55,12 +55,14 @@ class Subscriber:
 
     def _subscribe(self, address: str, api: ClientApi, reply: Callable[[list[pb.FetchResponse]], None]) -> None:
         """Runs on the node: subscribe for a while, and return everything pushed as one reply."""
-        node, pushed = self.world.node_at(address), list[pb.FetchResponse]()
+        node = self.world.node_at(address)
+        pushed = list[pb.FetchResponse]()
         credit_bytes = self._rng.choice([300, 1 << 20])
         opening = pb.SubscribeOpen(
             partitions=[self._wanted], credit_bytes=credit_bytes, any_replica=True, format=pb.ROWS
         )
-        broker, stream = node.broker, api.subscribe(CALLER, pushed.append)
+        broker = node.broker
+        stream = api.subscribe(CALLER, pushed.append)
         opened = stream.on_request(pb.SubscribeRequest(open=opening))
         assert opened, pushed
 
@@ -86,7 +88,8 @@ class Subscriber:
                 if record.offset != self._wanted.offset:
                     self._fail(f"offset {record.offset} is pushed where {self._wanted.offset} is next")
                 self.read.add(Stored(record.offset, record.leader_epoch, record.value))
-                self._wanted.offset, self._wanted.last_leader_epoch = record.offset + 1, record.leader_epoch
+                self._wanted.offset = record.offset + 1
+                self._wanted.last_leader_epoch = record.leader_epoch
         self._seen_end = max(self._seen_end, self._wanted.offset)
         self._visit_later()
 

@@ -105,7 +105,8 @@ class Vaults(Workload):
         await step(_has(deny), finish=bp.ImportSettings(security=security))
 
     async def _deny_and_send(self, name: str, deny: pb.Acl) -> None:
-        request, applied = pb.AlterSecurityRequest(add_acls=[deny]), _has(deny)
+        request = pb.AlterSecurityRequest(add_acls=[deny])
+        applied = _has(deny)
         await self.change(f"deny {name}", lambda api, reply: SecurityApi(api).alter(CALLER, request, reply), applied)
         if all(applied(broker.catalogue) for broker in self.world.brokers().values()):  # each decides by its own copy
             await self._ask_leader(ClientApi.produce, _produce(name, SECRET))

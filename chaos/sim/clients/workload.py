@@ -37,8 +37,10 @@ class Workload:
         """True until the faults end. After that, clients begin no new work and stop misbehaving."""
         self.stopped = False
         """Set after the final checks, so that consumers disconnect."""
-        self.writers = self.readers = 0
-        """How many tasks are running."""
+        self.writers = 0
+        """How many writing tasks are running."""
+        self.readers = 0
+        """How many reading tasks are running."""
         self._channel = Channel(world)
 
     @property

@@ -17,7 +17,8 @@ class NodeClock:
     def __init__(self, world: ManualClock) -> None:
         self._world = world
         self._rate = 1.0
-        self._began = self._reading = world.now()
+        self._began = world.now()
+        self._reading = self._began
         self._wall_offset_ms = 0
 
     def now(self) -> float:
@@ -37,7 +38,8 @@ class NodeClock:
     def set_rate(self, rate: float) -> None:
         """Run at `rate` seconds per second from now on."""
         assert rate > 0, f"a clock runs forward, not at {rate}"
-        self._reading, self._began = self.now(), self._world.now()
+        self._reading = self.now()
+        self._began = self._world.now()
         self._rate = rate
 
     def leap(self, seconds: float) -> None:

@@ -304,7 +304,8 @@ class SimNode(WatchedNode):
         broker.parts.snapshots.chunk_size_bytes = PIECE_SIZE_BYTES
         broker.parts.entry_repair.answer_size_bytes_max = PIECE_SIZE_BYTES
         if pace.scarce_bytes:
-            broker.multi.tails.size_bytes_max = broker.multi.readers.applied.job_bytes = pace.scarce_bytes
+            broker.multi.tails.size_bytes_max = pace.scarce_bytes
+            broker.multi.readers.applied.job_bytes = pace.scarce_bytes
         if pace.crowded:
             broker.multi.groups_per_turn_max = 4
             # About the number of unquiesced groups, so ticks are slowed at times.
@@ -340,7 +341,8 @@ class SimNode(WatchedNode):
     def _on_nodes_changed(self) -> None:
         """Close the streams of former peers."""
         assert self.broker is not None
-        before, self.peers = self.peers, {peer.node_id: peer.incarnation for peer in self._known_peers.peers()}
+        before = self.peers
+        self.peers = {peer.node_id: peer.incarnation for peer in self._known_peers.peers()}
         for node_id, incarnation in before.items():
             if self.peers.get(node_id) != incarnation:
                 self.heard.pop(node_id, None)

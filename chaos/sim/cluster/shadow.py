@@ -205,6 +205,10 @@ def _take(groups: dict[int, GroupShadow], steps: Sequence[Step]) -> None:
 
 def _copy(group: GroupShadow) -> GroupShadow:
     copy = GroupShadow()
-    copy.terms, copy.missing = dict(group.terms), set(group.missing)
-    copy.first, copy.last, copy.term, copy.vote = group.first, group.last, group.term, group.vote
+    copy.terms = dict(group.terms)
+    copy.missing = set(group.missing)
+    copy.first = group.first
+    copy.last = group.last
+    copy.term = group.term
+    copy.vote = group.vote
     return copy

@@ -68,7 +68,8 @@ class Reader(Fetcher):
 
     def _visit(self, seconds: float) -> None:
         """Resume for a while. A busy reader prefetches, but consumes nothing."""
-        self._away, self._busy = False, self.rng.random() < 0.3
+        self._away = False
+        self._busy = self.rng.random() < 0.3
         self._field.later(self.rng.choice([0.05, 0.05, 0.5, seconds / 4]), partial(self.leave, seconds))
         self.pump()
 
@@ -84,7 +85,8 @@ class Reader(Fetcher):
             if not stint.cursor.resolved:  # also after retention has passed its start
                 stint.began_at = math.inf
             elif stint.began_at == math.inf:
-                stint.began_offset, stint.began_at = stint.cursor.position, self.world.clock.now()
+                stint.began_offset = stint.cursor.position
+                stint.began_at = self.world.clock.now()
         if self._away:
             return
         for name in self._topics:

@@ -117,7 +117,8 @@ class Recoveries(Watcher):
 
     def twice(self, field: FaultContext, rng: random.Random) -> bool:
         """A partition is recovered twice, from the same replica or from different ones."""
-        place, second = self._choose(rng), field.running(rng)
+        place = self._choose(rng)
+        second = field.running(rng)
         if place is None or second is None or self.recover(place, field.running(rng)) is None:
             return False
 
@@ -150,8 +151,10 @@ class Recoveries(Watcher):
         nodes = [node for node in nodes if not any(one.expels(node) for one in running if one is not node)]
         if not nodes:
             return False
-        node, topic = rng.choice(nodes), rng.choice(sorted(field.topics))
-        partition, folder = rng.randrange(field.topics[topic]), rng.choice(sorted(node.database.moved))
+        node = rng.choice(nodes)
+        topic = rng.choice(sorted(field.topics))
+        partition = rng.randrange(field.topics[topic])
+        folder = rng.choice(sorted(node.database.moved))
         request = pb.RecoverRequest(
             topic=topic, partition=partition, accept_loss=True, from_quarantine=True, folder=folder
         )

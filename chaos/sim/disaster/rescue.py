@@ -121,7 +121,8 @@ class Rescue:
                 node.start()
 
     def _remove(self, node_id: int) -> None:
-        drain, remove = pb.DrainNodeRequest(node_id=node_id), pb.RemoveNodeRequest(node_id=node_id)
+        drain = pb.DrainNodeRequest(node_id=node_id)
+        remove = pb.RemoveNodeRequest(node_id=node_id)
         who = f"node {node_id}, which is gone,"
         decide(self.field, f"{who} is to be drained", lambda api, reply: api.drain_node(CALLER, drain, reply))
         decide(self.field, f"{who} is to be removed", lambda api, reply: api.remove_node(CALLER, remove, reply))

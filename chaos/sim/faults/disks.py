@@ -161,7 +161,8 @@ def bad_block(field: FaultContext, rng: random.Random) -> bool:
     node = _victim(field, rng)
     if node is None:
         return False
-    storage, family = node.storage, rng.choice(list(Family))
+    storage = node.storage
+    family = rng.choice(list(Family))
     keys = storage.keys(family)
     first = rng.randrange(len(keys) + 1)
     block = keys[first : first + rng.choice([1, 5, 50])]
@@ -267,7 +268,8 @@ def cut_log(field: FaultContext, rng: random.Random) -> bool:
     node = _victim(field, rng)
     if node is None:
         return False
-    storage, past = node.storage, node.storage.copy()
+    storage = node.storage
+    past = node.storage.copy()
 
     def lose() -> None:
         if node.running and node.storage is storage and field.atlas.may_hurt(node):

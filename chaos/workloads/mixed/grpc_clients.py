@@ -41,7 +41,8 @@ async def write(actor: Actor, client: aio.Client) -> None:
     """Send plain, delayed and half messages."""
     async with client.producer(delivery_timeout=OPERATION_SECONDS, compression="gzip") as producer:
         while True:
-            message, kind = actor.draw(), actor.rng.random()
+            message = actor.draw()
+            kind = actor.rng.random()
             if kind < 0.4:
                 await send(actor, producer, message, ttl=0.001 if kind < 0.05 else None)
             elif kind < 0.7:
@@ -83,7 +84,8 @@ async def write_transactions(actor: Actor, client: aio.Client) -> None:
     """Write to all topics at once."""
     async with _transactional(actor, client) as producer:
         while True:
-            messages, commit = [actor.draw(topic) for topic in TOPICS], actor.rng.random() < 0.75
+            messages = [actor.draw(topic) for topic in TOPICS]
+            commit = actor.rng.random() < 0.75
             await _transact(actor, producer, messages, commit=commit, open_seconds=actor.rng.random() ** 4)
             await asyncio.sleep(1)
 

@@ -49,7 +49,8 @@ def write_transactions(actor: Actor, settings: dict[str, Any]) -> None:
         with suppress(ck.KafkaException):
             producer.init_transactions(OPERATION_SECONDS)
             producer.begin_transaction()
-            messages, commit = [actor.draw(topic) for topic in TOPICS], actor.rng.random() < 0.75
+            messages = [actor.draw(topic) for topic in TOPICS]
+            commit = actor.rng.random() < 0.75
             with actor.sending("kafka transaction", messages, commit=commit):
                 for one in messages:
                     producer.produce(one.topic, one.value, **one.options)

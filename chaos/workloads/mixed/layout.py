@@ -25,13 +25,18 @@ from quorumlog.errors import Fatal, QueueExists
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import group_queue_name
 
-TRIMMED, COMPACTED, INBOX = TOPICS = "mixed-trimmed", "mixed-compacted", "mixed-inbox"
+TRIMMED = "mixed-trimmed"
+COMPACTED = "mixed-compacted"
+INBOX = "mixed-inbox"
+TOPICS = (TRIMMED, COMPACTED, INBOX)
 LOGS = (TRIMMED, COMPACTED)
 WORK = "mixed-work"
 BACKLOG = "mixed-backlog"
 UPDATES = "mixed-updates"
 DEAD = "mixed-dead"
-ARCHIVE, NARROW = TARGETS = "mixed-archive", "mixed-narrow"
+ARCHIVE = "mixed-archive"
+NARROW = "mixed-narrow"
+TARGETS = (ARCHIVE, NARROW)
 PREFIX = "mixed"
 """The prefix of the names of this workload's queues and clients."""
 SHARE_GROUP = "mixed share"

@@ -163,7 +163,8 @@ def _rewind(cursor: Cursor, done: Mark) -> None:
     """Deliver the records after `last_processed` again. Their earlier sends no longer matter."""
     reading = cursor.reading
     if done.offset + 1 < reading.next_offset():  # a seek may have gone further back
-        reading.last_taken = reading.last_processed = done
+        reading.last_taken = done
+        reading.last_processed = done
         cursor.rewind()
     for hold in cursor.holds.copy().values():
         for index in [index for index, offset in hold.sends.copy().items() if offset >= done.offset]:

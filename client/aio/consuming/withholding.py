@@ -64,7 +64,8 @@ class Withholding:
         # But never move it forward. It is already further back if the program sent something while it handled an
         # earlier record, and that send has failed.
         if source.last_delivered is None or source.last_delivered.offset < reading.next_offset():
-            reading.last_taken = reading.last_processed = source.last_delivered
+            reading.last_taken = source.last_delivered
+            reading.last_processed = source.last_delivered
         reading.commit_limit = None
         if source.cursor.reading is reading:  # a seek since then would have replaced it
             source.cursor.rewind()

@@ -157,7 +157,8 @@ async def _target(arguments: argparse.Namespace) -> AsyncIterator[Target]:
 async def _run(arguments: argparse.Namespace) -> int:
     topics, groups = _selector(arguments.topics, arguments.exclude), _selector(arguments.groups)
     options = Options(topics, groups, arguments.replicas, pairs("--config", arguments.config))
-    source, display = _source(arguments), ServiceProgress()
+    source = _source(arguments)
+    display = ServiceProgress()
 
     def on_progress(copied_bytes: int, lag: int) -> None:
         display.show(f"{size(copied_bytes)} copied, lag {lag}")

@@ -40,8 +40,8 @@ def choose(cursor: Cursor, position: Offset) -> None:
     if position.offset > (_after(reading.last_processed) or reading.position).offset:
         # If the position directly follows `last_taken`, set `last_processed` to that same object, not to an equal
         # `Mark`. Their identity tells that no record is being processed; sends made in that state delay no commit.
-        handed = reading.last_taken
-        reading.last_processed = handed if _after(handed) == position else cursor.told
+        taken = reading.last_taken
+        reading.last_processed = taken if _after(taken) == position else cursor.told
     reading.chosen = position, reading.last_processed
 
 
@@ -53,14 +53,17 @@ def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
     reading = cursor.reading
     reading.chosen = None
     # Read `last_taken` before `commit_limit`, because the user's thread writes them in the opposite order.
-    handed, done, withheld = reading.last_taken, reading.last_processed, reading.commit_limit
-    if withheld is not None:
-        (done,) = withheld
-    elif handed is not None and include_in_hand:
-        done = reading.last_processed = handed
-    if done is not None:
-        cursor.told = done
-        _release_holds(cursor, done.offset)
+    taken = reading.last_taken
+    processed = reading.last_processed
+    limit = reading.commit_limit
+    if limit is not None:
+        (processed,) = limit
+    elif taken is not None and include_in_hand:
+        processed = taken
+        reading.last_processed = taken
+    if processed is not None:
+        cursor.told = processed
+        _release_holds(cursor, processed.offset)
     elif reading.sought:
         choose(cursor, reading.position)
 

@@ -339,9 +339,10 @@ class Cursor:
         """Fetch again what was fetched but not handed out."""
         reading = self.reading
         start = self.start
-        handed = reading.last_taken
-        self.move(reading.position if handed is None else Offset(handed.offset + 1, handed.leader_epoch))
-        self.reading, self.start = reading, start
+        taken = reading.last_taken
+        self.move(reading.position if taken is None else Offset(taken.offset + 1, taken.leader_epoch))
+        self.reading = reading
+        self.start = start
 
     def note_compaction(self, part: pb.FetchedPartition) -> None:
         """Record a response's compaction state. Call it before adding the response's batches."""
@@ -469,8 +470,8 @@ class Chunk:
     def redeliver(self) -> None:
         """Fetch and deliver again the records that were delivered but not processed."""
         reading = self._reading
-        if reading is self.cursor.reading and (handed := reading.last_taken) is not None:
-            if reading.last_processed is not None and reading.last_processed.offset >= handed.offset:
+        if reading is self.cursor.reading and (taken := reading.last_taken) is not None:
+            if reading.last_processed is not None and reading.last_processed.offset >= taken.offset:
                 return
             self._give_up()
             self.take_back()

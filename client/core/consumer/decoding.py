@@ -117,7 +117,8 @@ class _DecodingChunk(Chunk):
         return False
 
     def _reject(self, error: DecodeFailed) -> None:
-        reading, before = self._reading, self._reading.last_taken
+        reading = self._reading
+        before = reading.last_taken
         try:
             # Mark the bad record as being processed. If `on_decode_error` produces records, such as a dead letter,
             # the bad record's offset is then committed only after those are stored.

@@ -111,7 +111,8 @@ class Turns:
         cursor.backlogged = now > chunk.turn_ends and cursor.next_offset() < cursor.high_watermark
         if chunk.unfinished and cursor.parked is None:
             size_bytes = chunk.size_bytes
-            cursor.parked, cursor.parked_bytes = chunk, size_bytes
+            cursor.parked = chunk
+            cursor.parked_bytes = size_bytes
             cursor.buffered_bytes += size_bytes
         if not cursor.backlogged:
             return

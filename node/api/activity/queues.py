@@ -78,7 +78,8 @@ def _describe_stream(stream: LedStream) -> ap.Partition:
 def _describe_partition(dispatcher: Dispatcher, partition: int) -> ap.Partition:
     stats = dispatcher.stats()
     starts = dispatcher.queue.start_offsets
-    stats.source.partition, stats.leader_epoch = partition, dispatcher.log.term
+    stats.source.partition = partition
+    stats.leader_epoch = dispatcher.log.term
     stats.dead_letters = dispatcher.queue.policy.dead_letters
     leased_bytes = dispatcher.table.sizes[Status.LEASED]
     return ap.Partition(

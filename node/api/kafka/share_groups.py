@@ -29,7 +29,8 @@ class ShareGroupsApi(KafkaGroupsApi):
 
     def share_heartbeat(self, group: str, beat: Heartbeat, reply: Reply[HeartbeatResult]) -> None:
         """Join, stay in or leave a group."""
-        broker, reads = self._broker, partial(self.api.access.allows, self.context, "consume")
+        broker = self._broker
+        reads = partial(self.api.access.allows, self.context, "consume")
 
         def run(at: KafkaCoordinator, now: float) -> None:
             if (too_old := shares.require_share_groups(broker.catalogue)) is not None:
@@ -56,7 +57,8 @@ class ShareGroupsApi(KafkaGroupsApi):
 
     def reset(self, group: str, offsets: Mapping[str, Mapping[int, int]], reply: Reply[Failure]) -> None:
         """Set where an empty group starts, by topic and partition."""
-        handler, moved = self._broker.parts.share_groups, {topic: some for topic, some in offsets.items() if some}
+        handler = self._broker.parts.share_groups
+        moved = {topic: some for topic, some in offsets.items() if some}
         user = self.api.access.maker(self.context)
         self._change("commit_offsets", group, offsets, reply, lambda at: handler.reset(at, group, moved, user, reply))
 

@@ -269,7 +269,8 @@ class ShareSession:
             changed, self._changed = self._changed, {}
             for key in filter(self._streams.__contains__, changed):
                 stream = self._streams[key]
-                worker, topic = stream.worker, self._broker.catalogue.topic_by_id(key.topic_id)
+                worker = stream.worker
+                topic = self._broker.catalogue.topic_by_id(key.topic_id)
                 used = not worker.closed and (key in self.partitions or worker.holder.held)
                 if not (used and member and topic and access.allows(context, "consume", topic.name)):
                     self._detach(key)

@@ -64,7 +64,8 @@ class TokenUsers:
             return
         state = broker.catalogue.security
         if (versions := (state.version, broker.catalogue.feature_level)) != self._versions:
-            self._versions, now_ms = versions, broker.clock.wall_ms()
+            self._versions = versions
+            now_ms = broker.clock.wall_ms()
             valid = (one for one in self._used_ms if now_ms < one.expires_ms)
             self._unchecked.update((one, None) for one in valid if one.principal in state.token_users)
         self._send()
@@ -142,7 +143,8 @@ class TokenUsers:
         self._host.wake()
 
     def _finish(self, sent: list[Token], waiting: dict[Token, list[Done]], response: SecurityResponse) -> None:
-        self._busy_until, error = -inf, response.error if response.HasField("error") else None
+        self._busy_until = -inf
+        error = response.error if response.HasField("error") else None
         recorded = {user.name: user.groups for user in response.change.put.token_users}
         shown = {token.principal: token.display_name for token in sent}
         for name, groups in recorded.items():

@@ -212,7 +212,8 @@ class Bypass:
             self._log.grow(-one.size_bytes)
             self._log.append(record, one.arrived_ms)
             serial = None if self._dispatcher.closed else self._dispatcher.guard(self._lease_newest, one.worker)
-            delivery.offset, delivery.serial = record.offset, serial or 0
+            delivery.offset = record.offset
+            delivery.serial = serial or 0
             one.subscription.on_leased(delivery)
         self._dispatcher.wake()
 

@@ -33,7 +33,9 @@ class RouteReview(Service):
             return
         versions = catalogue.security.version, catalogue.catalogue_version, catalogue.amqp.version
         if self._search is None and versions != self._versions:
-            self._versions, self._search, self._found = versions, RouteReach(catalogue).findings(), []
+            self._search = RouteReach(catalogue).findings()
+            self._versions = versions
+            self._found = []
             self._advance(FIRST_STEPS)
         for severity, count in SHOWN_MAX.items():
             yield from islice((one for one in self._result or self._found if one.severity == severity), count)
@@ -49,7 +51,8 @@ class RouteReview(Service):
             try:
                 taken = list(islice(self._search, steps))
             except Exception:
-                self._search, self._versions = None, (0, 0, 0)  # or it would pass for a finished search
+                self._search = None
+                self._versions = (0, 0, 0)  # or it would pass for a finished search
                 raise
             self._found += filter(None, taken)
             if len(taken) < steps:

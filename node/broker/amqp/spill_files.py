@@ -100,7 +100,8 @@ class SpillFiles:
         """A record of the page and its append time, or None if the page must be loaded first."""
         if page not in self._cache:
             return None
-        rows, _ = self._cache[page] = self._cache.pop(page)
+        self._cache[page] = self._cache.pop(page)  # the most recently used page goes last
+        rows, _ = self._cache[page]
         if (position := bisect_left(rows.offsets, offset)) == len(rows.offsets):
             return None  # the page has grown since
         return pb.Record.FromString(rows.records[position]), rows.appended_ms[position]

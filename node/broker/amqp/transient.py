@@ -151,7 +151,8 @@ class TransientQueues:
                 amqp=True,
             )
             self._queues[queue_id] = dispatcher, memory
-            self._logs[queue_id], memory.wake = memory, dispatcher.wake
+            self._logs[queue_id] = memory
+            memory.wake = dispatcher.wake
             self._bypasses[queue_id] = Bypass(dispatcher, memory, self._direct)
 
         def drop() -> None:

@@ -85,7 +85,9 @@ class BackupHandler(Service):
         return self._checkpoint(request, led[1].replica)
 
     def _checkpoint(self, request: bp.CheckpointRequest, replica: Replica) -> bp.CheckpointResponse:
-        log, last, partition = replica.log, replica.applied, replica.partition
+        log = replica.log
+        last = replica.applied
+        partition = replica.partition
         assert partition is not None
         try:
             unneeded = min(last, (log.locate(partition.dirty_offset) or last + 1) - 1)
@@ -121,7 +123,9 @@ class BackupHandler(Service):
         if isinstance(led := find_led(self._context, request.group_id), pb.Error):
             fail(led)
             return
-        replica, first, end = led[1].replica, request.first_index, LogIndex(request.checkpoint.index)
+        replica = led[1].replica
+        first = request.first_index
+        end = LogIndex(request.checkpoint.index)
         gone = make_error(pb.OUT_OF_RANGE, "the log no longer has these entries", hint="take another checkpoint")
         in_range = replica.log.first_index() <= first <= request.last_index <= end <= replica.applied
         if not in_range or replica.log.term(end) != request.checkpoint.term:

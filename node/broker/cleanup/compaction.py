@@ -144,7 +144,9 @@ class Compactor(Service):
             return
         state = replica.partition.compaction
         told = status.compaction
-        told.offset, told.passes, told.size_bytes = state.offset, state.passes, state.size_bytes
+        told.offset = state.offset
+        told.passes = state.passes
+        told.size_bytes = state.size_bytes
         if (run := self._running) is not None and run.leader.replica is replica and isinstance(run.cleaner, Cleaner):
             told.progress = run.cleaner.progress
         elif replica.leads:
@@ -189,7 +191,8 @@ class Compactor(Service):
 
     def _search(self, leader: LeaderTerm, search: Callable[[LogView], T | None], begin: Callable[[T], None]) -> None:
         """Call `begin` with what a thread finds, if anything. Where no pass can begin from it, check again soon."""
-        replica, partition = leader.replica, leader.replica.partition
+        replica = leader.replica
+        partition = leader.replica.partition
         assert partition is not None
         passes = partition.compaction.passes
 
@@ -262,7 +265,8 @@ class Compactor(Service):
         if now < checked.retry_at or self._obstacle(replica):
             return
         checked.problem = ""
-        now_ms, start = self._clock.earlier_wall_ms(), replica.log_start_offset
+        now_ms = self._clock.earlier_wall_ms()
+        start = replica.log_start_offset
         first = max(start, partition.dirty_offset)
         limit = max(first, partition.offset_limit(partition.next_offset))
         too_soon = now < checked.finished_at + config.min_lag_ms / 1000 / OLD_COPIES_MAX
@@ -317,7 +321,8 @@ class Compactor(Service):
 
     def _if_it_pays(self, run: _Pass, cleaner: QueueCleaner, go_on: Callable[[], None]) -> None:
         """Before the first segment of a queue's topic. Ends the pass if it frees too little."""
-        replica, end = run.leader.replica, cleaner.result.offset
+        replica = run.leader.replica
+        end = cleaner.result.offset
 
         def on_found(gains: Gains | Missed) -> None:
             if not self._continues(run):

@@ -104,7 +104,8 @@ class HeldMessages:
         first = max(start, partition.compaction.offset)
         ends = sorted({max(first, min(cursor, limit)) for cursor in cursors} - {start})
         if not ends:
-            self._declined, self._unchanged = None, (replica.applied, limit)
+            self._declined = None
+            self._unchanged = (replica.applied, limit)
             return None
         self._limit = limit
         ends = sorted({ends[step * (len(ends) - 1) // (ENDS_MAX - 1)] for step in range(ENDS_MAX)})

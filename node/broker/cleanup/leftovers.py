@@ -196,7 +196,9 @@ class Leftovers(Service):
         return replica.log.first_index(), self._needed.get(replica.group_id)
 
     def _measure(self, one: _Waiting) -> None:
-        replica, partition, position = one.replica, one.replica.partition, self._position(one.replica)
+        replica = one.replica
+        partition = one.replica.partition
+        position = self._position(one.replica)
         assert partition is not None
 
         def on_measured(found: tuple[int, int] | Missed) -> None:

@@ -171,7 +171,8 @@ class Retention(Service):
         part.run(self._check_log, part, leader, up_to_date)
 
     def _check_log(self, part: Part, leader: LeaderTerm, up_to_date: bool) -> None:
-        replica, group_id = leader.replica, leader.replica.group_id
+        replica = leader.replica
+        group_id = leader.replica.group_id
         self._idle_until_ms.pop(group_id, None)
         if replica.partition is None:
             # This log only serves to build the state, so all that a snapshot covers may be dropped.
@@ -186,7 +187,8 @@ class Retention(Service):
             return
         if (rules := self._rules_of(replica)) is None:
             return
-        position, began_ms = _position(replica), self._clock.earlier_wall_ms()
+        position = _position(replica)
+        began_ms = self._clock.earlier_wall_ms()
         search = self._search_of(replica, rules)
         written = group_id in self._multi.active and self._checked_at.get(group_id) != position
         awaits_clock = rules.config.retention_ms is not None and self._oldest_ms(rules.config) is None
@@ -201,7 +203,8 @@ class Retention(Service):
                 done = self._trim_to(leader, expiry, up_to_date, only_for_space)
                 if done and idle and position == _position(replica):
                     self._idle_until_ms[group_id] = began_ms + _idle_ms(search, expiry)
-                self._checked_at[group_id], self._aged[group_id] = position, expiry.aged
+                self._checked_at[group_id] = position
+                self._aged[group_id] = expiry.aged
 
         self._searching.add(part)
         self._multi.searches.submit(replica, search.run, on_found)

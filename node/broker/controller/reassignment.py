@@ -199,7 +199,8 @@ class Reassigner(Service):
         """Tell `__cluster` that a Raft group was recovered from this node's replica, which the metadata still lists as
         lost or moved away.
         """
-        group_id, term = replica.group_id, replica.raft.term
+        group_id = replica.group_id
+        term = replica.raft.term
 
         def on_outcome(outcome: Outcome) -> None:
             self._inheriting.discard(group_id)
@@ -220,7 +221,8 @@ class Reassigner(Service):
         That assignment may never arrive: it can be lost in a recovery of `__cluster`. So once per term this node
         catches up with the leader of `__cluster`, and then trusts its own metadata.
         """
-        group_id, term = replica.group_id, replica.raft.term
+        group_id = replica.group_id
+        term = replica.raft.term
         if replica.configuration.version <= group.placement_version or self._caught_up.get(group_id) == term:
             return False
 

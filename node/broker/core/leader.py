@@ -68,7 +68,8 @@ class LeaderTerm:
 
     def _call(self, caller: Owner | None, borrower: Owner | None, done: Callable[[T], None], result: T) -> None:
         containment = self._containment
-        before, containment.current = containment.current, caller
+        before = containment.current
+        containment.current = caller
         try:
             done(result)
         except Exception as error:  # noqa: BLE001

@@ -100,7 +100,8 @@ class Supervisor:
         """Drop a part, and plan its restart."""
         failure = self.failures.setdefault((part.name, part.replica), Failure(part))
         now = self._clock.now()
-        failure.part, failure.error = part, type(error).__name__
+        failure.part = part
+        failure.error = type(error).__name__
         if not failure.dropped:
             failure.due = now + failure.backoff_seconds
             failure.backoff_seconds = min(2 * failure.backoff_seconds, BACKOFF_SECONDS_MAX)
@@ -131,7 +132,9 @@ class Supervisor:
             elif now < failure.due or (replica is not None and replica.leads and replica.applied < failure.last_index):
                 continue
             elif failure.dropped:
-                dropped, failure.dropped, failure.due = failure.dropped, {}, now + HEALTHY_SECONDS
+                dropped = failure.dropped
+                failure.dropped = {}
+                failure.due = now + HEALTHY_SECONDS
                 failure.was_restarted = True
                 for one in dropped:
                     one.run(one.restart)

@@ -68,7 +68,8 @@ def down_convert(fetched: pb.FetchedPartition, offset: int, limit: int, cache: C
 
 def _to_columns(batch: pb.RecordBatch, offset: int, size_bytes_max: int) -> Iterator[ConvertedSlice]:
     """Columns cannot have gaps, so each run of consecutive offsets becomes a batch."""
-    values, keys, _, headers = records = open_batch(batch, OPEN_LIMITS)
+    records = open_batch(batch, OPEN_LIMITS)
+    values, keys, _, headers = records
     offsets = offsets_of(batch, OPEN_LIMITS)
     stop = bisect_left(offsets, offset)
     while stop < batch.count:

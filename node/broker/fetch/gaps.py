@@ -64,5 +64,7 @@ class GapRead:
 
     def _read(self, found: pb.FetchedPartition, offset: int, size_bytes: int, done: _Done) -> None:
         wanted = pb.FetchPartition(topic_id=found.topic_id, topic=found.topic, partition=found.partition)
-        wanted.offset, wanted.max_bytes, wanted.read_uncommitted = offset, size_bytes, self.wanted.read_uncommitted
+        wanted.offset = offset
+        wanted.max_bytes = size_bytes
+        wanted.read_uncommitted = self.wanted.read_uncommitted
         self.read(wanted, done)

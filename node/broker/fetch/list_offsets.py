@@ -117,7 +117,8 @@ class ListOffsetsHandler:
 
         # Use the term that the read-index confirms. By the time of the answer, the current term may be another
         # leader's.
-        replica, leader_epoch = leader.replica, leader.term
+        replica = leader.replica
+        leader_epoch = leader.term
 
         def on_confirmed(leads: bool) -> None:
             # Readers go on from an offset under this epoch, so it must not count records of a later one.
@@ -270,7 +271,8 @@ def _max_in_slice(storage: Storage, plan: ReadPlan) -> tuple[int, int] | Storage
     try:
         for entry in read_records(storage, plan):
             header = decode_header(entry.data)
-            next_offset, times_ms = header.next_offset, [max_timestamp_of(header, entry.data)]
+            next_offset = header.next_offset
+            times_ms = [max_timestamp_of(header, entry.data)]
             if plan.offset > header.base_offset:
                 with suppress(BatchInvalid, CodecUnavailable):
                     deleted = bisect_left(offsets_of(batch := entry_to_wire(entry), OPEN_LIMITS), plan.offset)

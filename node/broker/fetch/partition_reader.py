@@ -300,9 +300,11 @@ def advance(wanted: client_pb2.FetchPartition, result: client_pb2.FetchedPartiti
     if result.batches:
         wanted.gaps = client_pb2.GAP_MARKERS  # or it could get the last batch twice
         last = result.batches[-1]
-        wanted.offset, wanted.last_leader_epoch = last.base_offset + last.last_offset_delta + 1, last.leader_epoch
+        wanted.offset = last.base_offset + last.last_offset_delta + 1
+        wanted.last_leader_epoch = last.leader_epoch
     elif rows := result.rows.records:
-        wanted.offset, wanted.last_leader_epoch = rows[-1].offset + 1, rows[-1].leader_epoch
+        wanted.offset = rows[-1].offset + 1
+        wanted.last_leader_epoch = rows[-1].leader_epoch
     else:
         return False
     return True

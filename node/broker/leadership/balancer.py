@@ -150,9 +150,13 @@ class LeaderBalancer(Service):
         now = self._unreached
         before = self._unreached_before
         if replica.group_id == CLUSTER_GROUP_ID:
-            members, voters, preferred = {*self._catalogue.nodes}, self._catalogue.voters, None
+            members = {*self._catalogue.nodes}
+            voters = self._catalogue.voters
+            preferred = None
         elif (group := self._catalogue.group(replica.group_id)) is not None:
-            members, voters, preferred = {*group.replicas}, group.replicas, group.replicas[0]
+            members = {*group.replicas}
+            voters = group.replicas
+            preferred = group.replicas[0]
         else:
             return []
         missed = members & now[self._node_id]

@@ -31,7 +31,8 @@ class Slowness:
         self._liveness = context.liveness
         self._lag = context.lag
         self._disk = context.disk
-        self._last = self._own = _Delays()
+        self._last = _Delays()
+        self._own = self._last
         self._own_disk_ms = deque[int](maxlen=REMEMBERED_ROUNDS)
         self._rounds = deque[dict[int, _Delays]](maxlen=REMEMBERED_ROUNDS)
         """By session id, so that a peer's delays are forgotten when it restarts. That may have cured them."""
@@ -40,7 +41,8 @@ class Slowness:
     def begin_round(self) -> None:
         """Note each node's delays."""
         peers = self._liveness.peers
-        before, self._last = self._last, _Delays(self._lag.ms, self._disk.without_lag(self._lag.ms))
+        before = self._last
+        self._last = _Delays(self._lag.ms, self._disk.without_lag(self._lag.ms))
         # The lower of two rounds, so that when all nodes slow down, the first to notice keeps its leaderships.
         self._own = _Delays(*map(min, before, self._last))
         self._own_disk_ms.append(self._disk.ms)

@@ -206,7 +206,8 @@ class KeyIndex:
         if self._write(batch):
             if not self._damaged:  # compacting a damaged table would stop the node
                 self._reclaim(self.replica.group_id)
-            self.replica.index_resets = self._loaded_at = self.replica.index_resets + 1
+            self.replica.index_resets += 1
+            self._loaded_at = self.replica.index_resets
             self._progress = None
             self._damaged = False
             self._sweep_after = b""
@@ -214,7 +215,9 @@ class KeyIndex:
         return batch.written
 
     def _plan_step(self, progress: IndexProgress, start: int, end: int) -> Job | None:
-        replica, now, resets = self.replica, self._context.clock.now(), self._loaded_at
+        replica = self.replica
+        now = self._context.clock.now()
+        resets = self._loaded_at
         if (full := self._context.gate.disk_full) is not None and end - progress.offset > FULL_DISK_LAG_MAX:
             self._pause(make_error(pb.NOT_YET_AVAILABLE, f"cannot index the keys: {full}", hint="free disk space"))
         adds = progress.offset < end and now >= self._retry_at
@@ -264,7 +267,8 @@ class KeyIndex:
         return job
 
     def _pause(self, problem: pb.Error) -> None:
-        self.problem, self._retry_at = problem, self._context.clock.now() + RETRY_SECONDS
+        self.problem = problem
+        self._retry_at = self._context.clock.now() + RETRY_SECONDS
 
     def _store(self, step: Step) -> bool:
         if self._write(step.batch):

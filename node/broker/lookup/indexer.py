@@ -72,7 +72,8 @@ class Indexer(Service):
     def tick(self, now: float) -> None:
         """Begin a round if one is due, and go on after the database was busy."""
         if now >= self._next_round:
-            self._next_round, replicas = now + ROUND_SECONDS, self._context.multi.replicas
+            self._next_round = now + ROUND_SECONDS
+            replicas = self._context.multi.replicas
             for replica in self._indexes.keys() - replicas.values():
                 del self._indexes[replica]
                 self._reclaim(replica.group_id)

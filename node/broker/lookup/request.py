@@ -104,9 +104,11 @@ class Lookup:
         elif (leader := context.leaders.of(found.replica)) is None:
             self._fail(context.router.not_leader(found))
         else:
-            self._response.partitions, self._response.leader_epoch = len(found.topic.partitions), leader.term
+            self._response.partitions = len(found.topic.partitions)
+            self._response.leader_epoch = leader.term
             prefix = index_prefix(leader.replica.group_id, IndexRow.KEY)
-            self._leader, self._row_keys = leader, [row_key(prefix, key) for key in self._request.keys]
+            self._leader = leader
+            self._row_keys = [row_key(prefix, key) for key in self._request.keys]
             leader.confirm(self._on_confirmed)
 
     def _refusal(self, found: Found) -> pb.Error | None:
@@ -159,7 +161,8 @@ class Lookup:
         self._index = index
         self._indexer.catch_up(index)
         if self._version != (version := index.version):
-            self._version, end = version, replica.last_stable_offset
+            self._version = version
+            end = replica.last_stable_offset
         if index.offset >= end:
             if self._request.max_wait_ms:
                 self._watch(self._row_keys)
@@ -228,7 +231,8 @@ class Lookup:
                 return
             set_plain_headers(row)
             records.append(row)
-        response, self._response = self._response, pb.LookupResponse()
+        response = self._response
+        self._response = pb.LookupResponse()
         self.cancel()
         self._reply(response)
 

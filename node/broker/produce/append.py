@@ -182,7 +182,8 @@ def _out_of_bounds(topic: Topic, timestamp_ms: int, bound_ms: int, side: str) ->
 def _stamped(append_time: bool, batch: pb.RecordBatch, header: BatchHeader, may_have_headers: bool = True) -> Prepared:
     if append_time and not header.flags & APPEND_TIME:
         header = header._replace(flags=header.flags | APPEND_TIME)
-        batch.flags, batch.crc = header.flags, check_crc(header, batch.payload)
+        batch.flags = header.flags
+        batch.crc = check_crc(header, batch.payload)
     return Prepared(batch, header, may_have_headers)
 
 

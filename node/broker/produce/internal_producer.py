@@ -347,7 +347,8 @@ class InternalProducer:
 
         sender = flight.sender
         flight.is_sent = True
-        attempts, found = count(), self._context.router.find(sender.topic_id, "", sender.partition)
+        attempts = count()
+        found = self._context.router.find(sender.topic_id, "", sender.partition)
         group_id = UNKNOWN_GROUP if isinstance(found, pb.Error) else found.partition.group_id
         call = partial(self._context.calls.call, group_id, send, resend_seconds=batch.resend_seconds, refusal=refusal)
         self._call(flight, call, flight.writes[0].deadline)
@@ -390,7 +391,8 @@ class InternalProducer:
         elif error is not None and error.outcome == pb.NOT_APPENDED and _is_about_some(error, writes):
             if error.code not in DENIALS:
                 sender.records_max = error.room or sum([len(one.records) for one in writes]) // 2
-            writes, again = [], writes
+            again = writes
+            writes = []
         else:
             sender.records_max = min(2 * sender.records_max, BATCH_RECORDS)
         errors = _errors_for(writes, error)

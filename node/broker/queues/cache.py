@@ -63,7 +63,8 @@ class LastBatch:
         copy = CachedRange(base, base + count, {}, list(range(base, base + count)), self._segment.size_bytes)
         records = pb.Rows(records=[record for record, _ in self._segment.rows.values()]).records
         for offset, record in enumerate(records[:], base):
-            record.offset, record.leader_epoch = offset, entry.term
+            record.offset = offset
+            record.leader_epoch = entry.term
             copy.rows[offset] = record, appended_ms
         return copy
 

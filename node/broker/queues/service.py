@@ -162,7 +162,8 @@ class QueuesHandler(Service):
                 if (stats := dispatcher.guard(dispatcher.stats)) is None:
                     continue
                 partition = led.log.replica.descriptor.partition
-                stats.source.partition, stats.leader_epoch = partition, led.log.term
+                stats.source.partition = partition
+                stats.leader_epoch = led.log.term
                 stats.dead_letters = dispatcher.queue.policy.dead_letters
                 stats.new_dead = dispatcher.mover.count_recent()
                 lost_at = self._lost_at.get((dispatcher.queue.queue_id, partition), -inf)
@@ -245,7 +246,8 @@ class QueuesHandler(Service):
 
     def _start(self, led: _LedPartition, queue: pb.Queue, state: QueueState) -> None:
         """Create a dispatcher. After an exception it is closed, and later replaced as if the leader had changed."""
-        queue_id, partition = queue.queue_id, led.log.replica.descriptor.partition
+        queue_id = queue.queue_id
+        partition = led.log.replica.descriptor.partition
 
         def create() -> None:
             topic = self._catalogue.topic_by_id(queue.topic_id)

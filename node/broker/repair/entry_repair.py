@@ -147,7 +147,8 @@ class EntryRepair(Service):
 
     def _answer_in_turn(self) -> None:
         while self._unanswered and self._cost_left_bytes > 0 and not self._answering:
-            _, sender = key = next(iter(self._unanswered))
+            key = next(iter(self._unanswered))
+            _, sender = key
             request, *rest = self._unanswered.pop(key)
             if rest:
                 self._unanswered[key] = rest

@@ -58,7 +58,8 @@ class QuarantineRestore:
     def begin(self, errand: RestoreJob) -> None:
         """Start a job by salvaging the replica in a thread."""
         assert self.errand is None, "one at a time"
-        self.errand, group = errand, errand.group
+        self.errand = errand
+        group = errand.group
         known = (
             one.incarnation for one in (*group.placed, *group.leaving) if one.node_id == self._replica_manager.node_id
         )
@@ -80,7 +81,8 @@ class QuarantineRestore:
 
     def _on_salvaged(self, salvaged: Salvaged) -> None:
         assert self.errand is not None
-        self._salvaged, group = salvaged, self.errand.group
+        self._salvaged = salvaged
+        group = self.errand.group
         try:
             replica = self._replica_manager.look_at(group, salvaged.storage)
         except UNREADABLE as error:

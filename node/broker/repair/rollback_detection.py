@@ -109,7 +109,8 @@ class Statement:
     def on_synced(self, sequence: int, promised: int) -> None:
         """Note the durable positions of the database and the votes file."""
         if self._entered_at is not None and sequence >= self._entered_at:
-            self.sequence, self.promised = sequence, encode_promised(promised)
+            self.sequence = sequence
+            self.promised = encode_promised(promised)
 
 
 class RollbackDetector:

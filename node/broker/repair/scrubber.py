@@ -143,7 +143,8 @@ class Scrubber(Service):
                 self._waiting = self._logs_after(self._stored.group_id)
                 self._waiting.append(_Range(self._stored.group_id, self._stored.next_index, self._stored.last_index))
         if not self._waiting and now >= self._next_pass:
-            self._began_at, self._began_ms = now, self._clock.machine_wall_ms()
+            self._began_at = now
+            self._began_ms = self._clock.machine_wall_ms()
             self._next_pass = now + self._period_seconds
             self._review_at = now
             # Raft groups created during the pass are freshly written, so they can wait for the next one.
@@ -198,7 +199,8 @@ class Scrubber(Service):
             ranges.pop()
             self._charge(GROUP_COST_BYTES / self._rate, now)
             if ranges is self._waiting and not ranges:
-                self.last_pass, self._ended_ms = Pass(self._began_at, now), self._clock.machine_wall_ms()
+                self.last_pass = Pass(self._began_at, now)
+                self._ended_ms = self._clock.machine_wall_ms()
                 self.store_position()
 
     def _read(self, left: _Range) -> bool:
@@ -209,10 +211,12 @@ class Scrubber(Service):
         plan = replica.log.plan_check(LogIndex(left.next_index), LogIndex(left.last_index))
         if plan.first_index > plan.last_index:
             return False
-        self._reading, left.last_index = True, plan.last_index
+        self._reading = True
+        left.last_index = plan.last_index
 
         def skip_log() -> None:
-            self._reading, left.next_index = False, plan.last_index + 1
+            self._reading = False
+            left.next_index = plan.last_index + 1
 
         job = partial(read_slice, plan=plan), partial(self._on_read, replica, left, plan)
         part = self._supervisor.part("the scrubber", replica, skip_log)

@@ -176,7 +176,9 @@ class SnapshotTransfer(Service):
             if sending in self._reading:
                 continue
             if self._is_due(sending, now) and self._is_silent(sending, now) and len(queue) > SENT_AT_ONCE_MAX:
-                sending.data, sending.due_at, sending.answered = None, None, True  # the receiver may be gone
+                sending.data = None  # the receiver may be gone
+                sending.due_at = None
+                sending.answered = True
                 self._requeue(sending)
             elif sending.data is None or (sending.position == len(sending.data) and self._is_due(sending, now)):
                 # The transfer has not started, or the peer needs a newer snapshot because the log was trimmed past the

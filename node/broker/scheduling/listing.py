@@ -44,7 +44,8 @@ def list_schedules(
         )
         shown.last_run_ms = schedule.last_run_ms
         shown.paused = timer.due_ms == NEVER
-        shown.skip_if_pending, shown.skipped = schedule.skip_if_pending, schedule.skipped
+        shown.skip_if_pending = schedule.skip_if_pending
+        shown.skipped = schedule.skipped
         with suppress(BatchInvalid):  # this node may lack the time zone
             shown.next_run_ms = next_run_ms(schedule, context.clock.wall_ms()) if shown.paused else timer.due_ms
         if request.record_of and caller.reads(schedule.owner):
@@ -66,7 +67,8 @@ def list_delayed(
     caller: Caller,
 ) -> None:
     """Reply with one page. Owners are stored with the records, so a page may consist of other users' messages."""
-    table, wanted = runner.state.table, min(request.max_messages or MESSAGES_MAX, MESSAGES_MAX)
+    table = runner.state.table
+    wanted = min(request.max_messages or MESSAGES_MAX, MESSAGES_MAX)
     limit = wanted if caller.handles_all else MESSAGES_MAX
     after = max((request.after_due_ms, request.after_timer_id), (COMMITTED + 1, 0))
     search = table.due_after(after, limit + 1, runner.state.schedules)

@@ -259,7 +259,8 @@ class TimerRunner:
     def _write(self, failures: int, append: Callable[[Loaded], bool], loaded: Loaded) -> None:
         if not self._leader.active or failures != self._failures:
             return
-        excluded, table = self._excluded(), self.state.table  # timers may have changed while the disk was read
+        excluded = self._excluded()  # timers may have changed while the disk was read
+        table = self.state.table
         loaded = [(one, row) for one, row in loaded if one.timer_id not in excluded and table.get(one.timer_id) == one]
         if not loaded:
             self._finish()
@@ -300,7 +301,8 @@ class TimerRunner:
             fire.run_ms = clock.wall_ms()
         rows.DiscardUnknownFields()  # the owners
         prepared = self._appender.prepare_accepted(topic, rows)
-        fire.batch_crc, self._fired_upto = prepared.batch.crc, self.replica.log.last_index()
+        fire.batch_crc = prepared.batch.crc
+        self._fired_upto = self.replica.log.last_index()
         if isinstance(self.propose(internal_pb2.TimerCommand(fire=fire), lambda _: None), pb.Error):
             return False
         return self._appender.append(self._leader, prepared, lambda _: self._finish(), clock.now()) is None

@@ -139,7 +139,8 @@ class ShareGroupsHandler(Service):
         request = ShareGroupRequest(group=group, topic_id=topic.topic_id, start_offsets=starts, creator=user)
         if replaced is not None:
             check(await self._context.registry.before_queue_deletion([replaced]))
-            request.replaces, queries = replaced.queue_id, _queue_queries(replaced, others)
+            request.replaces = replaced.queue_id
+            queries = _queue_queries(replaced, others)
         elif offsets and self._has_level_of_streams and shares.is_for_streams(self._catalogue, group):
             request.for_streams = True
             queries = {}

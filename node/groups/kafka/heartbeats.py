@@ -209,7 +209,8 @@ class HeartbeatCoordinator(GroupCoordinator):
         client.pattern = pattern
         if epoch <= JOIN_EPOCH or beat.owned is not None:
             owned = beat.owned if epoch > JOIN_EPOCH else None
-            client.may_own = client.reported = frozenset(member.owned).intersection(owned or ())
+            client.reported = frozenset(member.owned).intersection(owned or ())
+            client.may_own = client.reported
         releasing = member.releasing()
         if releasing and client.reported is None and not client.asked_to_report:
             # Only the previous coordinator knew what it owns. After this error clients send all fields.

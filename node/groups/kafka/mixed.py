@@ -133,7 +133,8 @@ class MixedCoordinator(HeartbeatCoordinator):
             joined = JoinResult(GroupError.NONE, sender.member_id, result.member_epoch, protocol.name)
             reply(JoinResult(classic_error(result.error)) if result.error else joined)
 
-        protocol, member = join.member.protocols[0], self._find(name, sender.member_id)
+        protocol = join.member.protocols[0]
+        member = self._find(name, sender.member_id)
         unknown = unheard_of(member.owned if member else (), self._topics)  # it may have named these
         beat = Heartbeat(
             sender,

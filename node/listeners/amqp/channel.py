@@ -90,7 +90,8 @@ class Channel:
                 self._refuse(error, _PUBLISH)
                 return
             if complete:
-                self._content, size_bytes = None, content.size_bytes + 2 * len(content.message.encoded)
+                self._content = None
+                size_bytes = content.size_bytes + 2 * len(content.message.encoded)
                 published = content.message, content.mandatory, self._client.received_at
                 self._submit(_PUBLISH, self.publishing.publish, published, size_bytes)
         elif kind != METHOD:

@@ -144,15 +144,18 @@ def decode_method(payload: bytes) -> tuple[Method, list[Any]]:
                 arguments.append(bool(payload[at - 1] >> bit & 1))
                 bit += 1
             elif kind in "sn":
-                start, at = at + 1, at + 1 + payload[at]
+                start = at + 1
+                at = start + payload[at]
                 arguments.append(payload[start:at] if kind == "s" else payload[start:at].decode())
             elif kind == "-":
                 at += 2
             elif kind in _INTEGER_BYTES:
-                start, at = at, at + _INTEGER_BYTES[kind]
+                start = at
+                at += _INTEGER_BYTES[kind]
                 arguments.append(int.from_bytes(payload[start:at]))
             else:
-                start, at = at + 4, at + 4 + UINT32.unpack_from(payload, at)[0]
+                start = at + 4
+                at = start + UINT32.unpack_from(payload, at)[0]
                 arguments.append(payload[start:at])
                 if kind == "T":
                     check_table(arguments[-1])

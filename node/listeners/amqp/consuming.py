@@ -118,7 +118,8 @@ class Consuming:
             if self.reply_address or not no_ack:
                 why = "reply consumer already set" if no_ack else "reply consumer cannot acknowledge"
                 raise AmqpError(ReplyCode.PRECONDITION_FAILED, why)
-            self._reply_tag, self.reply_address = tag, self._session.open_reply_address(self._on_reply)
+            self.reply_address = self._session.open_reply_address(self._on_reply)
+            self._reply_tag = tag
         else:
             queue = await self._session.readable_queue(self._queue_name(name))
             permit = self._session.consumer_permit(queue)

@@ -112,7 +112,9 @@ class Delivering:
         return True
 
     def _run(self) -> None:
-        self._scheduled, now, limiter = False, self._client.clock.now(), self._client.session.limiter()
+        self._scheduled = False
+        now = self._client.clock.now()
+        limiter = self._client.session.limiter()
         due, self._due = self._due, {}
         if self._gave_back and self._head_start is None:
             self._grant_head_start()
@@ -173,7 +175,8 @@ class Delivering:
         return max(room, 0)
 
     def _give_back_overdue(self) -> None:
-        self._watching, now = False, self._client.clock.now()
+        self._watching = False
+        now = self._client.clock.now()
         for subscription, (consumer, since) in list(self._waiting.items()):
             if now >= since + HOLD_SECONDS:
                 del self._waiting[subscription]

@@ -36,7 +36,8 @@ class ActivityService(ClientService):
         return response
 
     def _add_process(self, resources: ap.Resources) -> None:
-        resources.uptime_seconds, resources.pid = CLOCK.now() - self._started_at, os.getpid()
+        resources.uptime_seconds = CLOCK.now() - self._started_at
+        resources.pid = os.getpid()
         resources.open_files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         resources.processors = os.cpu_count() or 1
         resources.memory_used_bytes = resident_bytes()

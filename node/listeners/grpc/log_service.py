@@ -48,7 +48,8 @@ class LogService(ClientService):
             self.api.admit(caller, "produce")
         outgoing = Outgoing()
         writer = asyncio.create_task(_write_results(context, outgoing))
-        in_flight, throttle = 0, ProduceThrottle()
+        in_flight = 0
+        throttle = ProduceThrottle()
 
         def on_result(result: client_pb2.ProduceResult) -> None:
             nonlocal in_flight

@@ -70,7 +70,9 @@ class TokenCalls:
 
     async def _while_current(self, caller: RequestContext, context: Context, stream: Awaitable[object]) -> object:
         """Also ends the streams that have no `StreamGuard`, such as Produce."""
-        login, watchers, scope = caller.token, self._api.access.watchers, asyncio.timeout(None)
+        login = caller.token
+        watchers = self._api.access.watchers
+        scope = asyncio.timeout(None)
         assert login is not None
 
         def watch() -> None:

@@ -255,7 +255,9 @@ class KafkaConnection(BaseConnection):
         return self._ticket is None
 
     def _start(self, frame: bytes) -> None:
-        node, link, api = self._node, self.link, _api_of(frame)
+        node = self._node
+        link = self.link
+        api = _api_of(frame)
         self._frames_bytes -= len(frame)
         self._buffered.release(INT32.size + len(frame))
         reader = FrameReader(frame, node.config.request_items_max)
@@ -283,7 +285,8 @@ class KafkaConnection(BaseConnection):
             self._counted = True
             if not self._disconnected:
                 self._listed = node.api.connections.add("kafka", context, self._clock, lambda _: link.close())
-                self._listed.name, self._listed.consumers = shown(client_id), {self._members: None}
+                self._listed.name = shown(client_id)
+                self._listed.consumers = {self._members: None}
                 contact_of(node.api).watchers[self._on_cut_off] = None
         self._uses_leader |= api.name in _FOR_LEADERS
         lowest, highest = api.versions

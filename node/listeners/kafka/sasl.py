@@ -101,7 +101,9 @@ def _finish(call: Call, token: bytes, result: RequestContext | pb.Error) -> None
     if isinstance(result, RequestContext) and (too_many := admit_connection(call.api, result)):
         _fail(call, text_of(too_many))
     elif isinstance(result, RequestContext):
-        sasl.principal, sasl.login, sasl.next_step = result.principal, result.login, None
+        sasl.principal = result.principal
+        sasl.login = result.login
+        sasl.next_step = None
         sasl.token = result.token
         call.reply({"auth_bytes": token, "session_lifetime_ms": result.token.lifetime_ms if result.token else 0})
     elif result.retriable:  # clients give up after an error code, but reconnect after a close

@@ -54,8 +54,10 @@ class Http2Connection(asyncio.Protocol, ABC):
         """Set whenever data or headers are sent."""
         self._timer: asyncio.TimerHandle | None = None
         self._heard_bytes = 0
-        self._sent_bytes = self._arrived_bytes = 0
-        """Of data. A ping carries the first, so its answer gives the second."""
+        self._sent_bytes = 0
+        """Data sent so far. Each ping carries this count."""
+        self._arrived_bytes = 0
+        """Data that the peer is known to have received: the count in its latest answer to a ping."""
         self._input = _Input()
         self._send_window = h2.DEFAULT_WINDOW_BYTES
         self._frame_bytes = h2.DEFAULT_FRAME_BYTES

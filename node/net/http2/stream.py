@@ -101,12 +101,14 @@ class Http2Stream:
     def on_data(self, data: bytes, at: int, end: int) -> int:
         """Consume `data[at:end]` up to the end of one message; return the new position. Raises CallRefused."""
         if not self._missing_bytes:
-            start, at = at, min(at + PREFIX_BYTES - len(self._prefix), end)
+            start = at
+            at = min(at + PREFIX_BYTES - len(self._prefix), end)
             prefix = self._prefix + data[start:at]
             if len(prefix) < PREFIX_BYTES:
                 self._prefix = prefix
                 return at
-            self._prefix, size = b"", int.from_bytes(prefix)
+            self._prefix = b""
+            size = int.from_bytes(prefix)
             if size > MESSAGE_SIZE_BYTES_MAX:
                 if prefix[0]:
                     raise CallRefused(StatusCode.UNIMPLEMENTED, "gRPC compression is disabled")

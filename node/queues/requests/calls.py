@@ -84,10 +84,8 @@ def settle(
 
     A redrive names its `letters`, and the number for each settlement, so that none reopens a message twice.
     """
-    call, pending = (
-        DispatcherCall(dispatcher, pb.WorkResponse(), reply),
-        deque(zip(settlements, chain(numbers, repeat(0)), strict=False)),
-    )
+    call = DispatcherCall(dispatcher, pb.WorkResponse(), reply)
+    pending = deque(zip(settlements, chain(numbers, repeat(0)), strict=False))
     reopened: deque[int] = deque()
     reopenings = dispatcher.table.reopenings
 

@@ -192,7 +192,8 @@ class _OsFile:
         try:
             while rest:
                 written = os.pwrite(descriptor, rest, offset)
-                offset, rest = offset + written, rest[written:]
+                offset += written
+                rest = rest[written:]
         except OSError:
             with _failing_as("writing", self._path):  # entered only on failure, to keep this hot path cheap
                 raise

@@ -290,7 +290,8 @@ class VotesFile:
             late, self._late = self._late, None
             new.append(b"".join(_encode(at, record, len(rows)) for at, record in enumerate(late, len(rows))))
             self._files.rename(beside, VOTES_NAME)
-            old, self._file = self._file, new
+            old = self._file
+            self._file = new
             self._records = len(rows) + len(late)
             self._durable = len(rows)
         old.close()

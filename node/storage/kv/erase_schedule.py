@@ -82,7 +82,8 @@ class EraseSchedule:
         seconds = min(_WORK_SHARE * timing.erase_seconds, _GATHER_SECONDS if self._early_at < inf else inf)
         self._began = timing.now
         self._ends_at = timing.now + seconds
-        self.files_left, self._seconds_per_file = files[::-1], seconds / max(1, len(files))
+        self.files_left = files[::-1]
+        self._seconds_per_file = seconds / max(1, len(files))
         self._has_garbage = False
         self._early_at = inf
         self._recent_peak_bytes = 0

@@ -179,7 +179,8 @@ class RocksStorage:
             self._check_blob_files()
             self._sequence = self._read_sequence()
             self._begin_log()
-            self._last_logged = self._last_used = self._database.latest_sequence_number()
+            self._last_logged = self._database.latest_sequence_number()
+            self._last_used = self._last_logged
             self._database_id = self._read_or_draw_database_id()
         except BaseException:
             self._release()

@@ -53,7 +53,8 @@ class EpochTable:
 
     def copy(self) -> EpochTable:
         table = EpochTable(self._group_id)
-        table._terms, table._first_indexes = self._terms[:], self._first_indexes[:]
+        table._terms = self._terms[:]
+        table._first_indexes = self._first_indexes[:]
         table._first_offsets = self._first_offsets[:]
         return table
 

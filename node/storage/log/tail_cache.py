@@ -31,7 +31,9 @@ class TailCache:
     def copy(self) -> TailCache:
         """The copy shares the entries, which never change."""
         other = TailCache(self.first_index, self.offset_before)
-        other.size_bytes, other._entries, other._next_offsets = self.size_bytes, self._entries[:], self._next_offsets[:]
+        other.size_bytes = self.size_bytes
+        other._entries = self._entries[:]
+        other._next_offsets = self._next_offsets[:]
         return other
 
     def append(self, entry: Entry, next_offset: int) -> None:

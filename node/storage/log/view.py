@@ -306,7 +306,8 @@ class LogView:
         """
         view = copy(self)
         view.on_damage = lambda: None
-        view._tail, view._epochs = self._tail.copy(), self._epochs.copy()
+        view._tail = self._tail.copy()
+        view._epochs = self._epochs.copy()
         view._damaged = set(self._damaged)
         view._repaired = dict(self._repaired)
         return view

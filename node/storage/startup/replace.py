@@ -40,7 +40,8 @@ def replace_whole(
     try:
         entries = database.with_blob_fallback(storage)
         saved = copy_database(storage, copy, as_whole=True, entries=entries, on_group=on_group)
-        copy_id, sequence = copy.database_id(), copy.sequence_number()
+        copy_id = copy.database_id()
+        sequence = copy.sequence_number()
     finally:
         copy.close()
     watermark.adopt(copy_id, sequence, watermark.mark.repair_id)

@@ -274,7 +274,8 @@ class _Copy:
             self._flush()
 
     def _flush(self) -> None:
-        batch, self._batch = self._batch, self._target.new_batch()
+        batch = self._batch
+        self._batch = self._target.new_batch()
         while not batch.is_empty():
             try:
                 self._target.write(batch)

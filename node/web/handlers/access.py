@@ -25,7 +25,8 @@ async def users(account: Account, arguments: Arguments) -> Json:
     except NotAuthorized:
         rows: list[Json] = [{"name": await client.acls.whoami(timeout=TIMEOUT), "acls": None, "grants": []}]
     else:
-        counts, grants = Counter(one.principal for one in state.acls), defaultdict(list)
+        counts = Counter(one.principal for one in state.acls)
+        grants = defaultdict(list)
         for grant in by_key(state.grants).values():
             grants[grant.user].append(as_dict(grant))
         rows = [row | {"acls": counts[row["name"]], "grants": grants[row["name"]]} for row in user_rows(state)]

@@ -157,7 +157,8 @@ async def _read_pending(
             if turn.passed:  # not after each poll: both steps cost time for every partition
                 consumer.pause([TopicPartition(name, partition) for partition in running - search.pending])
                 await asyncio.sleep(0)
-                running, turn = set(search.pending), Deadline(TURN_SECONDS)
+                running = set(search.pending)
+                turn = Deadline(TURN_SECONDS)
         return consumer.last_retried
 
 

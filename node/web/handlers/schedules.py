@@ -148,7 +148,8 @@ async def delayed(account: Account, arguments: Arguments, name: str) -> Json:
                 if at_bound or len(records) == limit or (room <= 0 and view.truncate is None):
                     return result(cursor, bound_reached=at_bound)
                 record = Record(name, one.partition, -1, one.due.timestamp(), one.key, one.value, one.headers, -1)
-                scanned, scanned_bytes = scanned + 1, scanned_bytes + size_of(record)
+                scanned += 1
+                scanned_bytes += size_of(record)
                 await view.prepare([record])
                 if view.filter and not one.readable:
                     view.filter.unreadable = view.filter.unreadable + 1

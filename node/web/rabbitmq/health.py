@@ -132,7 +132,8 @@ async def certificate_expiration(call: ManagementCall, within: str, unit: str) -
 
 async def port_listener(call: ManagementCall, given: str) -> Response:
     """Whether this node listens on the port."""
-    port, ports = whole_number("the port", given, 1, 65535), sorted(port for _, port in call.options.ports)
+    port = whole_number("the port", given, 1, 65535)
+    ports = sorted(port for _, port in call.options.ports)
     return _ok(port=port) if port in ports else _failed("No active listener", missing=port, ports=ports)
 
 

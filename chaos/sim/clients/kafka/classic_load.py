@@ -47,7 +47,8 @@ class ClassicLoad(Workload):
         """The newest generation that a member has joined."""
         self.owners: dict[tuple[int, int], str] = {}
         """The owning member, by generation and partition."""
-        partition, numbers = self.rng.randrange(PARTITIONS[TOPIC]), count(1)
+        partition = self.rng.randrange(PARTITIONS[TOPIC])
+        numbers = count(1)
         producer = KafkaProducer(
             self,
             TOPIC,
@@ -111,7 +112,8 @@ class _Member:
             protocol_type=embedded.CONSUMER,
             protocols=[{"name": "random", "metadata": embedded.encode_subscription([TOPIC])}],
         )
-        self._id, generation = joined["member_id"], joined["generation_id"]
+        self._id = joined["member_id"]
+        generation = joined["generation_id"]
         self._check(joined)
         synced = await self._call("SyncGroup", generation_id=generation, assignments=self._assign(joined["members"]))
         self._check(synced)
@@ -200,7 +202,8 @@ class _Member:
         load = self._load
         generation = self._generation
         newest = self._load.generation
-        in_doubt, self._in_doubt = self._in_doubt, generation
+        in_doubt = self._in_doubt
+        self._in_doubt = generation
         rows = [{"partition_index": one, "committed_offset": offset} for one, offset in self._positions.items()]
         topics = [{"name": TOPIC, "partitions": rows}]
         response = await self._call("OffsetCommit", generation_id_or_member_epoch=generation, topics=topics)

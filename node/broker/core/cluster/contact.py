@@ -105,7 +105,8 @@ class ClusterContact(Service):
             watcher()
 
     def _doubt(self, now: float, wait_seconds: float = CATCH_UP_SECONDS) -> None:
-        self._doubted_at, self._settles_at = now, max(self._settles_at, now + wait_seconds)
+        self._doubted_at = now
+        self._settles_at = max(self._settles_at, now + wait_seconds)
 
     def _on_synced(self, began: float, up_to_date: bool) -> None:
         self._syncing = False

@@ -55,7 +55,8 @@ class ForwardedRequests:
             self._running.discard(key)
             if result is None:
                 return
-            result.correlation_id, result.index = message.correlation_id, self._cluster.applied
+            result.correlation_id = message.correlation_id
+            result.index = self._cluster.applied
             if message.HasField("request"):
                 if len(self._answered) >= FORWARDS_MAX:
                     del self._answered[next(iter(self._answered))]

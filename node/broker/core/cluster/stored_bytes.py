@@ -200,7 +200,8 @@ class StoredBytes(Service):
             self.totals[team] += size_bytes
 
     def _measure(self, replica: Replica) -> None:
-        group_id, position = replica.group_id, (replica.applied, replica.raft.last_index)
+        group_id = replica.group_id
+        position = (replica.applied, replica.raft.last_index)
 
         def on_found(unneeded: Unneeded | Missed) -> None:
             self._measuring.remove(group_id)

@@ -136,7 +136,8 @@ class Outbox:
     def flush(self) -> None:
         """Send everything gathered."""
         if self._control:
-            control, self._control = self._control, defaultdict(Packet)
+            control = self._control
+            self._control = defaultdict(Packet)
             for peer, packet in control.items():
                 self._send(peer, Lane.CONTROL, packet)
         while self._bulk:

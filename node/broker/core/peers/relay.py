@@ -178,7 +178,8 @@ class Relay:
             received=session.received,
         )
         if session.caller:
-            segment.delivery_share = session.told_share = self._share
+            segment.delivery_share = self._share
+            session.told_share = self._share
         session.sent += len(messages)
         session.reported = session.received
         session.quiet_ticks = 0

@@ -54,7 +54,8 @@ class TimedReads:
         If `reservation` may take no more memory when the read is about to start, skip the read and call `refused`.
         An exception in any of the three fails the current owner.
         """
-        (read, done), refused = self._containment.bind_read(read, done), self._containment.bind(refused)
+        read, done = self._containment.bind_read(read, done)
+        refused = self._containment.bind(refused)
 
         def on_read(token: object, result: T) -> None:
             del self._began[token]

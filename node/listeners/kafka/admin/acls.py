@@ -89,7 +89,9 @@ def _describe(call: Call) -> None:
 
 
 def _create(call: Call) -> None:
-    request, invalid, items = pb.AlterSecurityRequest(), {}, call.request["creations"]
+    request = pb.AlterSecurityRequest()
+    invalid = {}
+    items = call.request["creations"]
     for position, item in enumerate(items):
         try:
             request.add_acls.append(_from_kafka(item))
@@ -103,7 +105,8 @@ def _create(call: Call) -> None:
 
 
 def _delete(call: Call) -> None:
-    api, filters = SecurityApi(call.api), call.request["filters"]
+    api = SecurityApi(call.api)
+    filters = call.request["filters"]
     results: list[Message] = []
 
     def remove(found: pb.DescribeSecurityResponse) -> Iterator[None]:

@@ -78,7 +78,8 @@ class KafkaFetchSession:
             for table in wanted, self.told, self.changed:
                 table.pop(key, None)
         if self._isolation_level != request["isolation_level"]:
-            self._isolation_level, self.changed = request["isolation_level"], dict.fromkeys(wanted)
+            self._isolation_level = request["isolation_level"]
+            self.changed = dict.fromkeys(wanted)
         self._reservation.hold((len(wanted) - count_before) * ITEM_BYTES)
         if len(wanted) > PARTITIONS_MAX:
             raise ProtocolError(f"a consumer fetches more than {PARTITIONS_MAX} partitions here: add consumers")
@@ -137,7 +138,8 @@ class KafkaFetchSessions:
             if connection not in self._sessions:
                 return 0
         if give_id:
-            session.id = self._last_id = self._last_id % _INT32_MAX + 1
+            self._last_id = self._last_id % _INT32_MAX + 1
+            session.id = self._last_id
         return session.id
 
     def close(self, connection: Hashable) -> None:
