@@ -59,7 +59,7 @@ SILENT_SECONDS_MAX: Final = 86_400.0
 """How long a silent peer's clock is extrapolated and still counts: two clocks alone cannot tell which is right."""
 
 
-class _Heard(NamedTuple):
+class _PeerClock(NamedTuple):
     """The clock of a peer, as milliseconds ahead of this node's monotonic clock.
 
     A reading is delayed by the network and by pauses of both nodes, and is never early. So the largest one is the best.
@@ -84,7 +84,7 @@ class ClusterClock:
 
     def __init__(self, machine: Clock) -> None:
         self._machine = machine
-        self._heard: dict[int, _Heard] = {}
+        self._heard: dict[int, _PeerClock] = {}
 
     def now(self) -> float:
         """Return the machine's monotonic seconds."""
@@ -120,9 +120,9 @@ class ClusterClock:
         ahead_ms = wall_ms - now * 1000
         known = self._heard.get(peer)
         if known is None:
-            heard = _Heard(now, ahead_ms, ahead_ms)
+            heard = _PeerClock(now, ahead_ms, ahead_ms)
         elif now - known.since >= HEARD_PERIOD_SECONDS:
-            heard = _Heard(now, ahead_ms, known.ahead_ms)
+            heard = _PeerClock(now, ahead_ms, known.ahead_ms)
         elif ahead_ms > known.ahead_ms:
             heard = known._replace(ahead_ms=ahead_ms)
         else:

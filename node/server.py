@@ -21,7 +21,7 @@ from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.bootstrap.init import ClusterBootstrap
 from quorumlog.node.bootstrap.join import NodeJoin
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.components import Options
+from quorumlog.node.broker.components import ComponentOptions
 from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.broker.health.findings import findings_of_opening
 from quorumlog.node.clock import SystemClock
@@ -300,7 +300,7 @@ class NodeServer:
             on_synced=driver.on_synced,
             on_nodes_changed=self._on_nodes_changed,
             on_coordination=self._on_coordination,
-            options=Options(observer=self.telemetry.observer),
+            options=ComponentOptions(observer=self.telemetry.observer),
             endpoints=(self._tcp.endpoints | self._servers.endpoints).items(),
         )
         return broker, driver

@@ -14,7 +14,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 
-class Endpoint(NamedTuple):
+class ListenerEndpoint(NamedTuple):
     """Where clients of one listener find a node."""
 
     host: str
@@ -22,7 +22,7 @@ class Endpoint(NamedTuple):
     rack: str | None
 
 
-def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
+def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float = 0.0) -> dict[int, ListenerEndpoint]:
     """By node id: the live nodes that have the caller's listener. It never raises, so callbacks may use it.
 
     A lost node is included until `grace_seconds` after its last contact. That time starts only once some peer has
@@ -37,7 +37,7 @@ def live_endpoints(api: ClientApi, context: RequestContext, grace_seconds: float
         since = max(broker.liveness.in_touch_at(node_id), broker.liveness.first_contact_at)
         in_grace = grace_seconds > 0 and broker.clock.now() < since + grace_seconds
         if address and (is_self or broker.liveness.is_connected(node_id) or in_grace):
-            found[node_id] = Endpoint(*split_address(address, context.listener), node.rack or None)
+            found[node_id] = ListenerEndpoint(*split_address(address, context.listener), node.rack or None)
     return found
 
 

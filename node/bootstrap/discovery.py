@@ -10,7 +10,7 @@ from typing import Final
 from quorumlog.node.config.addresses import split_address
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import ask_who, descriptor_of
-from quorumlog.node.peer.dial_errors import Failure
+from quorumlog.node.peer.dial_errors import DialFailure
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 
@@ -35,7 +35,7 @@ async def _look_at(transport: Transport, peer: str) -> Sight:
         return {peer: "its name cannot be resolved"}
     addresses = sorted({("[{}]:{}" if kind == socket.AF_INET6 else "{}:{}").format(*one) for kind, *_, one in found})
     answers = await asyncio.gather(*(ask_who(transport, address, ANSWER_SECONDS) for address in addresses))
-    seen = [one.words if isinstance(one, Failure) else one for one in answers]
+    seen = [one.words if isinstance(one, DialFailure) else one for one in answers]
     return dict(zip(addresses, seen, strict=True))
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from quorumlog.node.broker.components import Components, Options
+from quorumlog.node.broker.components import ComponentOptions, Components
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
@@ -31,7 +31,7 @@ from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, Node
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, RegisteredNode
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import CommandMachine, LogMachine
 from quorumlog.node.replica.multi_raft import MultiRaft, Syncer
@@ -93,7 +93,7 @@ class Broker(ReplicaHooks):
         on_nodes_changed: Callable[[], None],
         on_coordination: Callable[[int, int, bytes], None],
         endpoints: Iterable[tuple[str, str]] = (),
-        options: Options | None = None,
+        options: ComponentOptions | None = None,
     ) -> None:
         self.founding = founding
         self.elections_won = 0
@@ -115,7 +115,7 @@ class Broker(ReplicaHooks):
         self._out_of_touch: frozenset[int] = frozenset()
         self._retrying_write = False
         self._register_at = 0.0
-        self._registered: Node | None = None  # this node's metadata entry when it was last found up to date
+        self._registered: RegisteredNode | None = None  # this node's metadata entry when it was last found up to date
 
         self._statement = Statement(opened.storage, opened.lineage, session_id)
         self._storage = opened.storage
@@ -185,7 +185,7 @@ class Broker(ReplicaHooks):
             replicas=self.replica_manager,
             cold_reader=cold_reader,
             quarantine=quarantine,
-            options=options or Options(),
+            options=options or ComponentOptions(),
         )
 
     def start(self, on_progress: Callable[[int, int], None] = lambda _opened, _total: None) -> None:
@@ -491,7 +491,7 @@ class Broker(ReplicaHooks):
         endpoints = self.endpoints if self.catalogue.feature_level >= FeatureLevel.KAFKA else ()
         if now < self._register_at or (known is self._registered and (known is None or known.endpoints == endpoints)):
             return
-        descriptor = replace(Node.of(self._descriptor), endpoints=endpoints).descriptor()
+        descriptor = replace(RegisteredNode.of(self._descriptor), endpoints=endpoints).descriptor()
         command = decisions.register_node(self.catalogue, descriptor)
         if not isinstance(command, internal_pb2.RegisterNode):
             self._registered = known

@@ -78,7 +78,7 @@ from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.storage.datadir.opened import Opened
 
 
-class Options(NamedTuple):
+class ComponentOptions(NamedTuple):
     """Component options that the server or a simulator sets."""
 
     observer: WriteObserver | None = None
@@ -98,7 +98,7 @@ class Components:
         replicas: ReplicaManager,
         cold_reader: ColdReader,
         quarantine: Quarantine,
-        options: Options,
+        options: ComponentOptions,
     ) -> None:
         add = context.services.add
         config = context.config

@@ -24,7 +24,7 @@ from types import ModuleType
 from pysyncobj.config import SyncObjConf
 
 from quorumlog.node.coordination.settings import PlaneSettings
-from quorumlog.node.coordination.snapshot import LogRow, SnapshotStore
+from quorumlog.node.coordination.snapshot import LogRow, SnapshotSerializer
 from quorumlog.node.coordination.transport import PeerNode, PeerTransport
 from quorumlog.node.coordination.wire import BATCH_BYTES, Message
 from quorumlog.raft.types import NodeId
@@ -107,7 +107,7 @@ class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj
         )
         self_node = None if voter is None else PeerNode(voter)
         super().__init__(self_node, transport.voters, conf, nodeClass=PeerNode, transport=transport)
-        self._SyncObj__serializer = SnapshotStore()
+        self._SyncObj__serializer = SnapshotSerializer()
         transport.setOnMessageReceivedCallback(self._receive)
         transport.current_term = self._getTerm
         transport.forget_progress = self._forget_progress

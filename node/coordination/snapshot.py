@@ -53,7 +53,7 @@ def decode_snapshot(data: bytes) -> Snapshot:
     return Snapshot((data[_HEAD.size : last_at], index - 1, previous_term), (data[last_at:end], index, term))
 
 
-class SnapshotStore:
+class SnapshotSerializer:
     """Stands in for PySyncObj's serializer, method by method, without its pickles, files and forks."""
 
     def __init__(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping
 
-from quorumlog.node.metadata.topics import Node, Partition
+from quorumlog.node.metadata.topics import Partition, RegisteredNode
 
 
 class AssignmentIndex:
@@ -33,7 +33,7 @@ class AssignmentIndex:
         self._count(partition, -1)
         self.incomplete.discard(partition.group_id)
 
-    def has_misplaced(self, nodes: Mapping[int, Node], draining: Collection[int]) -> bool:
+    def has_misplaced(self, nodes: Mapping[int, RegisteredNode], draining: Collection[int]) -> bool:
         """Whether any replica is assigned to a draining node, or to a node that has since lost its data folder."""
         return any(one in draining or nodes[one].incarnation != placed for one, placed in +self._incarnations)
 

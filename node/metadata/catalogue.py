@@ -28,9 +28,9 @@ from quorumlog.node.metadata.topics import (
     GROUPS_TOPIC_ID,
     ID_BYTES,
     TRANSACTIONS_TOPIC,
-    Node,
     Partition,
     PlacedReplica,
+    RegisteredNode,
     Topic,
     hosted_groups,
 )
@@ -106,7 +106,7 @@ class Catalogue(CatalogueState):
         founding = command.founding
         if self.founding is not None:
             return make_error(pb.ALREADY_FOUNDED, f"cluster {self.cluster_id.hex()} is already initialized")
-        nodes = {descriptor.node_id: Node.of(descriptor) for descriptor in founding.nodes}
+        nodes = {descriptor.node_id: RegisteredNode.of(descriptor) for descriptor in founding.nodes}
         if len(nodes) != len(founding.nodes) or len(founding.cluster_id) != ID_BYTES or not founding.voters:
             return inconsistent("the bootstrap record has a duplicate node, no voters or no cluster id")
         if strangers := [voter for voter in founding.voters if voter not in nodes]:
@@ -132,7 +132,7 @@ class Catalogue(CatalogueState):
         return CatalogueChange(created=hosted_groups(groups), topic=groups)
 
     def _register_node(self, command: internal_pb2.RegisterNode) -> Result:
-        node = Node.of(command.node)
+        node = RegisteredNode.of(command.node)
         if (stranger := self.refuse_stranger(node.node_id, node.incarnation)) is not None:
             return stranger
         known = self.nodes[node.node_id]
@@ -377,7 +377,7 @@ class Catalogue(CatalogueState):
         state = parse_whole(internal_pb2.ClusterSnapshot(), data, "a snapshot of __cluster")
         _check_level(state.feature_level)
         self.founding = state.founding if state.HasField("founding") else None
-        self.nodes = {descriptor.node_id: Node.of(descriptor) for descriptor in state.nodes}
+        self.nodes = {descriptor.node_id: RegisteredNode.of(descriptor) for descriptor in state.nodes}
         self.next_group_id = state.next_group_id
         self.next_producer_id = state.next_producer_id
         self.catalogue_version = state.catalogue_version
@@ -420,7 +420,7 @@ def _check_level(level: int) -> None:
         raise UnknownCommand(f"the cluster is at feature level {level}, and this version supports only {NEWEST}")
 
 
-def _misplaced(placements: Iterable[internal_pb2.Placement], nodes: dict[int, Node]) -> str | None:
+def _misplaced(placements: Iterable[internal_pb2.Placement], nodes: dict[int, RegisteredNode]) -> str | None:
     for number, placement in enumerate(placements):
         replicas = list(placement.replicas)
         if not replicas or len(set(replicas)) != len(replicas):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from quorumlog.node.metadata.topics import HostedGroup, Node, Topic
+from quorumlog.node.metadata.topics import HostedGroup, RegisteredNode, Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ClusterCommand
@@ -34,7 +34,7 @@ class CatalogueChange:
     queues: tuple[pb.Queue, ...] = ()
     """The queues that were created, altered or deleted."""
     voters_changed: bool = False
-    node: Node | None = None
+    node: RegisteredNode | None = None
     first_producer_id: int = 0
     producer_id_count: int = 0
     recovered: bool = False

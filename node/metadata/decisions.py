@@ -25,7 +25,14 @@ from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_direct_change,
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.queues import refuse_partitions
 from quorumlog.node.metadata.teams import Use, declared_as, refuse_team_growth
-from quorumlog.node.metadata.topics import GROUPS_PARTITIONS, GROUPS_TOPIC, ID_BYTES, TRANSACTIONS_TOPIC, Node, Topic
+from quorumlog.node.metadata.topics import (
+    GROUPS_PARTITIONS,
+    GROUPS_TOPIC,
+    ID_BYTES,
+    TRANSACTIONS_TOPIC,
+    RegisteredNode,
+    Topic,
+)
 from quorumlog.node.metadata.voters import voter_count
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -265,7 +272,7 @@ def register_node(
     if (stranger := catalogue.refuse_stranger(descriptor.node_id, descriptor.incarnation)) is not None:
         return stranger
     known = catalogue.nodes[descriptor.node_id]
-    if known == replace(Node.of(descriptor), admitted_at_version=known.admitted_at_version):
+    if known == replace(RegisteredNode.of(descriptor), admitted_at_version=known.admitted_at_version):
         return None
     return internal_pb2.RegisterNode(node=descriptor)
 

@@ -12,13 +12,13 @@ from quorumlog.node.metadata import target_assignment
 from quorumlog.node.metadata.changes import CatalogueChange, Result, inconsistent, moved_on
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.metadata.topics import ID_BYTES, HostedGroup, Node, Partition, PlacedReplica, hosted_group
+from quorumlog.node.metadata.topics import ID_BYTES, HostedGroup, Partition, PlacedReplica, RegisteredNode, hosted_group
 from quorumlog.proto import internal_pb2
 
 
 def admit_node(catalogue: CatalogueState, command: internal_pb2.AdmitNode) -> Result:
     """Add a node, or replace its incarnation and unassign the replicas of the old one."""
-    node = replace(Node.of(command.node), admitted_at_version=catalogue.catalogue_version + 1)
+    node = replace(RegisteredNode.of(command.node), admitted_at_version=catalogue.catalogue_version + 1)
     known = catalogue.nodes.get(node.node_id)
     if known is not None and known.incarnation == node.incarnation:
         return CatalogueChange(node=known)
@@ -44,7 +44,7 @@ def admit_node(catalogue: CatalogueState, command: internal_pb2.AdmitNode) -> Re
     return CatalogueChange(moved=moved, node=node, voters_changed=voters_changed)
 
 
-def _without(catalogue: CatalogueState, old: Node) -> tuple[HostedGroup, ...]:
+def _without(catalogue: CatalogueState, old: RegisteredNode) -> tuple[HostedGroup, ...]:
     """Remove a replaced incarnation from the target assignments, and return the Raft groups that changed."""
     moved: list[HostedGroup] = []
     for name in sorted(catalogue.topics):

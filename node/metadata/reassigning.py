@@ -30,7 +30,7 @@ from quorumlog.proto.errors import make_error
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ReassignmentPlan:
     """New target assignments, for the command (`groups`) and for the response (`changes`). Empty if nothing changes."""
 
     groups: list[internal_pb2.GroupPlacement] = field(default_factory=list)
@@ -76,13 +76,13 @@ def reassign(
     placements: Sequence[pb.PartitionPlacement],
     unfit: Collection[int] = (),
     survey: SpaceSurvey = NO_SURVEY,
-) -> Plan | pb.Error:
+) -> ReassignmentPlan | pb.Error:
     """Plan explicit replica lists. The length of each becomes the partition's replication factor.
 
     Errors: UNKNOWN_TOPIC, UNKNOWN_PARTITION, INVALID_REPLICATION (too many), NOT_YET_AVAILABLE (the partition cannot
     move just now), INVALID_REQUEST for any other invalid request, such as a copy that does not fit.
     """
-    plan = Plan()
+    plan = ReassignmentPlan()
     named: set[tuple[str, int]] = set()
     for wanted in placements:
         name = f"partition {wanted.partition} of topic {wanted.topic!r}"
@@ -102,7 +102,9 @@ def reassign(
     return _refuse_space(catalogue, plan, survey, "cannot be moved") or plan
 
 
-def _refuse_space(catalogue: CatalogueState, plan: Plan, survey: SpaceSurvey, verdict: str) -> pb.Error | None:
+def _refuse_space(
+    catalogue: CatalogueState, plan: ReassignmentPlan, survey: SpaceSurvey, verdict: str
+) -> pb.Error | None:
     """Return an error for the first copy of the plan that does not fit beside the earlier ones."""
     budget = SpaceBudget(catalogue, survey)
     moves = list(zip(plan.groups, plan.changes, strict=True))
@@ -191,7 +193,7 @@ def balance(
     unfit: Collection[int] = (),
     steps_max: int | None = None,
     survey: SpaceSurvey = NO_SURVEY,
-) -> Plan:
+) -> ReassignmentPlan:
     """Plan moves that balance each topic, then the totals, and then the bytes. Skips partitions that are already
     moving, and those that lack a replica, which need an extra copy and not a move.
 
@@ -211,7 +213,7 @@ def balance(
             movable.append(number)
     exchanges = ByteBalance(layout, budget, [one.group_id for _, one in partitions], movable)
     layout.even(movable, steps_max, exchanges.steps())
-    plan = Plan()
+    plan = ReassignmentPlan()
     for number in movable:
         topic, partition = partitions[number]
         if tuple(layout.sets[number]) != partition.replicas:
@@ -231,7 +233,7 @@ def drain(
     end: bool = False,
     unfit: Collection[int] = (),
     survey: SpaceSurvey = NO_SURVEY,
-) -> tuple[internal_pb2.DrainNode, Plan] | pb.Error:
+) -> tuple[internal_pb2.DrainNode, ReassignmentPlan] | pb.Error:
     """Return the command that starts or ends a node's drain, and the planned moves off that node.
 
     Errors: INVALID_REQUEST (the node is not a member, or one of its replicas has nowhere to go).
@@ -246,7 +248,7 @@ def drain(
         catalogue_version=catalogue.catalogue_version,
     )
     if end:
-        return command, Plan()
+        return command, ReassignmentPlan()
     draining = catalogue.draining | {node_id}
     if not catalogue.nodes.keys() - draining:
         return make_error(
@@ -255,7 +257,7 @@ def drain(
             hint="add a node first: quorumlog cluster add PEER_ADDRESS",
         )
     whole = heal(catalogue, unfit, draining=draining, survey=survey)
-    plan = Plan()
+    plan = ReassignmentPlan()
     for group, change in zip(whole.groups, whole.changes, strict=True):
         if node_id in change.before:
             plan.groups.append(group)
@@ -270,7 +272,7 @@ def drain(
 
 
 def without_room(
-    catalogue: CatalogueState, node_id: int, healing: Plan, unfit: Collection[int]
+    catalogue: CatalogueState, node_id: int, healing: ReassignmentPlan, unfit: Collection[int]
 ) -> Iterator[tuple[Topic, Partition]]:
     """Yield the partitions that stay on a draining node because the plan `healing` found no other node for them."""
     leaving = {group.group_id for group in healing.groups if node_id not in group.replicas}
@@ -391,7 +393,7 @@ def heal(
     draining: Collection[int] | None = None,
     groups_max: int | None = None,
     survey: SpaceSurvey = NO_SURVEY,
-) -> Plan:
+) -> ReassignmentPlan:
     """Plan the replacement of replicas that are missing, on draining nodes, or of an earlier incarnation.
 
     Args:
@@ -404,11 +406,11 @@ def heal(
     """
     emptied = catalogue.draining if draining is None else draining
     if _is_all_in_place(catalogue, emptied):
-        return Plan()
+        return ReassignmentPlan()
     partitions = list(_partitions(catalogue))
     layout = _layout(_nodes(catalogue, unfit, emptied), partitions, SpaceBudget(catalogue, survey))
     members = len(catalogue.nodes.keys() - set(emptied))
-    plan = Plan()
+    plan = ReassignmentPlan()
     for number, (topic, partition) in enumerate(partitions):
         if groups_max is not None and len(plan.groups) >= groups_max:
             break

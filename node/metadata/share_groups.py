@@ -34,20 +34,20 @@ _BY_DURATION: Final = re.compile(
 )
 
 
-class _Config(NamedTuple):
+class _GroupConfig(NamedTuple):
     default: str
     accepts: Callable[[str], object]
     allowed: str
 
 
-def _number(default: int, low: int, high: int) -> _Config:
-    return _Config(
+def _number(default: int, low: int, high: int) -> _GroupConfig:
+    return _GroupConfig(
         str(default), lambda text: re.fullmatch(r"[0-9]{1,10}", text) and low <= int(text) <= high, f"{low} to {high}"
     )
 
 
-def _choice(*values: str) -> _Config:
-    return _Config(values[0], lambda text: text.lower() in values, " or ".join(values))
+def _choice(*values: str) -> _GroupConfig:
+    return _GroupConfig(values[0], lambda text: text.lower() in values, " or ".join(values))
 
 
 def _is_name_or_empty(text: str) -> bool:
@@ -59,7 +59,7 @@ def _is_name_or_empty(text: str) -> bool:
 
 
 CONFIGS: Final = {
-    OFFSET_RESET: _Config(
+    OFFSET_RESET: _GroupConfig(
         "latest",
         lambda text: text in ("latest", "earliest") or _BY_DURATION.fullmatch(text),
         "latest, earliest or a duration such as by_duration:PT12H",
@@ -69,7 +69,7 @@ CONFIGS: Final = {
     SESSION_MS: _number(45_000, 45_000, 60_000),
     HEARTBEAT_MS: _number(5000, 5000, 15_000),
     RENEWALS: _choice("true", "false"),
-    DEAD_LETTERS: _Config("", _is_name_or_empty, "a topic name that does not begin with __"),
+    DEAD_LETTERS: _GroupConfig("", _is_name_or_empty, "a topic name that does not begin with __"),
 }
 """The supported share group configs, with the defaults and bounds of a Kafka broker."""
 WITHOUT_EFFECT: Final = {

@@ -18,8 +18,8 @@ from quorumlog.node.metadata.topics import (
     GROUPS_TOPIC,
     TRANSACTIONS_TOPIC,
     HostedGroup,
-    Node,
     Partition,
+    RegisteredNode,
     Topic,
     hosted_group,
     hosted_groups,
@@ -49,7 +49,7 @@ class CatalogueState:
 
     def __init__(self) -> None:
         self.founding: internal_pb2.Founding | None = None
-        self.nodes: dict[int, Node] = {}
+        self.nodes: dict[int, RegisteredNode] = {}
         self.topics: dict[str, Topic] = {}
         self.next_group_id = FIRST_GROUP_ID
         self.next_producer_id = 1

@@ -16,11 +16,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from quorumlog.node.metadata.topics import Node, Partition, PlacedReplica
+from quorumlog.node.metadata.topics import Partition, PlacedReplica, RegisteredNode
 
 
 def changed(
-    partition: Partition, replicas: Sequence[int], replicas_wanted: int, nodes: Mapping[int, Node], index: int
+    partition: Partition, replicas: Sequence[int], replicas_wanted: int, nodes: Mapping[int, RegisteredNode], index: int
 ) -> Partition | str:
     """Return the partition with a new target assignment, or the reason why the change is refused.
 
@@ -49,12 +49,12 @@ def changed(
     )
 
 
-def _lost_leader(partition: Partition, nodes: Mapping[int, Node]) -> int:
+def _lost_leader(partition: Partition, nodes: Mapping[int, RegisteredNode]) -> int:
     first = partition.placed[0]
     return partition.lost_leader or (first.node_id if first.is_wiped(nodes) else 0)
 
 
-def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, Node]) -> str | None:
+def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, RegisteredNode]) -> str | None:
     """Return why the target assignment cannot become `replicas` now; None when it can."""
     if not replicas or len(set(replicas)) != len(replicas):
         return f"{list(replicas)} is not a list of one or more distinct nodes"
@@ -72,7 +72,7 @@ def refusal(partition: Partition, replicas: Sequence[int], nodes: Mapping[int, N
     return None
 
 
-def without(partition: Partition, old: Node, nodes: Mapping[int, Node]) -> Partition | None:
+def without(partition: Partition, old: RegisteredNode, nodes: Mapping[int, RegisteredNode]) -> Partition | None:
     """Return the partition without the replica of a replaced incarnation; None if it stays unchanged.
 
     The partition stays unchanged in these cases:

@@ -23,7 +23,7 @@ ID_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class RegisteredNode:
     """A member of the cluster as it last registered. `host` and `rack` are empty if the node gave none.
 
     `incarnation` identifies the node's data folder. `admitted_at_version` is the first metadata version with this
@@ -43,7 +43,7 @@ class Node:
     """Name and advertised address of each listener other than gRPC."""
 
     @classmethod
-    def of(cls, descriptor: internal_pb2.NodeDescriptor) -> Node:
+    def of(cls, descriptor: internal_pb2.NodeDescriptor) -> RegisteredNode:
         """Return the node that `descriptor` describes."""
         return cls(
             node_id=descriptor.node_id,
@@ -78,7 +78,7 @@ class PlacedReplica:
     incarnation: bytes
     placed_at_index: int
 
-    def is_wiped(self, nodes: Mapping[int, Node]) -> bool:
+    def is_wiped(self, nodes: Mapping[int, RegisteredNode]) -> bool:
         """Whether the replica was lost with its data folder: the node now has another incarnation."""
         return nodes[self.node_id].incarnation != self.incarnation
 

@@ -23,8 +23,8 @@ from quorumlog.node.net.shedding import (
     LAST_RESORT_SHARE,
     PAUSE_SHARE,
     SHORT_SHARE,
-    Mark,
     MemoryHolder,
+    MemoryThreshold,
     largest,
     largest_in_pool,
     spared_bytes,
@@ -54,8 +54,10 @@ class MemoryWatch:
 
     def __init__(self, memory_bytes: int) -> None:
         self._memory_bytes = memory_bytes
-        self._short = Mark(memory_bytes, SHORT_SHARE)
-        self._last_resort = Mark(memory_bytes, LAST_RESORT_SHARE, swing_share=LAST_RESORT_SHARE - PAUSE_SHARE)
+        self._short = MemoryThreshold(memory_bytes, SHORT_SHARE)
+        self._last_resort = MemoryThreshold(
+            memory_bytes, LAST_RESORT_SHARE, swing_share=LAST_RESORT_SHARE - PAUSE_SHARE
+        )
         self._pools: dict[int, MemoryPool] = {}
         self._paused_until: dict[int, float] = {}
         self._admitted: set[tuple[int, str]] = set()

@@ -62,7 +62,7 @@ def largest_in_pool(pool: MemoryPool, connections: Sequence[tuple[Accepted, Memo
     return largest(holders, (pool.size_bytes_max - pool.undelivered_bytes) // 2 - 1)
 
 
-class Mark:
+class MemoryThreshold:
     """A memory threshold with hysteresis.
 
     It triggers again only after a further step of growth: closing connections does not help a node that itself needs

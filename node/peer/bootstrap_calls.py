@@ -14,7 +14,7 @@ import grpc
 from quorumlog.node.config.addresses import address_problem
 from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
 from quorumlog.node.net.transport import Transport
-from quorumlog.node.peer.dial_errors import Failure, failure_of
+from quorumlog.node.peer.dial_errors import DialFailure, failure_of
 from quorumlog.proto import client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub
 from quorumlog.proto.errors import make_error
@@ -63,7 +63,7 @@ async def identify(
     advertises. `name` stands for the node in the error message.
     """
     answer = await ask_who(transport, address, seconds)
-    if isinstance(answer, Failure):
+    if isinstance(answer, DialFailure):
         message = f"{name} does not answer at its peer address {address}: {answer.words}"
         error = make_error(
             client_pb2.INVALID_REQUEST, message, hint="start it, and give peer addresses, not client addresses"
@@ -80,33 +80,33 @@ async def refuse_astray(
 ) -> client_pb2.Error | None:
     """Return an error if the node is not at the peer address that it advertises."""
     there = await ask_who(transport, node.peer_address, seconds)
-    if not isinstance(there, Failure) and there.incarnation == node.incarnation:
+    if not isinstance(there, DialFailure) and there.incarnation == node.incarnation:
         return None
-    why = there.words if isinstance(there, Failure) else f"another node answers there, as node {there.node_id}"
+    why = there.words if isinstance(there, DialFailure) else f"another node answers there, as node {there.node_id}"
     message = f"node {node.node_id} is unreachable at {node.peer_address}, which it advertises: {why}"
     hint = "set its peer_advertised to an address that all nodes, including itself, can reach, and restart it"
     return make_error(client_pb2.INVALID_REQUEST, message, hint=hint)
 
 
-async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | Failure:
+async def ask_who(transport: Transport, address: str, seconds: float) -> peer_pb2.IdentifyResponse | DialFailure:
     """Identify the node at a peer address, or say why that failed.
 
     With TLS, a second call checks the node's certificate against the node id that it claims.
     """
     if problem := address_problem(address):
-        return Failure(problem)
+        return DialFailure(problem)
     answer = await _ask(transport, address, None, seconds)
-    if isinstance(answer, Failure) or transport.files is None:
+    if isinstance(answer, DialFailure) or transport.files is None:
         return answer
     proved = await _ask(transport, address, answer.node_id, seconds)
-    if isinstance(proved, Failure):
+    if isinstance(proved, DialFailure):
         return proved._replace(words=f"the peer claims to be node {answer.node_id}, but {proved.words}")
     return answer
 
 
 async def _ask(
     transport: Transport, address: str, node_id: int | None, seconds: float
-) -> peer_pb2.IdentifyResponse | Failure:
+) -> peer_pb2.IdentifyResponse | DialFailure:
     async with transport.dial(address, node_id) as channel:
         try:
             return await PeerStub(channel).Identify(peer_pb2.IdentifyRequest(), timeout=seconds, wait_for_ready=True)
@@ -134,7 +134,7 @@ def descriptor_of(answer: peer_pb2.IdentifyResponse) -> internal_pb2.NodeDescrip
     )
 
 
-async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seconds: float) -> Failure:
+async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seconds: float) -> DialFailure:
     """Find out why a node did not answer.
 
     A `wait_for_ready` call reports only its deadline, so call again without waiting to get the connection error.
@@ -145,9 +145,9 @@ async def _reason(channel: grpc.aio.Channel, failure: grpc.aio.AioRpcError, seco
         except grpc.aio.AioRpcError as error:
             failure = error
     if failure.code() is grpc.StatusCode.UNIMPLEMENTED:
-        return Failure("that address is not the peer port of a node")
+        return DialFailure("that address is not the peer port of a node")
     if failure.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return Failure(f"no answer within {seconds:g} s", absent=True)
+        return DialFailure(f"no answer within {seconds:g} s", absent=True)
     return failure_of(failure.details() or failure.code().name)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 
-class Failure(NamedTuple):
+class DialFailure(NamedTuple):
     """Why a dial failed. `of_tls`: the TLS handshake failed. `absent`: the node may not have started yet."""
 
     words: str
@@ -14,24 +14,24 @@ class Failure(NamedTuple):
 
 
 _KNOWN: Final = (
-    ("hostname mismatch", Failure("the peer's certificate is not for that node", True)),
+    ("hostname mismatch", DialFailure("the peer's certificate is not for that node", True)),
     (
         "certificate_verify_failed",
-        Failure("its certificate has expired, or is not signed by a CA in this node's ca.crt", True),
+        DialFailure("its certificate has expired, or is not signed by a CA in this node's ca.crt", True),
     ),
-    ("hostname verification", Failure("the peer's certificate is not for that node", True)),
-    ("not in peer certificate", Failure("the peer's certificate is not for that node", True)),
-    ("wrong_version_number", Failure("the peer does not speak TLS", True)),
-    ("record_layer_failure", Failure("the peer does not speak TLS", True)),
-    ("_alert_", Failure("it closed the connection; it may expect TLS, or reject this node's certificate")),
-    ("refused", Failure("connection refused, so nothing listens there", absent=True)),
-    ("resolving", Failure("its name cannot be resolved", absent=True)),
-    ("socket closed", Failure("it closed the connection; it may expect TLS, or reject this node's certificate")),
-    ("connection reset", Failure("it closed the connection; it may expect TLS, or reject this node's certificate")),
-    ("timeout", Failure("no answer", absent=True)),
+    ("hostname verification", DialFailure("the peer's certificate is not for that node", True)),
+    ("not in peer certificate", DialFailure("the peer's certificate is not for that node", True)),
+    ("wrong_version_number", DialFailure("the peer does not speak TLS", True)),
+    ("record_layer_failure", DialFailure("the peer does not speak TLS", True)),
+    ("_alert_", DialFailure("it closed the connection; it may expect TLS, or reject this node's certificate")),
+    ("refused", DialFailure("connection refused, so nothing listens there", absent=True)),
+    ("resolving", DialFailure("its name cannot be resolved", absent=True)),
+    ("socket closed", DialFailure("it closed the connection; it may expect TLS, or reject this node's certificate")),
+    ("connection reset", DialFailure("it closed the connection; it may expect TLS, or reject this node's certificate")),
+    ("timeout", DialFailure("no answer", absent=True)),
 )
 
 
-def failure_of(details: str) -> Failure:
+def failure_of(details: str) -> DialFailure:
     """Translate the details of a failed gRPC call."""
-    return next((failure for sign, failure in _KNOWN if sign in details.lower()), Failure(details))
+    return next((failure for sign, failure in _KNOWN if sign in details.lower()), DialFailure(details))

@@ -24,7 +24,7 @@ LOST_SHARE: Final = 0.01
 LOST_SEGMENTS_MIN: Final = 5
 
 
-class Sample(NamedTuple):
+class LinkSample(NamedTuple):
     """The time from a frame to its receipt, and the stream's totals by then."""
 
     at: float
@@ -41,7 +41,7 @@ class StreamMeter:
         self._segments = segments
         self._unread: deque[tuple[float, int]] = deque()
         self._read_bytes = 0
-        self._samples = deque[Sample](maxlen=RECENT_SECONDS)
+        self._samples = deque[LinkSample](maxlen=RECENT_SECONDS)
 
     def on_sent(self, size_bytes: int, now: float) -> None:
         self._unread.append((now, size_bytes))
@@ -51,9 +51,9 @@ class StreamMeter:
         read = [self._unread.popleft() for _ in range(min(frames, len(self._unread)))]
         self._read_bytes += sum([size_bytes for _, size_bytes in read])
         if read and (not self._samples or now >= self._samples[-1].at + SAMPLE_SECONDS):
-            self._samples.append(Sample(now, 1000 * (now - read[-1][0]), self._read_bytes, *self._segments()))
+            self._samples.append(LinkSample(now, 1000 * (now - read[-1][0]), self._read_bytes, *self._segments()))
 
-    def recent(self, now: float) -> list[Sample]:
+    def recent(self, now: float) -> list[LinkSample]:
         """The oldest first; none if they are too few to judge by, or the stream has become idle."""
         samples = [one for one in self._samples if now < one.at + RECENT_SECONDS]
         if len(samples) < SAMPLES_MIN:
@@ -63,7 +63,7 @@ class StreamMeter:
 
 
 def quality_findings(
-    node_id: int, peer: int, control: list[Sample], bulk: list[Sample], lag_ms: int
+    node_id: int, peer: int, control: list[LinkSample], bulk: list[LinkSample], lag_ms: int
 ) -> Iterator[pb.Finding]:
     """Judge the link from this node to `peer`. `lag_ms` is the sum of both nodes' event-loop lags."""
     ends = (node_id, peer)

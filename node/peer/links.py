@@ -20,9 +20,9 @@ from quorumlog.node.net.http2.client import ClientCall
 from quorumlog.node.net.options import HELLO_SECONDS, PATIENT_PING_TIMEOUT_SECONDS, PING_TIMEOUT_SECONDS
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.codec import encode_frame
-from quorumlog.node.peer.dial_errors import Failure, failure_of
+from quorumlog.node.peer.dial_errors import DialFailure, failure_of
 from quorumlog.node.peer.flow_control import SendWindow
-from quorumlog.node.peer.link_quality import Sample, StreamMeter
+from quorumlog.node.peer.link_quality import LinkSample, StreamMeter
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.tls import TlsFiles
 
@@ -40,7 +40,7 @@ ATTEMPTS_IN_VAIN_MIN: Final = 5
 STREAM_METHOD: Final = "/quorumlog.peer.v1.Peer/Stream"
 
 
-class _Lane:
+class _PeerStream:
     """One stream to one peer."""
 
     def __init__(self, link: PeerLink, lane: Lane) -> None:
@@ -72,7 +72,7 @@ class _Lane:
             self._queue_bytes += packet.size_bytes
             self._news.set()
 
-    def samples(self) -> list[Sample]:
+    def samples(self) -> list[LinkSample]:
         return self._meter.recent(self._now())
 
     def _send_frame(self, packets: list[Packet]) -> None:
@@ -188,7 +188,7 @@ class PeerLink:
         self._owner = owner
         self._channel: tuple[tuple[str, TlsFiles | None], grpc.aio.Channel] | None = None
         self._bulk_broke_alone = False
-        self._lanes = {lane: _Lane(self, lane) for lane in Lane}
+        self._lanes = {lane: _PeerStream(self, lane) for lane in Lane}
         self._tasks: list[asyncio.Task[None]] = []
         self.refusal: peer_pb2.Refusal | None = None
         """The peer's last refusal of this node; None once it accepts."""
@@ -196,7 +196,7 @@ class PeerLink:
         """The reason to believe that another node answers at the peer's address: it refused the bootstrap record, or
         its incarnation differs from the expected one.
         """
-        self.unreached: Failure | None = None
+        self.unreached: DialFailure | None = None
         """Why dialling fails; set after ATTEMPTS_IN_VAIN_MIN failures in a row."""
         self._attempts_in_vain = 0
         self.messages = 0
@@ -217,7 +217,7 @@ class PeerLink:
         """Send or queue a packet. It is dropped if the peer channel is down or full."""
         self._lanes[lane].send(packet)
 
-    def samples(self, lane: Lane) -> list[Sample]:
+    def samples(self, lane: Lane) -> list[LinkSample]:
         """The recent measurements of a peer channel."""
         return self._lanes[lane].samples()
 

@@ -12,7 +12,7 @@ from typing import Final
 from quorumlog.node.broker.core.resources.request_memory import MemoryAccount, MemoryPool
 from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.tls.checking import common_name, parse_der
-from quorumlog.node.tls.in_use import CertificatesInUse, ClientCertificate, Pool, Use
+from quorumlog.node.tls.in_use import CertificatesInUse, CertificateUse, ClientCertificate, Pool
 
 SWEEP_SECONDS: Final = 3600.0
 CONNECTIONS_PER_ITERATION: Final = 500
@@ -54,4 +54,4 @@ class ClientCertificateWatch:
     def _note(self, account: MemoryAccount) -> None:
         if account.certificate is not None:
             host = account.address.rpartition(":")[0].strip("[]")
-            self.record.note(Use(account.certificate, wall_time(self._clock), host))
+            self.record.note(CertificateUse(account.certificate, wall_time(self._clock), host))

@@ -48,7 +48,7 @@ Contain = Callable[[Callable[[], None], Callable[[], None]], None]
 
 
 class OidcVerifier:
-    """The `Verifier` of a node that has issuers. A token is checked only with the keys of the issuer that it names."""
+    """The `TokenVerifier` of a node with issuers. A token is checked only with the keys of the issuer that it names."""
 
     def __init__(self, config: NodeConfig, api: ClientApi, clock: Clock) -> None:
         self.clock = clock

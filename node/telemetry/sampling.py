@@ -38,7 +38,7 @@ from quorumlog.node.telemetry.traffic import Traffic
 from quorumlog.node.tls.expiry import TimesLeft
 
 
-class _Member(NamedTuple):
+class _ClusterMember(NamedTuple):
     broker: Broker
     storage: Storage
     groups: GroupSurvey
@@ -63,14 +63,14 @@ class Sampler(Service):
         self._certificate_left = certificate_left
         self._key_rings = key_rings
         self._started_at = traffic.clock.now()
-        self._member: _Member | None = None
+        self._member: _ClusterMember | None = None
         self._taking = asyncio.Lock()
 
     def watch(self, broker: Broker, storage: Storage, cold: ColdReader, disk_free_bytes: Callable[[], int]) -> None:
         """Start sampling the broker and storage, once the node is a cluster member."""
         groups = GroupSurvey(broker, AppendTimes(cold, broker.context.supervisor))
         queues = Names(broker.context.config.metrics_names_max)
-        self._member = _Member(broker, storage, groups, queues, disk_free_bytes)
+        self._member = _ClusterMember(broker, storage, groups, queues, disk_free_bytes)
         broker.context.services.add(self)
 
     def on_metadata(self, change: CatalogueChange) -> None:

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from quorumlog.node.tls.in_use import NAMES_MAX, UNUSED_TIME_MAX, WARNING_TIME, CertificatesInUse, Pool, Use
+from quorumlog.node.tls.in_use import NAMES_MAX, UNUSED_TIME_MAX, WARNING_TIME, CertificatesInUse, CertificateUse, Pool
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
 
@@ -91,7 +91,7 @@ def _named_max(pool: Pool) -> int:
     return DEVICES_NAMED_MAX if pool.protocol == "mqtt" else PROGRAMS_NAMED_MAX
 
 
-def _client_finding(uses: list[Use], now: datetime) -> pb.Finding:
+def _client_finding(uses: list[CertificateUse], now: datetime) -> pb.Finding:
     """`uses` has one client's certificates, beginning with the one that expires first."""
     first = uses[0]
     ends = first.certificate.ends

@@ -38,7 +38,7 @@ class ClientCertificate(NamedTuple):
     ends: datetime
 
 
-class Use(NamedTuple):
+class CertificateUse(NamedTuple):
     """When a certificate was last seen on a connection, and the client's host."""
 
     certificate: ClientCertificate
@@ -50,12 +50,12 @@ class Use(NamedTuple):
 class _Clients:
     """The clients of one pool. Invariant: `order` is sorted, and has exactly one item for each name in `uses`."""
 
-    uses: dict[str, list[Use]] = field(default_factory=dict)
+    uses: dict[str, list[CertificateUse]] = field(default_factory=dict)
     """By name, the latest use of each certificate, sorted by the certificate's end. No list is empty."""
     order: list[tuple[datetime, str]] = field(default_factory=list)
     """The earliest end of each name, with the name."""
 
-    def put(self, name: str, uses: list[Use]) -> None:
+    def put(self, name: str, uses: list[CertificateUse]) -> None:
         """Replace what is known of a name. Without `uses`, it is forgotten."""
         before = self.uses.pop(name, None)
         old_end = before[0].certificate.ends if before else None
@@ -77,7 +77,7 @@ class CertificatesInUse:
         self.name_count = 0
         """The names in all pools; at most NAMES_MAX."""
 
-    def note(self, use: Use) -> None:
+    def note(self, use: CertificateUse) -> None:
         """Record that a connection uses a certificate."""
         certificate = use.certificate
         clients = self._pools.setdefault(certificate.pool, _Clients())
@@ -115,7 +115,7 @@ class CertificatesInUse:
     def pools(self) -> list[Pool]:
         return sorted(self._pools)
 
-    def clients_of(self, pool: Pool) -> Iterator[list[Use]]:
+    def clients_of(self, pool: Pool) -> Iterator[list[CertificateUse]]:
         """For each name, the uses of its certificates. Names and certificates that end first come first."""
         clients = self._pools[pool]
         return (clients.uses[name] for _, name in clients.order)

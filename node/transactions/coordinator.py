@@ -33,7 +33,7 @@ EXPIRIES_PER_TICK: Final = 8
 Reply = Callable[[pb.TransactionResponse], None]
 
 
-class Host(NamedTuple):
+class CoordinatorHost(NamedTuple):
     """What a coordinator needs of its node. Callbacks get False or 0 on failure, and may come at once."""
 
     clock: ClusterClock
@@ -49,7 +49,7 @@ class Host(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingRequest:
     request: Request
     reply: Reply
     deadline: float
@@ -69,11 +69,11 @@ class _Delivery:
 
 
 @dataclass(slots=True)
-class _Work:
+class _TransactionWork:
     """A transactional id that has requests or an unfinished transaction."""
 
     name: str
-    requests: deque[_Waiting] = field(default_factory=deque)
+    requests: deque[_PendingRequest] = field(default_factory=deque)
     busy: bool = False
     delivery: _Delivery | None = None
     abort_at: float = inf
@@ -84,13 +84,13 @@ class _Work:
 class TransactionCoordinator:
     """Create it once the leader has applied its first entry, and close it when the term ends."""
 
-    def __init__(self, state: TransactionsState, host: Host) -> None:
+    def __init__(self, state: TransactionsState, host: CoordinatorHost) -> None:
         self._state = state
         self._host = host
         self._clock = host.clock
-        self._work: dict[str, _Work] = {}
+        self._work: dict[str, _TransactionWork] = {}
         for one in state.unfinished():
-            work = _Work(one.transactional_id, due=-inf)
+            work = _TransactionWork(one.transactional_id, due=-inf)
             self._work[one.transactional_id] = work
             age_ms = max(0, self._clock.earlier_wall_ms() - one.started_ms)
             work.abort_at = self._clock.now() + (one.timeout_ms - age_ms) / 1000 if one.era == host.era else -inf
@@ -103,8 +103,8 @@ class TransactionCoordinator:
 
     def submit(self, name: str, request: Request, reply: Reply) -> None:
         """Handle a producer's request, after the earlier ones for that transactional id."""
-        work = self._work.setdefault(name, _Work(name))
-        work.requests.append(_Waiting(request, reply, self._clock.now() + REQUEST_SECONDS))
+        work = self._work.setdefault(name, _TransactionWork(name))
+        work.requests.append(_PendingRequest(request, reply, self._clock.now() + REQUEST_SECONDS))
         self._advance(work)
 
     def on_applied(self, target: Target, control: TransactionControl) -> None:
@@ -163,15 +163,15 @@ class TransactionCoordinator:
         finished = (state.transactional_id for state in old if state.phase not in UNFINISHED)
         for name in list(islice(finished, EXPIRIES_PER_TICK)):
             if name not in self._work:
-                work = _Work(name)
+                work = _TransactionWork(name)
                 self._work[name] = work
                 self._wait_for(work, partial(self._host.propose, TransactionsCommand(expire=name)))
 
-    def _advance(self, work: _Work) -> None:
+    def _advance(self, work: _TransactionWork) -> None:
         while not work.busy and self._work.get(work.name) is work and self._step(work):
             pass
 
-    def _step(self, work: _Work) -> bool:
+    def _step(self, work: _TransactionWork) -> bool:
         """Returns whether a request was answered, so that the next can follow at once."""
         now = self._clock.now()
         state = self._state.by_id.get(work.name) or State(transactional_id=work.name)
@@ -195,7 +195,7 @@ class TransactionCoordinator:
             self._wait_for(work, partial(self._put, state))
         return False
 
-    def _serve(self, work: _Work, state: State) -> bool:
+    def _serve(self, work: _TransactionWork, state: State) -> bool:
         waiting = work.requests[0]
         request = waiting.request
         decision = decisions.decide(state, request, self._host.era, self._clock.wall_ms())
@@ -214,7 +214,7 @@ class TransactionCoordinator:
         waiting.reply(pb.TransactionResponse(error=decision, producer=state.producer if decision is None else None))
         return True
 
-    def _deliver(self, work: _Work, state: State, targets: Iterable[Target]) -> _Delivery:
+    def _deliver(self, work: _TransactionWork, state: State, targets: Iterable[Target]) -> _Delivery:
         control = decisions.control_of(state)
         if work.delivery is None or work.delivery.control != control:
             work.delivery = _Delivery(control)
@@ -229,7 +229,7 @@ class TransactionCoordinator:
                 self._host.send(target, control, False)
         return delivery
 
-    def _wait_for(self, work: _Work, start: Callable[[Callable[[bool], None]], None]) -> None:
+    def _wait_for(self, work: _TransactionWork, start: Callable[[Callable[[bool], None]], None]) -> None:
         """Run a write or a read-index. If it fails, the next tick tries again."""
         earlier = list(work.requests)
 
@@ -254,7 +254,7 @@ class TransactionCoordinator:
         )
 
 
-def _has_markers(work: _Work, state: State) -> bool:
+def _has_markers(work: _TransactionWork, state: State) -> bool:
     if state.phase == State.OPEN or work.delivery is None:
         return False
     return not work.delivery.unanswered and work.delivery.control == decisions.control_of(state)

@@ -15,7 +15,7 @@ from quorumlog.node.security.backoff import LoginBackoff
 from quorumlog.node.security.visitors import Origin
 from quorumlog.node.web.errors import HttpError
 from quorumlog.node.web.logins import AnyLogin, Login
-from quorumlog.node.web.monitor import Monitor, Traffic
+from quorumlog.node.web.monitor import ConnectionRates, Monitor
 from quorumlog.node.web.options import Options
 from quorumlog.node.web.queue_rates import QueueRates
 from quorumlog.node.web.visitors import VISITOR, dialing_of
@@ -48,7 +48,7 @@ class Account:
         self.rates = QueueRates(self.client.activity, TIMEOUT)
         self.searching = asyncio.Lock()
         self.registry_url = options.schema_registry_url
-        self.traffic = Traffic()
+        self.traffic = ConnectionRates()
         self.verified = False
         self.user: str | None = None
         self.display_name = ""

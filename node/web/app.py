@@ -38,7 +38,7 @@ LOGIN_BYTES_MAX: Final = 8 << 10
 PAGE_BYTES_MAX: Final = 300_000
 
 
-class _Route(Route):
+class _RawPathRoute(Route):
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
         """Routes see the decoded path, where a queue named `a/records` would look like the records of `a`."""
         if not scope["raw_path"].rstrip(b"/").endswith(self.path.rpartition("}")[2].rstrip("/").encode()):
@@ -208,7 +208,7 @@ def create_app(options: Options, accounts: Accounts) -> ASGIApp:
     """Return the whole console."""
     console = _Console(options, accounts)
     routes = [
-        *(_Route(one.path, partial(console.serve, one), methods=[one.method]) for one in (*API, *PAGES)),
+        *(_RawPathRoute(one.path, partial(console.serve, one), methods=[one.method]) for one in (*API, *PAGES)),
         Route("/api/session", console.log_in, methods=["POST"]),
         Route("/api/session", console.log_out, methods=["DELETE"]),
         static_route(FOLDER / "static"),

@@ -26,7 +26,7 @@ CHART_SECONDS: Final = 300
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class MonitorSnapshot:
     """A sample, and what `top` and `doctor` make of it."""
 
     sample: Sample
@@ -40,7 +40,7 @@ class Monitor:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._history = History()
-        self._latest: Snapshot | None = None
+        self._latest: MonitorSnapshot | None = None
         self._denied: NotAuthorized | None = None
         self._due = -math.inf
         self._sampling: asyncio.Task[None] | None = None
@@ -56,7 +56,7 @@ class Monitor:
         if self._denied is None:
             self._due = -math.inf
 
-    async def snapshot(self) -> Snapshot:
+    async def snapshot(self) -> MonitorSnapshot:
         """Return a recent snapshot. Raises NotAuthorized."""
         if self._sampling is None and monotonic() >= self._due:
             if self._latest is not None and monotonic() - self._latest.sample.at > STALE_SECONDS:
@@ -94,13 +94,13 @@ class Monitor:
         replicas = max((len(answer.replicas) for answer in found.answers.values()), default=0)
         self._due = at + min(STALE_SECONDS / 2, max(INTERVAL_SECONDS, replicas * SECONDS_PER_REPLICA))
         sample = sample_of(found, at)
-        self._latest = Snapshot(sample, *self._history.add(sample))
+        self._latest = MonitorSnapshot(sample, *self._history.add(sample))
         self.points.append({"time_ms": time_ms, **_point(self._latest.view)})
         while (self.points[0]["time_ms"] or 0) < time_ms - 1000 * CHART_SECONDS:
             self.points.popleft()
 
 
-class Traffic:
+class ConnectionRates:
     """Turns the byte counters in successive lists of connections into rates."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ from quorumlog.backup import plan
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT, GAP, REJECT, RELEASE, RENEW
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.diagnosis.consumers import Coordinated, progress_of
-from quorumlog.node.api.discovery import Endpoint
+from quorumlog.node.api.discovery import ListenerEndpoint
 from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.backup.decisions import decide
 from quorumlog.node.broker.share_groups import service
@@ -206,7 +206,7 @@ def test_a_member_that_joins_without_an_id_is_given_one():
 
 
 def rdkafka_member(monkeypatch):
-    endpoints = dict.fromkeys((1, 2, 3), Endpoint("host", 9092, None))
+    endpoints = dict.fromkeys((1, 2, 3), ListenerEndpoint("host", 9092, None))
     monkeypatch.setattr("quorumlog.node.listeners.kafka.call.live_endpoints", lambda *_: endpoints)
     _, member, _, _ = started()
     member.call("ApiVersions", client_software_name="librdkafka", client_software_version="1")

@@ -3,6 +3,7 @@
 import ast
 import re
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -312,6 +313,16 @@ def one_assignment_stands_on_a_line(source: Source) -> None:
         if isinstance(node.targets[0], ast.Tuple) and isinstance(node.value, ast.Tuple):
             is_allowed = is_swap_or_take(node.targets[0], node.value)
             assert is_allowed, f"{source.name}:{node.lineno}: give each assignment its own line"
+
+
+def test_no_two_classes_of_the_node_share_a_name() -> None:
+    files_by_name = defaultdict(list)
+    for source in SOURCES:
+        for node in nodes(source) if source.folder == "node" else ():
+            if isinstance(node, ast.ClassDef):
+                files_by_name[node.name].append(source.name)
+    shared = {name: files for name, files in files_by_name.items() if len(files) > 1}
+    assert not shared, "rename the less central class, to say what it is"
 
 
 @pytest.mark.parametrize("rule", RULES)

@@ -15,7 +15,7 @@ from quorumlog.chaos.sim.cluster.watching import WatchedBroker
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.broker.components import Options
+from quorumlog.node.broker.components import ComponentOptions
 from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from quorumlog.node.broker.repair.entry_repair import ENTRY_COST_BYTES
 from quorumlog.node.config.settings import NodeConfig
@@ -299,7 +299,7 @@ class SimNode(WatchedNode):
             on_nodes_changed=self._on_nodes_changed,
             on_coordination=lambda sender, session, payload: None,
             endpoints=[("kafka", f"node{self.node_id}:9092")] if world.advertises_kafka else (),
-            options=Options(group_settings=world.group_settings),
+            options=ComponentOptions(group_settings=world.group_settings),
         )
         broker.parts.snapshots.chunk_size_bytes = PIECE_SIZE_BYTES
         broker.parts.entry_repair.answer_size_bytes_max = PIECE_SIZE_BYTES

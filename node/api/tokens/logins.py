@@ -34,7 +34,7 @@ class RefusedToken(NamedTuple):
     principal: str = ""
 
 
-class Verifier(Protocol):
+class TokenVerifier(Protocol):
     """Checks tokens outside the event loop."""
 
     clock: Clock
@@ -60,13 +60,13 @@ class TokenLogins:
         self.users = TokenUsers(host, access.audit)
         self._host = host
         self._access = access
-        self._verifier: Verifier | None = None
+        self._verifier: TokenVerifier | None = None
         self._verified: OrderedDict[bytes, Token] = OrderedDict()
         self._pending: Counter[str] = Counter()
         self._verifying: dict[bytes, list[Callable[[Token | RefusedToken], None]]] = {}
         """By digest: the logins that wait for the same token."""
 
-    def enable(self, verifier: Verifier) -> None:
+    def enable(self, verifier: TokenVerifier) -> None:
         self._verifier = verifier
         self._access.takes_tokens = True
 

@@ -13,7 +13,7 @@ from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.configs import describe_configs
 from quorumlog.node.metadata.mirrors import alter_mirrored, refuse_more_partitions
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
-from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, Node, Topic
+from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, RegisteredNode, Topic
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -79,7 +79,7 @@ class AdminHandler:
                 response.topics.append(self.topic_metadata(topic))
         return response
 
-    def node_info(self, node: Node) -> pb.NodeInfo:
+    def node_info(self, node: RegisteredNode) -> pb.NodeInfo:
         """A node as clients see it."""
         return pb.NodeInfo(
             node_id=node.node_id,

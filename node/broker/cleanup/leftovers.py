@@ -56,7 +56,7 @@ class _Needed(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Waiting:
+class _PendingReplica:
     """A replica that may have leftovers."""
 
     replica: Replica
@@ -86,10 +86,10 @@ class Leftovers(Service):
         self._were_active: set[int] = set()
         self._replica_count = 0
         self._needed: dict[int, _Needed] = {}  # by group, at the last round
-        self._waiting: dict[int, _Waiting] = {}  # by group
-        self._unmeasured: list[_Waiting] = []
+        self._waiting: dict[int, _PendingReplica] = {}  # by group
+        self._unmeasured: list[_PendingReplica] = []
         self._measuring: set[object] = set()
-        self._due: deque[_Waiting] = deque()  # the first is being cut
+        self._due: deque[_PendingReplica] = deque()  # the first is being cut
         self._next_step: Callable[[], None] | None = None
         self._hurry_at = 0.0
         """Until then each tick takes one step."""
@@ -134,7 +134,7 @@ class Leftovers(Service):
 
     def _wait(self, replica: Replica, due_at: float) -> None:
         offsets = range(replica.log.first_offset, _needed_by(replica).dirty_offset)
-        self._waiting[replica.group_id] = _Waiting(replica, due_at, offsets)
+        self._waiting[replica.group_id] = _PendingReplica(replica, due_at, offsets)
 
     def _choose(self, now: float, moved: set[int]) -> None:
         """Queue the logs that are due."""
@@ -152,7 +152,7 @@ class Leftovers(Service):
         unsettled = urgent or self._unmeasured or self._measuring
         self._next_due = now if unsettled else min((one.due_at for one in self._waiting.values()), default=inf)
 
-    def _queue(self, one: _Waiting, now: float, *, moving: bool) -> None:
+    def _queue(self, one: _PendingReplica, now: float, *, moving: bool) -> None:
         """Leave a log to its trims where they are quick enough, because they need no replay."""
         replica = one.replica
         assert replica.partition is not None
@@ -195,7 +195,7 @@ class Leftovers(Service):
     def _position(self, replica: Replica) -> tuple[int, _Needed | None]:
         return replica.log.first_index(), self._needed.get(replica.group_id)
 
-    def _measure(self, one: _Waiting) -> None:
+    def _measure(self, one: _PendingReplica) -> None:
         replica = one.replica
         partition = one.replica.partition
         position = self._position(one.replica)

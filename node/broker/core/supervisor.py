@@ -57,7 +57,7 @@ class Part(Owner):
 
 
 @dataclass(slots=True)
-class Failure:
+class PartFailure:
     """Of the parts that have one name and replica."""
 
     part: Part
@@ -78,7 +78,7 @@ class Supervisor:
         self.containment = containment
         self.replicas = replicas
         self.part = partial(Part, self)
-        self.failures: dict[tuple[str, Replica | None], Failure] = {}
+        self.failures: dict[tuple[str, Replica | None], PartFailure] = {}
         self._clock = clock
         self._log_again_at = 0.0
 
@@ -98,7 +98,7 @@ class Supervisor:
 
     def on_failed(self, part: Part, error: Exception) -> None:
         """Drop a part, and plan its restart."""
-        failure = self.failures.setdefault((part.name, part.replica), Failure(part))
+        failure = self.failures.setdefault((part.name, part.replica), PartFailure(part))
         now = self._clock.now()
         failure.part = part
         failure.error = type(error).__name__

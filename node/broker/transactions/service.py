@@ -22,7 +22,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, Partition
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import CommittedEntry, Replica
-from quorumlog.node.transactions.coordinator import Host, Reply, TransactionCoordinator
+from quorumlog.node.transactions.coordinator import CoordinatorHost, Reply, TransactionCoordinator
 from quorumlog.node.transactions.decisions import (
     TARGETS_MAX,
     TIMEOUT_MS_DEFAULT,
@@ -246,7 +246,7 @@ class TransactionsHandler(Service):
         assert isinstance(replica.machine, CommandMachine)
         state = replica.machine.state_machine
         assert isinstance(state, TransactionsState)
-        host = Host(
+        host = CoordinatorHost(
             clock=self._clock,
             era=era_of(replica),
             id_retention_ms=int(self._context.config.transactional_id_retention_seconds * 1000),

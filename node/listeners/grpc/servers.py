@@ -67,7 +67,7 @@ STRANGER_BYTES_MAX: Final = 1 << 20
 """The message size limit at the peer port, except on a member's stream."""
 
 
-class Host(AdminHost, PeerHost, Protocol):
+class GrpcHost(AdminHost, PeerHost, Protocol):
     """A node, as both servers need it."""
 
     def health(self) -> Health:
@@ -78,7 +78,7 @@ class Servers:
     """Listens for clients and peers."""
 
     def __init__(
-        self, host: Host, api: ClientApi, throttle: CostThrottle, transport: Transport, config: NodeConfig
+        self, host: GrpcHost, api: ClientApi, throttle: CostThrottle, transport: Transport, config: NodeConfig
     ) -> None:
         self._config = config
         self._budgets = budgets_of(config)

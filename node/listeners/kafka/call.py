@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.api.discovery import Endpoint, live_endpoints
+from quorumlog.node.api.discovery import ListenerEndpoint, live_endpoints
 from quorumlog.node.api.kafka.cluster import KafkaClusterApi
 from quorumlog.node.api.kafka.racks import FollowerRedirects
 from quorumlog.node.api.refusals import Refusal
@@ -153,7 +153,7 @@ class Call:
         """Whether the client is Apache Kafka's own."""
         return self.client.software == "apache-kafka-java"
 
-    def brokers(self, grace_seconds: float = 0.0) -> dict[int, Endpoint]:
+    def brokers(self, grace_seconds: float = 0.0) -> dict[int, ListenerEndpoint]:
         """The live nodes, with their addresses for the listener that this client came through."""
         return live_endpoints(self.api, self.context, grace_seconds)
 

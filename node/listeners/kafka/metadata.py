@@ -11,7 +11,7 @@ from typing import Final
 
 from quorumlog.node.api.context import RequestRejected
 from quorumlog.node.api.discovery import (
-    Endpoint,
+    ListenerEndpoint,
     confirmed_epoch,
     contact_of,
     has_connected,
@@ -184,7 +184,7 @@ class _Lookup:
         self._answer(found, listed, min(listed, key=lambda one: one in brokers), topics)
 
     def _answer(
-        self, found: pb.MetadataResponse, listed: dict[int, Endpoint], controller: int, topics: list[Message]
+        self, found: pb.MetadataResponse, listed: dict[int, ListenerEndpoint], controller: int, topics: list[Message]
     ) -> None:
         self._reply(
             {

@@ -58,7 +58,7 @@ _NOTE_AT = 2 * SLOT_STRIDE_BYTES
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class DurabilityMarker:
     """The contents of one slot. Ids are 16 bytes.
 
     `sequence` is RocksDB's sequence number, and `promised` is `VotesFile.promised`, a counter that rises with every new
@@ -74,27 +74,28 @@ class Mark:
 
 
 def encode_promised(promised: int) -> bytes:
-    """Return `Mark.promised` as 16 bytes, which sort in the same order as the numbers."""
+    """Return `DurabilityMarker.promised` as 16 bytes, which sort in the same order as the numbers."""
     return promised.to_bytes(16, "big")
 
 
-def encode_slot(counter: int, mark: Mark) -> bytes:
+def encode_slot(counter: int, mark: DurabilityMarker) -> bytes:
     return _encode(counter, mark, mark.sequence, mark.promised)
 
 
-def _encode(counter: int, mark: Mark, sequence: int, promised: int) -> bytes:
+def _encode(counter: int, mark: DurabilityMarker, sequence: int, promised: int) -> bytes:
     ids = mark.repair_id, mark.boot_id, mark.power_id
     body = _SLOT.pack(VERSION, counter, mark.database_id, sequence, *ids, encode_promised(promised))
     return body + _CRC.pack(crc32c(body))
 
 
-def decode_slot(data: bytes) -> tuple[int, Mark] | None:
+def decode_slot(data: bytes) -> tuple[int, DurabilityMarker] | None:
     """Return (counter, mark) of a slot; None when it is torn, damaged, unwritten or of an unknown version."""
     slot = _SLOTS.get(data[0]) if data else None
     if slot is None or data[slot.size : slot.size + _CRC.size] != _CRC.pack(crc32c(data[: slot.size])):
         return None
-    _, counter, database_id, sequence, repair_id, boot_id, power_id, *promised = slot.unpack_from(data)
-    return counter, Mark(database_id, sequence, repair_id, boot_id, power_id, int.from_bytes(b"".join(promised), "big"))
+    _, counter, database_id, sequence, repair_id, boot_id, power_id, *promised_parts = slot.unpack_from(data)
+    promised = int.from_bytes(b"".join(promised_parts), "big")
+    return counter, DurabilityMarker(database_id, sequence, repair_id, boot_id, power_id, promised)
 
 
 class Watermark:
@@ -103,7 +104,7 @@ class Watermark:
     Its methods block and must be called by one thread at a time, except that another thread may call `note`.
     """
 
-    def __init__(self, files: FileSystem, counter: int, mark: Mark, slots_valid: int) -> None:
+    def __init__(self, files: FileSystem, counter: int, mark: DurabilityMarker, slots_valid: int) -> None:
         self._file = files.open(WATERMARK_NAME)
         self._notes = files.open(WATERMARK_NAME)
         self._counter = counter
@@ -113,7 +114,7 @@ class Watermark:
         """How many of the two synced slots were valid when the file was opened."""
 
     @classmethod
-    def create(cls, files: FileSystem, mark: Mark) -> Watermark:
+    def create(cls, files: FileSystem, mark: DurabilityMarker) -> Watermark:
         """Create the file with `mark` in both slots, and sync it and its directory entry. Raises StorageFailed."""
         gap = bytes(SLOT_STRIDE_BYTES - _SLOT_BYTES)
         files.replace(WATERMARK_NAME, encode_slot(0, mark) + gap + encode_slot(1, mark))
@@ -142,7 +143,7 @@ class Watermark:
         return watermark
 
     @property
-    def mark(self) -> Mark:
+    def mark(self) -> DurabilityMarker:
         """The mark that was last written."""
         return self._mark
 
@@ -173,7 +174,7 @@ class Watermark:
         self._file.close()
         self._notes.close()
 
-    def _write(self, mark: Mark) -> None:
+    def _write(self, mark: DurabilityMarker) -> None:
         counter = self._counter + 1
         self._file.write_at(counter % 2 * SLOT_STRIDE_BYTES, encode_slot(counter, mark))
         self._file.sync()

@@ -20,7 +20,7 @@ class Interrupted(StorageFailed):
     """A database copy or startup was aborted because the node is stopping. It is retried at the next startup."""
 
 
-class _Copy:
+class _InterruptibleTarget:
     """Wraps the target of a copy, so that writes and bulk reads fail once the node is stopping."""
 
     def __init__(self, storage: Storage, stopping: threading.Event) -> None:
@@ -48,6 +48,6 @@ def interruptible(opener: StorageOpener, stopping: threading.Event) -> StorageOp
 
     def open_storage(path: Path, mode: RecoveryMode) -> Storage:
         storage = opener(path, mode)
-        return cast("Storage", _Copy(storage, stopping)) if path.name == COPY_NAME else storage
+        return cast("Storage", _InterruptibleTarget(storage, stopping)) if path.name == COPY_NAME else storage
 
     return open_storage

@@ -67,7 +67,7 @@ from quorumlog.node.storage.datadir.watermark import (
     NO_DATABASE,
     NOT_REACHED,
     WATERMARK_NAME,
-    Mark,
+    DurabilityMarker,
     Watermark,
 )
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage
@@ -277,7 +277,7 @@ class _Opening(Verifier):
         # Set the marker before restoring votes. Restoring them advances the database's sequence number, perhaps past
         # the old marker. After a crash, the next start would then not notice that writes were lost.
         database_id = NO_DATABASE if self._storage is None else self._storage.database_id()
-        self._mark(Mark(database_id, NOT_REACHED, repair_id))
+        self._mark(DurabilityMarker(database_id, NOT_REACHED, repair_id))
         if self._storage is None:
             if beside:
                 self._storage = self._database.make_copy()
@@ -286,7 +286,7 @@ class _Opening(Verifier):
         self._restore_votes(None)
         sequence = self._storage.sequence_number()
         self._storage.sync()
-        self._mark(Mark(self._storage.database_id(), sequence, repair_id))
+        self._mark(DurabilityMarker(self._storage.database_id(), sequence, repair_id))
         if beside:
             # The marker now names the new database, so after a crash the next start finishes the swap.
             self._close_storage()
@@ -317,7 +317,7 @@ class _Opening(Verifier):
         except StorageCorrupt as error:
             return f"nothing was salvaged from it: {error}"
 
-    def _mark(self, mark: Mark) -> None:
+    def _mark(self, mark: DurabilityMarker) -> None:
         if self._watermark is None:
             assert self._votes is not None, "without them the node is wiped"
             self._watermark = Watermark.create(self._files, replace(mark, promised=self._votes.promised))
@@ -348,7 +348,7 @@ class _Opening(Verifier):
         storage = self._make_database(identity)
         sequence = storage.sequence_number()
         storage.sync()
-        self._watermark = Watermark.create(self._files, Mark(storage.database_id(), sequence))
+        self._watermark = Watermark.create(self._files, DurabilityMarker(storage.database_id(), sequence))
         self._votes = VotesFile.create(self._files, {})
         self._restore_hard_states(storage, self._votes)
         save_identity(self._files, identity)

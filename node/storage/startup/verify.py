@@ -12,7 +12,7 @@ from quorumlog.node.storage.datadir.files import FileSystem
 from quorumlog.node.storage.datadir.identity import Identity
 from quorumlog.node.storage.datadir.opened import Finding, Severity
 from quorumlog.node.storage.datadir.votes import VotesFile
-from quorumlog.node.storage.datadir.watermark import NO_DATABASE, NOT_REACHED, Mark, Watermark
+from quorumlog.node.storage.datadir.watermark import NO_DATABASE, NOT_REACHED, DurabilityMarker, Watermark
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode, Storage
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, all_groups_range, group_range, meta_key
 from quorumlog.node.storage.startup.attempts import counted
@@ -106,7 +106,7 @@ class Verifier:
             "nothing to do after a power cut, that folder may be removed; otherwise check the disk (dmesg, smartctl)",
         )
 
-    def _spare_tables(self, mark: Mark | None) -> str | None:
+    def _spare_tables(self, mark: DurabilityMarker | None) -> str | None:
         """Return a reason not to open the database, if opening would delete tables that it needs.
 
         Opening deletes the tables that the manifest does not list. That is usually harmless: any crash may leave such
@@ -130,7 +130,7 @@ class Verifier:
         self._close_storage()
         return f"the database belongs to incarnation {owner.hex()}, this node is {identity.incarnation.hex()}"
 
-    def _compare(self, storage: Storage, mark: Mark, identity: Identity) -> str | None:
+    def _compare(self, storage: Storage, mark: DurabilityMarker, identity: Identity) -> str | None:
         found = storage.database_id()
         sequence = storage.sequence_number()
         if mark.database_id == NO_DATABASE:

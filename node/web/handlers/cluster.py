@@ -9,7 +9,7 @@ from quorumlog.diagnosis.partitions import Partition
 from quorumlog.errors import Retriable
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json, whole_number
-from quorumlog.node.web.monitor import Snapshot
+from quorumlog.node.web.monitor import MonitorSnapshot
 from quorumlog.proto.names import is_internal
 from quorumlog.util.clock import monotonic
 
@@ -43,7 +43,7 @@ async def overview(account: Account, arguments: Arguments) -> Json:
     }
 
 
-def _nodes(snapshot: Snapshot) -> list[Json]:
+def _nodes(snapshot: MonitorSnapshot) -> list[Json]:
     answers = snapshot.sample.found.answers
     draining = {node.node_id for answer in answers.values() for node in answer.nodes if node.draining}
     return [

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.node.coordination.engine import ENGINE_TIME, CoordinationEngine, LogContradiction
 from quorumlog.node.coordination.settings import PlaneSettings
-from quorumlog.node.coordination.snapshot import Snapshot, SnapshotStore
+from quorumlog.node.coordination.snapshot import Snapshot, SnapshotSerializer
 from quorumlog.node.coordination.transport import PeerTransport
 from quorumlog.node.coordination.wire import Envelope, Message, decode, encode
 from quorumlog.raft.types import NodeId
@@ -70,7 +70,7 @@ class Voter:
 def test_the_stand_in_for_the_serializer_speaks_pysyncobjs_states() -> None:
     from pysyncobj.config import SERIALIZER_STATE
 
-    store = SnapshotStore()
+    store = SnapshotSerializer()
     assert store.checkSerializing() == (SERIALIZER_STATE.NOT_SERIALIZING, None)
     store.serialize((None, (ROW, 9, 2), (ROW, 8, 2), None), 8)
     assert store.checkSerializing() == (SERIALIZER_STATE.SUCCESS, 8)

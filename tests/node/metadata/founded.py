@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from quorumlog.node.metadata import decisions, reassigning
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
-from quorumlog.node.metadata.reassigning import Plan
+from quorumlog.node.metadata.reassigning import ReassignmentPlan
 from quorumlog.node.metadata.topics import Partition
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -117,7 +117,7 @@ def settle(cluster: Cluster) -> None:
                 cluster.report(partition)
 
 
-def carry_out(cluster: Cluster, plan: Plan) -> None:
+def carry_out(cluster: Cluster, plan: ReassignmentPlan) -> None:
     """Have the groups of a plan moved."""
     good(cluster.apply(change_placement=plan.command.change_placement))
     settle(cluster)

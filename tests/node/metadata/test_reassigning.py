@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.node.metadata import reassigning
-from quorumlog.node.metadata.reassigning import Plan
+from quorumlog.node.metadata.reassigning import ReassignmentPlan
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -69,7 +69,7 @@ class TestReassigning:
     def test_what_is_so_already_changes_nothing(self) -> None:
         cluster = cluster_of(3, ("orders", 1, 3))
         replicas = cluster.catalogue.topics["orders"].partitions[0].replicas
-        assert good(reassigning.reassign(cluster.catalogue, [named("orders", 0, *replicas)])) == Plan()
+        assert good(reassigning.reassign(cluster.catalogue, [named("orders", 0, *replicas)])) == ReassignmentPlan()
 
     @pytest.mark.parametrize(
         ("placement", "code", "said", "hint"),
@@ -141,7 +141,7 @@ class TestBalance:
             sum(max(0, before[node_id] - floor - (rest > 0)) for node_id in cluster.catalogue.nodes),
             sum(max(0, floor - before[node_id]) for node_id in cluster.catalogue.nodes),
         )
-        assert reassigning.balance(cluster.catalogue) == Plan()
+        assert reassigning.balance(cluster.catalogue) == ReassignmentPlan()
 
     @pytest.mark.parametrize(("joining", "replicas", "leaders"), [(1, 9, 3), (3, 6, 2)])
     def test_new_nodes_take_their_share_of_each_topic_and_not_all_of_the_first(
@@ -218,7 +218,7 @@ class TestDraining:
         partitions = cluster.catalogue.topics[GROUPS_TOPIC].partitions
         assert all(sorted(one.replicas) == [1, 2] for one in partitions)
         end, nothing = good(reassigning.drain(cluster.catalogue, 3, end=True))
-        assert nothing == Plan()
+        assert nothing == ReassignmentPlan()
         good(cluster.apply(drain_node=end))
         heal(cluster)
         partitions = cluster.catalogue.topics[GROUPS_TOPIC].partitions
@@ -287,7 +287,7 @@ class TestHealing:
     def test_what_a_wiped_node_held_comes_back_to_it_in_two_steps(self) -> None:
         cluster = cluster_of(3, ("orders", 4, 3))
         good(cluster.wipe(3, ANEW))
-        assert reassigning.heal(cluster.catalogue) == Plan(), "the groups have to settle without it first"
+        assert reassigning.heal(cluster.catalogue) == ReassignmentPlan(), "the groups have to settle without it first"
         settle(cluster)
         heal(cluster)
         for topic in cluster.catalogue.topics.values():
@@ -322,7 +322,7 @@ class TestHealing:
 
         def assign(*replicas: int) -> None:
             plan = reassigning.reassign(cluster.catalogue, [pb.PartitionPlacement(topic="orders", replicas=replicas)])
-            assert isinstance(plan, Plan)
+            assert isinstance(plan, ReassignmentPlan)
             carry_out(cluster, plan)
 
         assign(2, 4, 1)
@@ -338,7 +338,7 @@ class TestHealing:
         cluster = cluster_of(3, ("orders", 1, 3))
         good(cluster.wipe(3, ANEW))
         settle(cluster)
-        assert reassigning.heal(cluster.catalogue, unfit=[3]) == Plan()
+        assert reassigning.heal(cluster.catalogue, unfit=[3]) == ReassignmentPlan()
         assert ("orders", 0) in [(topic.name, one.partition) for topic, one, _ in reassigning.moving(cluster.catalogue)]
 
     def test_a_group_that_had_not_committed_when_its_node_was_wiped_heals_as_well(self) -> None:
@@ -360,7 +360,7 @@ class TestHealing:
 
     def test_replicas_on_a_node_that_is_merely_down_stay(self) -> None:
         cluster = cluster_of(4, ("orders", 6, 3))
-        assert reassigning.heal(cluster.catalogue, unfit=[2]) == Plan()
+        assert reassigning.heal(cluster.catalogue, unfit=[2]) == ReassignmentPlan()
 
     def test_no_more_groups_than_asked_for_begin_at_once(self) -> None:
         cluster = cluster_of(4, ("orders", 9, 2))
@@ -501,7 +501,7 @@ def test_a_move_that_turns_back_keeps_the_replicas_of_unfit_nodes_as_well() -> N
     cluster = cluster_of(6, ("t", 1, 3))
     topic = cluster.catalogue.topics["t"]
     holders = topic.partitions[0].replicas
-    destinations, plan = sorted(cluster.catalogue.nodes.keys() - set(holders)), Plan()
+    destinations, plan = sorted(cluster.catalogue.nodes.keys() - set(holders)), ReassignmentPlan()
     plan.add(topic, topic.partitions[0], destinations)
     good(cluster.apply(change_placement=plan.command.change_placement))
     wipe(cluster, destinations)

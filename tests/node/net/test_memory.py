@@ -19,7 +19,7 @@ from quorumlog.node.clock import ManualClock
 from quorumlog.node.listeners.grpc.log_service import LogService
 from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import CURRENT_RESERVATION
-from quorumlog.node.net.shedding import Mark, MemoryHolder, largest
+from quorumlog.node.net.shedding import MemoryHolder, MemoryThreshold, largest
 from quorumlog.node.net.sockets import Accepted, Sockets
 from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.proto import client_pb2 as pb
@@ -100,7 +100,7 @@ def test_the_fewest_are_hung_up_on() -> None:
 
 
 def test_a_node_that_stays_large_passes_a_mark_once() -> None:
-    mark = Mark(3200, 1 / 2)
+    mark = MemoryThreshold(3200, 1 / 2)
     assert [used for used in (1600, 1700, 1750, 1799, 1801, 1000, 1601) if mark.is_passed(used)] == [1700, 1801, 1601]
 
 

@@ -10,7 +10,7 @@ from quorumlog.node.storage.datadir.watermark import (
     NEVER_REPAIRED,
     SLOT_STRIDE_BYTES,
     WATERMARK_NAME,
-    Mark,
+    DurabilityMarker,
     Watermark,
     WatermarkPacer,
     decode_slot,
@@ -19,7 +19,7 @@ from quorumlog.node.storage.datadir.watermark import (
 from quorumlog.proto.crc32c import crc32c
 
 DATABASE = b"d" * 16
-MARK = Mark(DATABASE, 5)
+MARK = DurabilityMarker(DATABASE, 5)
 
 
 def overwrite(files: MemoryFileSystem, offset: int, data: bytes) -> None:
@@ -39,7 +39,7 @@ def test_a_new_watermark_is_durable_and_says_never_repaired() -> None:
 
 
 def test_the_golden_bytes_of_a_slot() -> None:
-    mark = Mark(bytes(range(16)), 0x0102, b"r" * 16, b"b" * 16, b"p" * 16, promised=0x0304)
+    mark = DurabilityMarker(bytes(range(16)), 0x0102, b"r" * 16, b"b" * 16, b"p" * 16, promised=0x0304)
     body = "020000000000000007000102030405060708090a0b0c0d0e0f0000000000000102"
     body += "72" * 16 + "62" * 16 + "70" * 16 + "00" * 14 + "0304"
     slot = encode_slot(7, mark)
@@ -66,7 +66,7 @@ def test_publishing_raises_the_mark_and_survives_a_crash() -> None:
     for sequence in (6, 6, 9, 100):
         watermark.publish(sequence)
     files.crash()
-    assert Watermark.open(files).mark == Mark(DATABASE, 100)
+    assert Watermark.open(files).mark == DurabilityMarker(DATABASE, 100)
 
 
 def test_what_was_noted_outlives_the_process_but_perhaps_not_the_power() -> None:
@@ -74,10 +74,10 @@ def test_what_was_noted_outlives_the_process_but_perhaps_not_the_power() -> None
     watermark = Watermark.create(files, MARK)
     watermark.publish(6)
     watermark.note(9, 4)
-    assert Watermark.open(files).mark == Mark(DATABASE, 9, promised=4)
+    assert Watermark.open(files).mark == DurabilityMarker(DATABASE, 9, promised=4)
     watermark.note(12, 5)
     files.crash()
-    assert Watermark.open(files).mark == Mark(DATABASE, 9, promised=4), "opening has made it durable"
+    assert Watermark.open(files).mark == DurabilityMarker(DATABASE, 9, promised=4), "opening has made it durable"
 
 
 def test_what_was_promised_is_published_as_it_was_noted_last() -> None:
@@ -85,11 +85,11 @@ def test_what_was_promised_is_published_as_it_was_noted_last() -> None:
     watermark = Watermark.create(files, MARK)
     watermark.note(9, 4)
     watermark.publish(6)
-    assert watermark.mark == Mark(DATABASE, 6, promised=4)
+    assert watermark.mark == DurabilityMarker(DATABASE, 6, promised=4)
 
 
 def test_what_was_noted_of_an_earlier_database_or_repair_does_not_count() -> None:
-    for adopted in (Mark(b"e" * 16, 3), Mark(DATABASE, 3, b"r" * 16)):
+    for adopted in (DurabilityMarker(b"e" * 16, 3), DurabilityMarker(DATABASE, 3, b"r" * 16)):
         files = MemoryFileSystem()
         watermark = Watermark.create(files, MARK)
         watermark.note(9, 4)
@@ -146,17 +146,17 @@ def test_two_damaged_slots_or_no_file_are_a_lost_watermark() -> None:
 def test_a_new_repair_id_is_in_both_slots() -> None:
     for damaged in (0, SLOT_STRIDE_BYTES):
         files = MemoryFileSystem()
-        watermark = Watermark.create(files, Mark(DATABASE, 50))
+        watermark = Watermark.create(files, DurabilityMarker(DATABASE, 50))
         watermark.adopt(b"e" * 16, 3, b"r" * 16)
         overwrite(files, damaged, b"\xff" * 20)
-        assert Watermark.open(files).mark == Mark(b"e" * 16, 3, b"r" * 16)
+        assert Watermark.open(files).mark == DurabilityMarker(b"e" * 16, 3, b"r" * 16)
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_a_crash_at_any_step_leaves_the_last_published_mark_or_the_one_under_way(seed: int) -> None:
     for stop in range(12):
         files = MemoryFileSystem()
-        watermark = Watermark.create(files, Mark(DATABASE, 0))
+        watermark = Watermark.create(files, DurabilityMarker(DATABASE, 0))
         files.crash_after_steps = stop
         published = under_way = 0
         try:
