@@ -14,15 +14,16 @@ def loopback_findings(config: NodeConfig, resolved: Mapping[str, Sequence[str]])
 
     Debian and Ubuntu set up a machine's own name like that. `resolved` has the IP addresses of each host name.
     """
-    settings: dict[str, list[str]] = {}  # by host name, the settings that use it
+    settings_by_host: dict[str, list[str]] = {}
     for name in FIELDS:
         if name.endswith("_address") and (address := getattr(config, name)):
             host, _ = split_address(address, name)
-            settings.setdefault(host, []).append(name)
-    for host, names in settings.items():
+            settings_by_host.setdefault(host, []).append(name)
+    for host, names in settings_by_host.items():
         ips = resolved.get(host, ())
         is_only_loopback = ips and all(map(is_loopback, ips))
-        if is_only_loopback and "localhost" not in host.lower().split("."):  # such a name is local on purpose
+        is_local_on_purpose = "localhost" in host.lower().split(".")
+        if is_only_loopback and not is_local_on_purpose:
             yield finding(
                 pb.WARNING,
                 "NAME_IS_LOOPBACK",

@@ -31,21 +31,23 @@ def share_topics(
 
     extras = _Extras(len(members))
     topic_vertices = []
-    for owned in topics.values():
-        base, remainder = divmod(len(owned), len(members))
-        counts_before = Counter(owner for _, owner in owned)
+    for with_owners in topics.values():
+        base, remainder = divmod(len(with_owners), len(members))
+        counts_before = Counter(owner for _, owner in with_owners)
         keepers = {member for member, count in counts_before.items() if member is not None and count > base}
         topic_vertices.append(extras.add_topic(remainder, keepers))
     extras.balance()
 
     shares: list[list[TopicPartition]] = [[] for _ in members]
-    for vertex, owned in zip(topic_vertices, topics.values(), strict=True):
-        base = len(owned) // len(members)
+    for vertex, with_owners in zip(topic_vertices, topics.values(), strict=True):
+        base = len(with_owners) // len(members)
         # How many partitions of this topic each member has yet to get: the base, and one more with an extra.
-        missing = Counter(dict.fromkeys(range(len(members)), base) if base else {})
+        missing = Counter[int]()
+        if base:  # skipped for speed: there may be many members, and many topics with few partitions
+            missing.update(dict.fromkeys(range(len(members)), base))
         missing.update(sorted(extras.links[vertex]))
         moving = []
-        for partition, owner in owned:
+        for partition, owner in with_owners:
             if owner is not None and missing[owner]:
                 missing[owner] -= 1
                 shares[owner].append(partition)
@@ -85,9 +87,11 @@ class _Extras:
 
     def balance(self) -> None:
         """Pass extras on until the members' totals are within one of each other."""
-        fewest, remainder = divmod(sum(len(self.links[member]) for member in self._members), len(self._members))
+        total = sum(len(self.links[member]) for member in self._members)
+        average, remainder = divmod(total, len(self._members))
         # First nobody keeps more than the average rounded up, and then nobody has less than the average rounded down.
-        for target in (fewest + 1, fewest) if remainder else (fewest,):
+        targets = [average + 1, average] if remainder else [average]
+        for target in targets:
             while True:
                 givers = [member for member in self._members if len(self.links[member]) > target]
                 takers = [member for member in self._members if len(self.links[member]) < target]
@@ -129,14 +133,15 @@ class _Extras:
         It uses as many paths as one depth-first search finds, which is at least one.
         """
         costs = self._costs(givers)
-        least = min(costs[taker] for taker in takers)
+        least_cost = min(costs[taker] for taker in takers)
         # Paths may end only at the takers that are cheapest to reach.
-        ends = {taker for taker in takers if costs[taker] == least}
+        ends = {taker for taker in takers if costs[taker] == least_cost}
         # Each vertex has one iterator for the whole search, so that no step is taken from it twice.
         untried = {vertex: self._steps(vertex) for vertex in costs}
         for giver in givers:
-            # A giver with a negative cost is skipped: a path from another giver through it is cheaper.
-            path = [giver] if costs[giver] == 0 else []
+            if costs[giver] < 0:  # a path from another giver through this one is cheaper
+                continue
+            path = [giver]
             while path and ends and len(self.links[giver]) > target:
                 vertex = path[-1]
                 if vertex in ends:
@@ -146,12 +151,9 @@ class _Extras:
                     path = [giver]
                     continue
                 # Extend the path by a step that lies on a cheapest path. If there is none, go back one vertex.
-                cheapest = (one for one, cost in untried[vertex] if costs.get(one) == costs[vertex] + cost)
-                following = self._end_after(vertex, ends, least - costs[vertex])
+                following = self._end_after(vertex, ends, least_cost - costs[vertex])
                 if following is None:
-                    following = next(
-                        (one for one in cheapest if one not in path and self._is_step_possible(vertex, one)), None
-                    )
+                    following = self._next_vertex(path, untried[vertex], costs)
                 if following is None:
                     path.pop()
                 else:
@@ -167,13 +169,23 @@ class _Extras:
         keepers = self._keepers[vertex]
         return min((end for end in ends - self.links[vertex] if (-1 if end in keepers else 0) == cost), default=None)
 
+    def _next_vertex(self, path: list[int], untried: Iterator[tuple[int, int]], costs: dict[int, int]) -> int | None:
+        """Use up the `untried` steps from the path's end until one lies on a cheapest path, and return its vertex."""
+        vertex = path[-1]
+        for following, cost in untried:
+            is_on_cheapest_path = costs.get(following) == costs[vertex] + cost
+            if is_on_cheapest_path and following not in path and self._is_step_possible(vertex, following):
+                return following
+        return None
+
     def _is_step_possible(self, vertex: int, following: int) -> bool:
         """Whether a step is still possible after the paths that were flipped since it was listed."""
-        # A member can give up only an extra that it has, and a topic can go only to a member without its extra.
-        return (following in self.links[vertex]) == (vertex in self._members)
+        if vertex in self._members:  # a member can give up only an extra that it has
+            return following in self.links[vertex]
+        return following not in self.links[vertex]  # a member can take only one extra of a topic
 
     def _flip(self, path: list[int]) -> None:
         """Pass an extra along a path: remove the links that it gives up, and add those that it takes."""
         for one, other in pairwise(path):
-            self.links[one] ^= {other}
+            self.links[one] ^= {other}  # removes the link if it exists, and else adds it
             self.links[other] ^= {one}

@@ -28,18 +28,20 @@ class ByteBalance:
     Every exchange lowers the sum of the squares of the nodes' bytes, so repeated balancing comes to an end.
 
     Args:
-        group_ids: the Raft group id of each partition. A partition's *number* is its index here, and in the layout.
-        numbers: the partitions that may move.
-        layout: the planned nodes of each partition, which this class changes.
+        layout: the plan, which this class changes. `layout.sets` has the node ids of each partition's replicas, and a
+            partition's *number* is its index there.
         budget: the partitions' sizes, and the room on each node's disk.
+        group_ids: the Raft group id of each partition, by number.
+        movable: the numbers of the partitions that may move.
     """
 
-    def __init__(self, layout: Layout, budget: SpaceBudget, group_ids: Sequence[int], numbers: Sequence[int]) -> None:
+    def __init__(self, layout: Layout, budget: SpaceBudget, group_ids: Sequence[int], movable: Sequence[int]) -> None:
         self._layout = layout
         self._budget = budget
         self._sizes = [budget.survey.size_bytes(group_id) for group_id in group_ids]
         """Bytes by partition number."""
-        self._smallest_first = sorted(numbers, key=self._sizes.__getitem__)
+        self._smallest_first = sorted(movable, key=self._sizes.__getitem__)
+        """The numbers of the movable partitions."""
         self._node_bytes: Counter[int] = Counter()
         """What each node holds in the layout."""
 
@@ -110,11 +112,14 @@ class ByteBalance:
 
     def _is_worthwhile(self, large: int, small: int, gap_bytes: int) -> bool:
         """Whether these partitions differ enough in size, yet not by so much that an exchange overshoots the gap."""
-        differs = self._sizes[large] > max(SMALL_BYTES, SIZE_RATIO_MIN * self._sizes[small])
-        return differs and self._sizes[large] - self._sizes[small] <= SHIFT_SHARE_MAX * gap_bytes
+        large_bytes = self._sizes[large]
+        small_bytes = self._sizes[small]
+        if large_bytes <= SMALL_BYTES:  # both are nearly empty
+            return False
+        return large_bytes > SIZE_RATIO_MIN * small_bytes and large_bytes - small_bytes <= SHIFT_SHARE_MAX * gap_bytes
 
     def _move(self, number: int, source: int, target: int) -> None:
-        self._layout.exchange(number, source, target)
+        self._layout.move(number, source, target)
         self._node_bytes[source] -= self._sizes[number]
         self._node_bytes[target] += self._sizes[number]
 

@@ -17,10 +17,13 @@ from quorumlog.proto.peer_pb2 import SpaceReport
 from quorumlog.proto.text import size
 
 SMALL_BYTES: Final = 64 << 10
-"""A copy of at most this size waits only for a full disk, so that nearly empty partitions can still be repaired."""
+"""A replica of at most this size may be copied to any disk that is not full, even below `copy_floor_bytes`. So nearly
+empty partitions can still be repaired when space is short.
+"""
 OVERHEAD_FACTOR: Final = 1.1
 """The disk space that is planned for each byte of a log. Keys and indexes take some too."""
 MARGIN_BYTES_MIN: Final = 32 << 20
+"""The least margin in `copy_floor_bytes`, however small the disk and `disk_free_bytes_min` are."""
 
 
 def copy_floor_bytes(free_bytes_min: int, total_bytes: int) -> int:
@@ -114,7 +117,8 @@ class SpaceBudget:
         """The `shortage` of the node with the most room. Empty if the replica fits on one of them, or none is given."""
         if not node_ids or any(self.fits(group_id, node_id) for node_id in node_ids):
             return ""
-        return self.shortage(group_id, max(sorted(node_ids), key=self.room_bytes))
+        roomiest = max(sorted(node_ids), key=self.room_bytes)  # sorted, so that a tie goes to the lowest id
+        return self.shortage(group_id, roomiest)
 
     def _needed_bytes(self, group_id: int, node_id: int) -> int:
         return int(self.survey.missing_bytes(group_id, node_id) * OVERHEAD_FACTOR)

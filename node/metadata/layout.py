@@ -148,7 +148,7 @@ class Layout:
         """Balance the partitions, yielding after each step."""
         for number in numbers:
             while (apart := self._further_apart(number)) is not None:
-                self.exchange(number, *apart)
+                self.move(number, *apart)
                 yield
         by_topic: dict[str, list[int]] = {}
         for number in numbers:
@@ -210,7 +210,7 @@ class Layout:
 
         moved = False
         while (move := next_move()) is not None:
-            self.exchange(*move)
+            self.move(*move)
             moved = True
             yield
         return moved
@@ -254,7 +254,7 @@ class Layout:
                 yield
         return shifted
 
-    def exchange(self, number: int, source: int, target: int) -> None:
+    def move(self, number: int, source: int, target: int) -> None:
         """Move a partition's replica from one node to another."""
         self._put(number, [*self.sets[number], target])
         self.drop(number, source)

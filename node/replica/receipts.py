@@ -32,6 +32,7 @@ class Receipts:
 
     def __init__(self, stored: ReceiptsSnapshot | None = None) -> None:
         self.moves = MoveReceipts(stored.moves if stored else ())
+        """The numbers of the moved messages that must not be stored again, by the queue that they come from."""
         self.requests_added = stored.requests_added if stored else 0
         """How many ids the partition has ever stored. This numbers them, so that the oldest can be forgotten."""
         self.pending = Receipt.FromString(stored.pending) if stored and stored.pending else None
@@ -41,6 +42,7 @@ class Receipts:
         joined = stored.request_ids if stored else b""
         ids = [joined[at : at + REQUEST_ID_BYTES] for at in range(0, len(joined), REQUEST_ID_BYTES)]
         self._request_ids = set(ids)
+        """The ids of the `Publish` requests that it remembers."""
         self._in_order = deque(ids) if ids else None  # even an empty deque takes 0.6 kB
         """`_request_ids`, oldest first. None until there is one."""
 
@@ -66,6 +68,7 @@ class Receipts:
 
     def forget(self, command: ForgetReceipts) -> None:
         """Apply the leader's command to drop old request ids, and the moves from deleted queues."""
+        # The ids are numbered from 0 as they are added, and those below `requests_below` go.
         self._keep_requests(self.requests_added - command.requests_below)
         self._request_ids = set(self._request_ids)  # a set does not shrink by itself
         self.moves.forget(set(command.queue_ids))

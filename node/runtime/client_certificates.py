@@ -12,7 +12,7 @@ from typing import Final
 from quorumlog.node.broker.core.resources.request_memory import MemoryAccount, MemoryPool
 from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.tls.checking import common_name, parse_der
-from quorumlog.node.tls.in_use import CertificatesInUse, CertificateUse, ClientCertificate, Pool
+from quorumlog.node.tls.in_use import CertificatesInUse, CertificateUse, ClientCertificate, ClientPool
 
 SWEEP_SECONDS: Final = 3600.0
 CONNECTIONS_PER_ITERATION: Final = 500
@@ -25,14 +25,15 @@ class ClientCertificateWatch:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self.record = CertificatesInUse()
+        """When each client's certificates were last in use. The warnings are made from it."""
 
     def on_accepted(self, account: MemoryAccount, protocol: str, der: bytes) -> None:
         """Note the certificate with which a connection has passed the handshake."""
         parsed = parse_der(der)
         if parsed is None:
             return
-        # A `Pool` stands for the clients with one protocol and one CA. It has nothing to do with `MemoryPool`.
-        pool = Pool(protocol=sys.intern(protocol), issuer=sys.intern(common_name(parsed.issuer)))
+        # Many certificates have the same protocol and issuer, so they share those strings.
+        pool = ClientPool(protocol=sys.intern(protocol), issuer=sys.intern(common_name(parsed.issuer)))
         name = common_name(parsed.subject)
         account.certificate = ClientCertificate(pool, name, parsed.not_valid_before_utc, parsed.not_valid_after_utc)
         self._note(account)

@@ -36,6 +36,7 @@ class CollectionPace:
         self._usual_seconds: float | None = None
         """The mean time of a sync in recent windows without paced copying; None before the first."""
         self._window_began = 0.0
+        """In seconds of the monotonic clock."""
         self._syncs = 0
         """The number of syncs in this window."""
         self._sync_seconds = 0.0
@@ -57,7 +58,7 @@ class CollectionPace:
         """End the window if it is over. Call this after every step, paced or not."""
         if now - self._window_began < _WINDOW_SECONDS:
             return
-        if not self._syncs:
+        if not self._syncs:  # no write was delayed: copying goes on without rest, but new copying begins slowly
             self.share = 1.0 if self._has_copied else _SHARE_MIN
         elif self._has_copied:
             self._adapt_share(self._sync_seconds / self._syncs)
@@ -77,4 +78,4 @@ class CollectionPace:
     def _learn_usual_time(self, mean_seconds: float) -> None:
         usual = mean_seconds if self._usual_seconds is None else self._usual_seconds
         self._usual_seconds = usual + _USUAL_WEIGHT * (mean_seconds - usual)
-        self.share = min(self.share, _SHARE_MAX)
+        self.share = min(self.share, _SHARE_MAX)  # it may be 1, from a window without writes

@@ -24,6 +24,7 @@ def is_device_name(name: str, policy: Policy, *, has_device_ca: bool) -> bool:
 
 def refuse_login(principal: str, security: SecurityState, *, has_device_ca: bool) -> pb.Error | None:
     """Return the reason why a principal whose name begins with DEVICE_PREFIX may not log in, or None if it may."""
+    # `DevicePrincipal` is the subclass of str that marks a name as coming from a certificate of `mqtt_client_ca`.
     if not isinstance(principal, DevicePrincipal):
         if not is_device_name(principal, security.policy, has_device_ca=has_device_ca):
             return None

@@ -12,7 +12,14 @@ from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import Final, NamedTuple
 
-from quorumlog.node.tls.in_use import NAMES_MAX, UNUSED_TIME_MAX, WARNING_TIME, CertificatesInUse, CertificateUse, Pool
+from quorumlog.node.tls.in_use import (
+    NAMES_MAX,
+    UNUSED_TIME_MAX,
+    WARNING_TIME,
+    CertificatesInUse,
+    CertificateUse,
+    ClientPool,
+)
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
 
@@ -87,7 +94,7 @@ def client_findings(record: CertificatesInUse, now: datetime) -> Iterator[pb.Fin
             yield finding(pb.WARNING, "CLIENT_CERTIFICATE_EXPIRING", subject, message, _RENEW_CLIENT)
 
 
-def _named_max(pool: Pool) -> int:
+def _named_max(pool: ClientPool) -> int:
     return DEVICES_NAMED_MAX if pool.protocol == "mqtt" else PROGRAMS_NAMED_MAX
 
 

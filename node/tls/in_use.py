@@ -22,7 +22,7 @@ NAMES_MAX: Final = 4096
 CERTIFICATES_PER_NAME_MAX: Final = 4
 
 
-class Pool(NamedTuple):
+class ClientPool(NamedTuple):
     """The clients that use one protocol, and have their certificates from one CA."""
 
     protocol: str
@@ -32,7 +32,7 @@ class Pool(NamedTuple):
 class ClientCertificate(NamedTuple):
     """What is kept of the certificate of a connection. `name` is its common name."""
 
-    pool: Pool
+    pool: ClientPool
     name: str
     begins: datetime
     ends: datetime
@@ -72,7 +72,7 @@ class CertificatesInUse:
     """The client certificates that connections to this node have used in the last week."""
 
     def __init__(self) -> None:
-        self._pools: dict[Pool, _Clients] = {}
+        self._pools: dict[ClientPool, _Clients] = {}
         """A pool without clients is removed."""
         self.name_count = 0
         """The names in all pools; at most NAMES_MAX."""
@@ -104,7 +104,7 @@ class CertificatesInUse:
                 else:
                     self._forget(pool, name)
 
-    def _forget(self, pool: Pool, name: str) -> None:
+    def _forget(self, pool: ClientPool, name: str) -> None:
         clients = self._pools[pool]
         clients.put(name, [])
         self.name_count -= 1
@@ -112,10 +112,10 @@ class CertificatesInUse:
             del self._pools[pool]
 
     @property
-    def pools(self) -> list[Pool]:
+    def pools(self) -> list[ClientPool]:
         return sorted(self._pools)
 
-    def clients_of(self, pool: Pool) -> Iterator[list[CertificateUse]]:
+    def clients_of(self, pool: ClientPool) -> Iterator[list[CertificateUse]]:
         """For each name, the uses of its certificates. Names and certificates that end first come first."""
         clients = self._pools[pool]
         return (clients.uses[name] for _, name in clients.order)

@@ -51,8 +51,8 @@ class RangeSet:
 
     def next_missing(self, number: int) -> int:
         """The smallest number that is at least `number`, and is not in the set."""
-        place = bisect_right(self._bounds, number)
-        return self._bounds[place] if place % 2 else number
+        position = bisect_right(self._bounds, number)
+        return self._bounds[position] if position % 2 else number
 
     def add(self, start: int, stop: int) -> None:
         """Add the numbers from `start` to below `stop`."""

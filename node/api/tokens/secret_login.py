@@ -19,17 +19,18 @@ def log_in_with_secret(
     Otherwise it is the password of `user`. `done` may never be called if the client has left.
     """
     text = secret.decode(errors="replace").strip()
-    issuers = [one.issuer for one in config.issuers]
-    issuer = unverified_claims(text).get("iss") if issuers else None
+    configured_issuers = [one.issuer for one in config.issuers]
+    claimed_issuer = unverified_claims(text).get("iss") if configured_issuers else None
 
     def on_password_checked(result: RequestContext | pb.Error) -> None:
-        if issuer and isinstance(result, pb.Error) and not result.retriable:
+        if claimed_issuer and isinstance(result, pb.Error) and not result.retriable:
             # It is a token of an unknown issuer. The token login refuses it too, but with the more helpful reason.
             api.tokens.log_in(context, text, done)
         else:
             done(result)
 
-    if issuers and (issuer in issuers or len(secret) > PASSWORD_BYTES_MAX):
+    is_too_long_for_password = len(secret) > PASSWORD_BYTES_MAX
+    if configured_issuers and (claimed_issuer in configured_issuers or is_too_long_for_password):
         api.tokens.log_in(context, text, done)
     else:
         api.logins.log_in(context, user, secret, on_password_checked)

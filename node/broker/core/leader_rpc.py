@@ -19,10 +19,15 @@ RequestT = TypeVar("RequestT", bound=Message)
 
 
 class LeaderRpc(Generic[RequestT, ResponseT]):
-    """Both ends of one kind of request. `LeaderCalls` finds the leader and resends, so it must be safe to repeat.
+    """Both ends of one kind of request: it sends them to leaders, and answers those that reach this node.
 
-    `request` and `response` each name a bytes field of the peer message `Forwarded`, and the protobuf type that is
-    encoded in it. `serve(request, reply)` answers the requests that reach this node.
+    The request must be safe to repeat, because `LeaderCalls`, which finds the leader, resends it if no answer comes.
+
+    Args:
+        request: the name of a bytes field of the peer message `Forwarded`, and the protobuf type encoded in it.
+        response: the same for the response, whose type needs an `error` field.
+        serve: called with each request that reaches this node, and a callback for its response.
+        resend_seconds: how long each attempt waits for an answer. (1, 4) waits 1 s, and then 4 s each time.
     """
 
     def __init__(
@@ -77,8 +82,10 @@ class LeaderRpc(Generic[RequestT, ResponseT]):
         self._mailbox.forward(node_id, Forwarded(correlation_id=correlation_id, **body))
 
     def _on_message(self, sender: int, message: Forwarded) -> None:
-        with suppress(DecodeError):
-            body_field, _ = message.ListFields()[-1]  # the body follows `correlation_id`
+        """Serve a request, or pass a response to the call that waits for it."""
+        with suppress(DecodeError):  # a malformed message is like a lost one: the caller resends, or times out
+            # `ListFields` has the fields that are set, by number: `correlation_id`, and then the body.
+            body_field, _ = message.ListFields()[-1]
             if body_field.name == self._request_field:
                 reply = partial(self._send, self._response_field, node_id=sender, correlation_id=message.correlation_id)
                 self._serve(self._request_type.FromString(getattr(message, self._request_field)), reply)

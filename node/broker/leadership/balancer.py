@@ -70,7 +70,7 @@ class LeaderBalancer(Service):
             here = self._multi.replicas.get(group_id)
             if here is None or here.raft.leader_id == node_id or now >= at + OFFER_AGAIN_SECONDS:
                 del self._given_back[group_id, node_id]
-        for group_id in sorted(self._key_indexes.yielding):
+        for group_id in sorted(self._key_indexes.unfit_to_lead):
             self._yield_to_indexed(group_id, now)
         if now < self._next_round:
             return

@@ -1,6 +1,7 @@
 """Tracks which replicas have a current key index, so that leadership goes to one that can answer lookups by key.
 
-A new leader that must first index its log would stall those lookups.
+A *key index* maps each key of a partition to its latest record. A new leader that must first index its log would stall
+those lookups.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class KeyIndexes:
         """The groups whose index here is close enough to the log's end to answer lookups soon."""
         self.ready = frozenset[int]()
         """The groups whose index here would answer lookups at once. This set is reported to the other nodes."""
-        self.yielding = frozenset[int]()
+        self.unfit_to_lead = frozenset[int]()
         """The groups whose index here is far behind or has an old format. A replica with a ready one should lead."""
 
     def is_ready(self, led: Replica, node_id: int) -> bool:

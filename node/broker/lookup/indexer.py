@@ -92,7 +92,7 @@ class Indexer(Service):
         readiness = self._readiness
         readiness.usable = frozenset(one for one, lag in lags.items() if lag <= USABLE_LAG_MAX)
         readiness.ready = frozenset(one for one, lag in lags.items() if lag <= READY_LAG_MAX) - outdated
-        readiness.yielding = frozenset(lags.keys() - readiness.usable | outdated)
+        readiness.unfit_to_lead = frozenset(lags.keys() - readiness.usable | outdated)
 
     def _advance(self) -> None:
         multi = self._context.multi

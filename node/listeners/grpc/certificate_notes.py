@@ -28,10 +28,13 @@ class CertificateNotes(grpc.aio.ServerInterceptor):
         return preceded_by(self._note, handler)
 
     async def _note(self, context: Context) -> None:
-        account = CURRENT_RESERVATION.get().account  # the state that all calls of this connection share
+        """Report the caller's certificate, unless an earlier call of its connection has."""
+        # Each call reserves memory from its connection's account. That is the one object which all its calls share.
+        account = CURRENT_RESERVATION.get().account
         if account.is_certificate_read:
             return
         account.is_certificate_read = True
         pem = b"".join(context.auth_context().get("x509_pem_cert", ()))
-        if pem and certified_node(context) is None:  # another node warns of its own certificate itself
+        # If the certificate names a node, the caller is no client. That node warns of its certificate itself.
+        if pem and certified_node(context) is None:
             self._transport.on_client_certificate(account, "grpc", ssl.PEM_cert_to_DER_cert(pem.decode()))

@@ -4,7 +4,8 @@ Log entries are stored in RocksDB's blob files. A deleted entry stays there as *
 Retention empties whole files in time. But a *bulk deletion*, which removes a replica or trims much more than usual,
 leaves files that nothing will empty. Their live entries are therefore copied out at once.
 
-A deletion is first *waiting*. After a compaction has dropped its keys (`begin`), its garbage is *owed* until `finish`.
+Deletions are *waiting* once they add up to enough to be worth that work. After a compaction has dropped their keys
+(`begin`), their garbage is *owed* until `finish`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class BulkDeletions:
 
     Args:
         folder: the database's folder.
-        bytes_min: deletions wait until they add up to this much.
+        bytes_min: how much must be deleted before it counts as waiting.
     """
 
     def __init__(self, folder: Path, bytes_min: int) -> None:
@@ -33,9 +34,9 @@ class BulkDeletions:
         self.added_bytes = 0
         """The size of all bulk deletions of this process."""
         self._begun_bytes = 0
-        """The value of `added_bytes` at the last `begin`. What was added since is waiting."""
+        """The value of `added_bytes` at the last `begin`. What was added since belongs to the next one."""
         self.owed_bytes = 0
-        """The garbage that is still to be freed by copying."""
+        """The garbage that is still to be freed by copying. The collector lowers it with each file that it rewrites."""
         self._earlier_garbage_bytes = 0
         """How much garbage there was before the waiting deletions; 0 if that is not known."""
         self.interrupted = self._mark.exists()
@@ -86,7 +87,8 @@ class BulkDeletions:
         else:
             deleted_bytes = added_bytes - self._begun_bytes
             new_garbage_bytes = max(0, garbage_bytes - self._earlier_garbage_bytes)
-            self.owed_bytes = min(self.owed_bytes + min(deleted_bytes, new_garbage_bytes), garbage_bytes)
+            newly_owed_bytes = min(deleted_bytes, new_garbage_bytes)  # retention may have added garbage too
+            self.owed_bytes = min(self.owed_bytes + newly_owed_bytes, garbage_bytes)  # no more than there is
         self._earlier_garbage_bytes = 0
         self._begun_bytes = added_bytes
         self.interrupted = False
@@ -101,7 +103,7 @@ class BulkDeletions:
                 self._mark.unlink()
 
     def is_waiting(self) -> bool:
-        """Whether enough has been deleted since `begin` to begin again."""
+        """Whether deletions are waiting: at least `bytes_min` have been added since the last `begin`."""
         return self.added_bytes - self._begun_bytes >= self._bytes_min
 
     def _write_mark(self) -> None:

@@ -166,7 +166,7 @@ class StoredRaftLog(LogView):
         bounds.put_prefix(batch, self.group_id, term, prefix)
         batch.delete_range(Family.LOG, log_key(self.group_id, first), log_key(self.group_id, upto + 1))
         dropped_bytes = max(0, prefix.size_bytes - self._prefix.size_bytes)
-        batch.count_deleted(dropped_bytes, is_bulk=self._trims.note(dropped_bytes, self.size_bytes))
+        batch.count_deleted(dropped_bytes, is_bulk=self._trims.add_and_judge(dropped_bytes, self.size_bytes))
         sparse_index.delete_rows(batch, self.group_id, first, upto)
         self._epochs.compact(batch, prefix.next_index)
         self._tail.drop_before(prefix.next_index)

@@ -53,6 +53,7 @@ def skip_earlier(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Skipped
     start = last_row_where(storage, plan.group_id, plan.first_index, plan.last_index, is_passed)
     index = plan.first_index if start is None else start.next_index
     offset = plan.offset if start is None else max(plan.offset, start.next_offset)
+    # `index` and `offset` are the first entry and the first record that are not skipped yet.
     for count in (_FIRST_ROWS, _ROWS_PER_STEP):
         rows = spanned_rows(storage, plan.group_id, index + 1, plan.last_index, count)
         for row, span in rows:
@@ -62,7 +63,7 @@ def skip_earlier(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Skipped
                 return Skipped(offset, may_skip_more=False)
             index = row.next_index
             offset = max(offset, row.next_offset)
-        if len(rows) < count:
+        if len(rows) < count:  # the index has no more rows
             return Skipped(offset, may_skip_more=False)
     return Skipped(offset, may_skip_more=offset > plan.offset)
 
@@ -80,8 +81,10 @@ def known_maximum(storage: Storage, plan: ReadPlan) -> KnownMaximum:
     rows = spanned_rows(storage, plan.group_id, index + 1, plan.last_index, _ROWS_PER_STEP)
     offset = plan.offset
     largest_ms = TIME_MIN
-    if start is not None and start.next_offset == plan.offset:
+    begins_at_a_row = start is not None and start.next_offset == plan.offset
+    if begins_at_a_row:
         for row, span in rows:
+            # Stop at a span that is unknown, does not follow on the previous one, or ends beyond the plan.
             if span is None or span.first_index != index or row.next_offset > plan.limit_offset:
                 break
             index = row.next_index
@@ -91,5 +94,5 @@ def known_maximum(storage: Storage, plan: ReadPlan) -> KnownMaximum:
         return KnownMaximum(offset, largest_ms)
     # The index did not help here. Find where the next span begins, which is at the row before the one that has it.
     span_starts = (previous_row.next_offset for (previous_row, _), (_, span) in pairwise(rows) if span is not None)
-    read_until = next((one for one in span_starts if one > plan.offset), plan.limit_offset)
+    read_until = next((span_start for span_start in span_starts if span_start > plan.offset), plan.limit_offset)
     return KnownMaximum(min(read_until, plan.limit_offset), None)

@@ -17,7 +17,7 @@ from quorumlog.node.runtime.tls_reload import TlsReloader
 from quorumlog.node.tls import in_use
 from quorumlog.node.tls.checking import read_checked
 from quorumlog.node.tls.expiry import DEVICES_NAMED_MAX, client_ends, client_findings
-from quorumlog.node.tls.in_use import NAMES_MAX, CertificatesInUse, CertificateUse, ClientCertificate, Pool
+from quorumlog.node.tls.in_use import NAMES_MAX, CertificatesInUse, CertificateUse, ClientCertificate, ClientPool
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.ports import free_ports
 from tests.node.tls.pki import ANY_PORT, YEAR, Pki, running
@@ -28,7 +28,7 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 def use(name, days_left, protocol="grpc", issuer="ours", lifetime=YEAR, at=NOW):
     ends = NOW + days_left * DAY
-    return CertificateUse(ClientCertificate(Pool(protocol, issuer), name, ends - lifetime, ends), at, "10.0.0.9")
+    return CertificateUse(ClientCertificate(ClientPool(protocol, issuer), name, ends - lifetime, ends), at, "10.0.0.9")
 
 
 def reloader(folder):

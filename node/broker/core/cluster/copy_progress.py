@@ -1,4 +1,7 @@
-"""Computes how many bytes must still be copied to new replicas, and which copies wait for disk space. Does no IO."""
+"""Computes how many bytes must still be copied to new replicas, and which copies wait for disk space. Does no IO.
+
+A node is *draining* while an operator moves all replicas off it, and *wiped* if it has lost its data folder.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +49,7 @@ def paused_nodes(size_bytes: int, full: Collection[int], low: Collection[int]) -
     """The nodes on which no replica of this size may be built now.
 
     `full` are the nodes whose disks are full, and `low` those with less free space than `copy_floor_bytes`.
+    A small replica may still be built on a `low` node.
     """
     return {*full, *low} if size_bytes > SMALL_BYTES else set(full)
 
@@ -54,26 +58,27 @@ def copy_progress(
     catalogue: CatalogueState, survey: SpaceSurvey, full: Collection[int], low: Collection[int]
 ) -> CopyProgress:
     """Compare the target assignments with what the nodes hold. `full` and `low` are as for `paused_nodes`."""
-    found = list(moving(catalogue))
-    if not found:
+    moving_partitions = list(moving(catalogue))
+    if not moving_partitions:
         return CopyProgress({}, survey)
     budget = SpaceBudget(catalogue, survey)
     copies = {}
-    for topic, partition, wanted in found:  # `wanted` is the number of replicas that it should have
+    for topic, partition, replicas_wanted in moving_partitions:
         group_id = partition.group_id
         size_bytes = survey.size_bytes(group_id)
         building = partition.building  # the nodes of the replicas that its current move adds
         # Of the replicas in the target assignment, one on a draining or wiped node must be replaced.
         staying = [
-            one
-            for one in partition.placed
-            if one.node_id not in catalogue.draining and not one.is_wiped(catalogue.nodes)
+            replica
+            for replica in partition.placed
+            if replica.node_id not in catalogue.draining and not replica.is_wiped(catalogue.nodes)
         ]
-        unassigned = max(0, wanted - len(staying))  # the new replicas that have no node yet
+        unassigned = max(0, replicas_wanted - len(staying))  # the new replicas that have no node yet
+        building_bytes = sum(survey.missing_bytes(group_id, node_id) for node_id in building)
         copies[group_id] = PartitionCopy(
             topic,
             partition,
-            left_bytes=unassigned * size_bytes + sum(survey.missing_bytes(group_id, one) for one in building),
+            left_bytes=unassigned * size_bytes + building_bytes,
             paused_on=sorted(paused_nodes(size_bytes, full, low).intersection(building)),
             shortage=_shortage(catalogue, budget, partition) if unassigned else "",
         )

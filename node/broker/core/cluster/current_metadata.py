@@ -20,6 +20,7 @@ from quorumlog.proto.errors import make_error
 SYNC_SECONDS: Final = 10.0
 """Timeout of one request to the leader. An overloaded cluster may take seconds to answer."""
 RETRY_SECONDS: Final = 0.1
+"""The pause after a sync that has failed."""
 
 
 def no_leader(outcome: pb.Outcome.ValueType = pb.NOT_APPENDED) -> pb.Error:
@@ -40,7 +41,7 @@ class CurrentMetadata:
         self._syncing = False
         """Whether a sync is under way."""
         self._waiting: dict[Callable[[bool], None], None] = {}
-        """The callbacks that wait for that sync. Each is told whether it has succeeded."""
+        """The callbacks that wait for that sync, as an ordered set. Each is told whether it has succeeded."""
 
     async def current(self, timeout: float = CATCH_UP_SECONDS, *, since: float | None = None) -> None:
         """Wait for the changes that were committed before the time `since`, by default now. Raises Refused."""
@@ -57,7 +58,9 @@ class CurrentMetadata:
             left_seconds = deadline - self._clock.now()
             if left_seconds <= 0:
                 return False
-            if not await Callback[bool](partial(self._wait, left_seconds)):
+            # A sync that began before `since` is not enough. The loop then waits for the next one.
+            has_synced = await Callback[bool](partial(self._wait, left_seconds))
+            if not has_synced:
                 await self._tasks.sleep(min(RETRY_SECONDS, deadline - self._clock.now()))
         return True
 

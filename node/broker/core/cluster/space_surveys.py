@@ -64,6 +64,7 @@ class SpaceSurveys(Service):
     """Answers the surveys of other nodes, and makes them while this node leads `__cluster`.
 
     `cluster.takes_requests` is true while it leads and its metadata is up to date. `gate` knows its free disk space.
+    `health.silent()` are the nodes that it has not heard from lately. No survey waits for those.
     """
 
     def __init__(
@@ -97,21 +98,27 @@ class SpaceSurveys(Service):
         self._waiting: list[Callable[[None], None]] = []
         """The callers of `refresh` that wait for the running survey."""
         self._began_at = 0.0
-        """When the last survey began. This and the next two are seconds of the monotonic clock."""
+        """When the last survey began, in seconds of the monotonic clock, like the other times."""
         self._ended_at = -inf
+        """When `latest` was completed."""
         self._next_check = 0.0
+        """When `tick` next looks whether partitions are moving."""
         self._samples: deque[_ProgressSample] = deque()
         """The bytes left to copy at the surveys of the last RATE_SECONDS, oldest first."""
         self._progress: CopyProgress | None = None
         """The last result of `progress`, which visits every partition and is needed by each status call."""
         self._progress_inputs: _ProgressInputs | None = None
+        """What `_progress` was computed from. It is reused until one of these changes."""
         mailbox.receive_forwarded(self._on_query, "space_query")
         mailbox.receive_forwarded(self._on_report, "space_report")
 
     @property
     def is_current(self) -> bool:
         """Whether `latest` is recent enough to plan with, or no survey can be made."""
-        return not self._is_enabled or self._clock.now() - self._ended_at < 2 * self._interval + ANSWER_SECONDS
+        if not self._is_enabled:
+            return True
+        age_seconds = self._clock.now() - self._ended_at
+        return age_seconds < 2 * self._interval + ANSWER_SECONDS  # allows for a survey that is late and slow
 
     @property
     def _is_enabled(self) -> bool:
@@ -191,7 +198,7 @@ class SpaceSurveys(Service):
     def _end(self) -> None:
         """End the running survey with the reports that have come, wake its waiters, and sample the bytes left."""
         now = self._clock.now()
-        if not self.is_current:
+        if not self.is_current:  # the surveys have paused, so the samples are of earlier moves
             self._samples.clear()
         live = self._catalogue.nodes.keys() - self._health.silent()
         self._reports = {node_id: report for node_id, report in self._reports.items() if node_id in live}
@@ -212,5 +219,6 @@ class SpaceSurveys(Service):
         if self._samples and sample.left_bytes > self._samples[0].left_bytes:  # more moves were added
             self._samples.clear()
         self._samples.append(sample)
+        # Keep one sample from before the period, so that the rate covers all of it.
         while len(self._samples) > 1 and sample.at - self._samples[1].at > RATE_SECONDS:
             self._samples.popleft()

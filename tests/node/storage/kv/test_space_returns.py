@@ -222,7 +222,7 @@ def test_joined_ranges_cover_every_key_and_skip_only_large_gaps():
 )
 def test_a_large_trim_is_a_bulk_deletion_unless_it_is_regular(trims, is_bulk):
     history = TrimHistory()
-    assert [history.note(*trim) for trim in trims][-1] == is_bulk
+    assert [history.add_and_judge(*trim) for trim in trims][-1] == is_bulk
 
 
 def test_a_terabyte_has_few_more_blob_files_than_flushes():
