@@ -10,14 +10,20 @@ from quorumlog.proto.quotas import ANONYMOUS
 
 
 def parse_user(name: str) -> str:
-    """Return the `user` of `client.mqtt` for a typed name, where ANONYMOUS stands for no login. Raises ValueError."""
+    """Convert a user name that someone has typed into the `user` argument of `client.mqtt`. Raises ValueError.
+
+    For clients without a login, people type ANONYMOUS, and the API takes an empty string.
+    """
     if not name:
         raise ValueError(f"the user name is empty; for clients without a login, use {ANONYMOUS}")
     return "" if name == ANONYMOUS else name
 
 
 def retained_json(message: RetainedMessage) -> dict[str, Any]:
-    """Return a message as a JSON object. A payload that is not text goes into `payload_base64` instead of `payload`."""
+    """Return a message as a JSON object. A payload that is not text goes into `payload_base64` instead of `payload`.
+
+    Both are None for a large payload, which the cluster does not list.
+    """
     shown = asdict(message) | {"payload_base64": None}
     if message.payload is not None:
         shown["payload"] = as_text(message.payload)

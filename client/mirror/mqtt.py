@@ -24,16 +24,18 @@ class RetainedCheckpoints:
         self._pending: RetainedCheckpoint | None = None
         """The checkpoint that waits for the standby to catch up."""
 
-    async def fill(self, reports: Mapping[str, MirrorReport], there: Mapping[str, SourceTopic]) -> None:
+    async def fill(self, reports: Mapping[str, MirrorReport], source_topics: Mapping[str, SourceTopic]) -> None:
         """Put the pending checkpoint into the report on `mqtt`, if the standby has copied all that it covers.
 
-        `reports` go to the standby, and `there` has the source cluster's topics. Both are keyed by topic name.
+        `reports` go to the standby, and `source_topics` has the source cluster's topics. Both are keyed by topic name.
         """
-        if MQTT_MESSAGES not in there or MQTT_RETAINED not in there:
+        if MQTT_MESSAGES not in source_topics or MQTT_RETAINED not in source_topics:
             return
         if self._pending is None:
+            messages = source_topics[MQTT_MESSAGES]
+            retained = source_topics[MQTT_RETAINED]
             with contextlib.suppress(QuorumlogError):  # the report names an unreachable source already
-                self._pending = await self._read(there[MQTT_MESSAGES].leaders[0], there[MQTT_RETAINED].leaders[0])
+                self._pending = await self._read(messages.leaders[0], retained.leaders[0])
         if self._pending is not None and is_copied(self._pending, reports[MQTT_MESSAGES], reports[MQTT_RETAINED]):
             reports[MQTT_MESSAGES].retained_checkpoint.CopyFrom(self._pending)
             self._pending = None

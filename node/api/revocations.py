@@ -92,7 +92,7 @@ def _still_allowed_in_mqtt(after: Policy, revoked: Iterable[Acl]) -> Iterator[st
                     f"user {user!r} still has {operation} on topic {MQTT_MESSAGES!r}, which covers {name!r} and is all "
                     "that other protocols need: see quorumlog acl list"
                 )
-            elif rights_of(after, user, operation, MQTT_MESSAGES).allow(own.encode()):
+            elif rights_of(after, user, operation, MQTT_MESSAGES).allows(own.encode()):
                 yield f"another ACL still gives user {user!r} {operation} on {name!r}: see quorumlog acl list"
 
 

@@ -23,6 +23,7 @@ _COMMON: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 <<
 _COMPACTED: Final = {"cleanup.policy": "compact", "max.compaction.lag.ms": str(24 * 3600 * 1000)}
 """For `mqtt.retained`. A cleared or expired message leaves the disk within a day, even if little else changes."""
 NEW_CONFIGS: Final = {MQTT_RETAINED: _COMMON | _COMPACTED, MQTT_MESSAGES: _COMMON}
+"""By the name of each of the two topics: the configs with which it is created."""
 SHARES_MAX: Final = 1000
 """The most shared subscriptions in a cluster, from the feature level MQTT_FLEETS on."""
 _SHARE_QUEUE: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")

@@ -86,12 +86,12 @@ class OffsetRanges:
         if len(self) <= count_max:
             return
         surplus = len(self) - count_max * 3 // 4
-        # Gap `at` lies between the ranges `at - 1` and `at`.
-        older = range(1, len(self) - count_max // 4)
-        gaps = [0 if self.starts[at] < log_start else self.starts[at] - self.ends[at - 1] for at in older]
-        joined = set(sorted(older, key=lambda at: gaps[at - 1])[:surplus])
-        self.starts = array("q", [start for at, start in enumerate(self.starts) if at not in joined])
-        self.ends = array("q", [end for at, end in enumerate(self.ends) if at + 1 not in joined])
+        # Gap `i` lies between the ranges `i - 1` and `i`. Closing it removes the end before it and the start after it.
+        older_gaps = range(1, len(self) - count_max // 4)
+        widths = {i: 0 if self.starts[i] < log_start else self.starts[i] - self.ends[i - 1] for i in older_gaps}
+        closed = set(sorted(older_gaps, key=widths.__getitem__)[:surplus])
+        self.starts = array("q", [start for i, start in enumerate(self.starts) if i not in closed])
+        self.ends = array("q", [end for i, end in enumerate(self.ends) if i + 1 not in closed])
 
     def range_from(self, offset: int) -> range | None:
         """The first run of consecutive offsets at or after `offset`; None if there is none."""

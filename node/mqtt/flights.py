@@ -139,11 +139,11 @@ class Flights:
         """The first offset from this one on that `is_done`; at most `stop`."""
         return next((start for start, _ in self._done_earlier.within(offset, stop)), stop)
 
-    def was_begun(self, offset: int) -> bool:
+    def was_sent_with_qos_2(self, offset: int) -> bool:
         """Whether an earlier connection sent this message with QoS 2. Then it must be resent, even if expired."""
         return offset in self._inherited_ids and self.inherited[self._inherited_ids[offset]].qos == 2
 
-    def free_id(self, delivery: MqttDelivery) -> int:
+    def choose_id(self, delivery: MqttDelivery) -> int:
         """The packet id for a delivery; 0 if that must wait for an acknowledgement."""
         if not self.room:
             return 0
@@ -157,9 +157,10 @@ class Flights:
         if delivery.offset in self._inherited_ids:
             return self._inherited_ids[delivery.offset]
         packet_id = usual_id(delivery.offset)
-        if not self.knows(packet_id):
+        if not self.is_in_use(packet_id):
             return packet_id
-        if delivery.qos == 2 and self._acked_offsets is not None:
+        is_level_12 = self._acked_offsets is not None
+        if delivery.qos == 2 and is_level_12:
             return 0  # wait for the usual id, because a node of release 0.6 would resend the message under that
         # Choose an id far away. A near one would be the usual id of one of the next messages.
         return self._free_id_after(packet_id + PACKET_IDS // 2)
@@ -167,15 +168,15 @@ class Flights:
     def _free_id_after(self, packet_id: int) -> int:
         while True:
             packet_id = packet_id % PACKET_IDS + 1
-            if not self.knows(packet_id):
+            if not self.is_in_use(packet_id):
                 return packet_id
 
-    def knows(self, packet_id: int) -> bool:
+    def is_in_use(self, packet_id: int) -> bool:
         """Whether an exchange with this id is under way, also one that an earlier connection has begun."""
         return packet_id in self._unacked or packet_id in self.releasing or packet_id in self.inherited
 
     def begin(self, packet_id: int, delivery: MqttDelivery) -> None:
-        """Note that a message is sent, with the id from `free_id`."""
+        """Note that a message is sent, with the id from `choose_id`."""
         if packet_id in self.inherited:
             self._take_inherited(packet_id)
         if delivery.retained is not None:
@@ -244,10 +245,13 @@ class Flights:
             for packet_id, flight in self.inherited.items()
             if flight.offset < offset and flight.retained is None
         ]
-        # This removes all of `gone` from `inherited`, whatever their QoS.
-        packet_ids = [one for one in gone if self._take_inherited(one).qos == 2]
-        self.releasing.update(dict.fromkeys(packet_ids))
-        return packet_ids
+        to_release = []
+        for packet_id in gone:
+            flight = self._take_inherited(packet_id)
+            if flight.qos == 2:
+                self.releasing[packet_id] = None
+                to_release.append(packet_id)
+        return to_release
 
     def progress(self, next_offset: int) -> mq.Progress:
         """What the session must store. `next_offset` is the first that may still have to be sent."""
@@ -257,7 +261,7 @@ class Flights:
         flights = self._unacked | self.inherited
         # `sending` has every packet id of QoS 2. `displaced`, below, has those of QoS 1 that are not the usual id.
         progress.sending.update({packet_id: one.offset for packet_id, one in flights.items() if one.qos == 2})
-        if self._acked_offsets is not None:
+        if self._acked_offsets is not None:  # feature level 12 lists single offsets, instead of all that follows
             self._acked_offsets = {one for one in self._acked_offsets if one >= cursor}
             progress.done.extend(sorted(self._acked_offsets))
             return progress

@@ -30,12 +30,12 @@ MESSAGE_BYTES: Final = 400
 
 _RESERVED_PREFIXES: Final = ("ql-", "ql.")
 """Header names that begin so belong to the cluster."""
-_HEADERS: Final = {
+_HEADER_BY_PROPERTY: Final = {
     Property.CONTENT_TYPE: "ql-mqtt-content-type",
     Property.RESPONSE_TOPIC: "ql-mqtt-response-topic",
     Property.CORRELATION_DATA: "ql-mqtt-correlation-data",
 }
-_PROPERTIES: Final = {header: name for name, header in _HEADERS.items()}
+_PROPERTY_BY_HEADER: Final = {header: property_id for property_id, header in _HEADER_BY_PROPERTY.items()}
 _QOS: Final = {b"0": 0, b"2": 2}
 """The QoS by the value of QOS_HEADER. Any other value means 1."""
 _OWNER_BYTES_MAX: Final = 1024
@@ -51,7 +51,7 @@ def sender_tag(session_key: bytes, topic: bytes) -> bytes:
 
 
 def checksum_of(publish: Publish) -> int:
-    """Tells a repeat of a message with QoS 2 from another message with the same packet id. Never 0."""
+    """Tells a repeat of a message with QoS 2 from another with the same packet id. Never 0, which means unknown."""
     return crc32(publish.payload, crc32(sized(publish.topic))) or 1
 
 
@@ -66,19 +66,19 @@ def to_record(publish: Publish, sender: bytes = b"", *, owner: bytes = b"") -> p
         record.headers.add(name=OWNER_HEADER, value=owner)
     if sender:
         record.headers.add(name=SENDER_HEADER, value=sender)
-    for name, value in publish.properties.items():
-        if name == Property.USER:
+    for property_id, value in publish.properties.items():
+        if property_id == Property.USER:
             for user_key, user_value in value:
                 header_name = user_key.decode()
                 if not header_name or header_name.startswith(_RESERVED_PREFIXES):
                     header_name = ESCAPE + header_name
                 record.headers.add(name=header_name, value=user_value)
-        elif name == Property.MESSAGE_EXPIRY:
+        elif property_id == Property.MESSAGE_EXPIRY:
             record.headers.add(name=TTL, value=b"%d" % (1000 * value))
-        elif name == Property.PAYLOAD_FORMAT:
+        elif property_id == Property.PAYLOAD_FORMAT:
             record.headers.add(name=UTF8_HEADER, value=b"%d" % value)
-        elif name in _HEADERS:
-            record.headers.add(name=_HEADERS[Property(name)], value=value)
+        elif property_id in _HEADER_BY_PROPERTY:
+            record.headers.add(name=_HEADER_BY_PROPERTY[Property(property_id)], value=value)
     return record
 
 
@@ -146,8 +146,8 @@ class MqttMessage:
                 self.expires_ms = record.timestamp_ms + int(value)
             elif name == UTF8_HEADER:
                 single_properties[Property.PAYLOAD_FORMAT] = int(value == b"1")
-            elif name in _PROPERTIES and _can_carry(_PROPERTIES[name], value):
-                single_properties[_PROPERTIES[name]] = value
+            elif name in _PROPERTY_BY_HEADER and _can_carry(_PROPERTY_BY_HEADER[name], value):
+                single_properties[_PROPERTY_BY_HEADER[name]] = value
             elif name.startswith(ESCAPE) or not name.startswith(_RESERVED_PREFIXES):
                 key = name.removeprefix(ESCAPE).encode()
                 if is_text(key) and is_text(value):
@@ -174,11 +174,11 @@ class MqttMessage:
         return encoded
 
 
-def _can_carry(name: Property, value: bytes) -> bool:
+def _can_carry(property_id: Property, value: bytes) -> bool:
     """Whether a header's value is valid for this MQTT property."""
-    if name is Property.CORRELATION_DATA:
+    if property_id is Property.CORRELATION_DATA:
         return len(value) <= TEXT_BYTES_MAX
-    return is_topic(value) if name is Property.RESPONSE_TOPIC else is_text(value)
+    return is_topic(value) if property_id is Property.RESPONSE_TOPIC else is_text(value)
 
 
 def messages_of(records: list[pb.Record]) -> list[MqttMessage]:

@@ -26,15 +26,17 @@ from quorumlog.node.util.mqtt_filters import LEVELS_MAX, is_text, is_topic
 # The packet types. A packet's first byte has the type in its upper four bits, and flags in the lower four.
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
 UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT = range(10, 15)
-PACKET_BYTES_MIN: Final = 1 << 20
-"""The size limit of packets before the login. Afterwards the settings apply, but never less than this."""
+BASE_PACKET_BYTES_MAX: Final = 1 << 20
+"""The size limit of packets before the login. Afterwards the settings may raise it, but never lower it."""
 PACKET_FILTERS_MAX: Final = 20_000
 """The most filters in one packet. A packet is decoded in one go, which blocks the event loop."""
 REASON_CHARACTERS_MAX: Final = 500
+_PROTOCOL_PACKET_BYTES_MAX: Final = 1 << 28
+"""The protocol's own limit of 256 MiB, for a client that names no Maximum Packet Size."""
 PONG: Final = bytes((PINGRESP << 4, 0))
 
 # The bit masks of a subscription's options.
-QOS: Final = 3
+QOS_MASK: Final = 3
 NO_LOCAL: Final = 4
 RETAIN_AS_PUBLISHED: Final = 8
 RETAINED_IF_NEW: Final = 16
@@ -73,7 +75,7 @@ _REASON_CODES: Final = {
     PUBCOMP: _PUBREL_CODES,
     DISCONNECT: (0, 4, *range(0x80, 0x84), 0x87, 0x89, *range(0x8B, 0x91), *range(0x93, 0xA3)),
 }
-"""By packet type: the reason codes that the MQTT 5 specification allows."""
+"""By packet type: the reason codes that the MQTT 5 specification allows. They serve only to validate a packet."""
 _P: Final = Property
 _MESSAGE_PROPERTIES: Final = (
     _P.PAYLOAD_FORMAT,
@@ -170,8 +172,10 @@ class Unsubscribe(NamedTuple):
 class Disconnect(NamedTuple):
     """DISCONNECT."""
 
-    keeps_will: bool
+    wants_will_sent: bool
+    """True for every reason code but 0, the normal disconnection, which discards the will."""
     expiry_seconds: int | None
+    """A new expiry for the session, if the client gives one."""
 
 
 class Ping(NamedTuple):
@@ -211,7 +215,7 @@ def decode_connect(body: bytes) -> Connect:
     properties = reader.properties(_CONNECT_PROPERTIES) if version == V5 else {}
     client_id = reader.text()
     clean = bool(flags & _CLEAN_START)
-    connect = Connect(version, clean, keepalive_seconds, properties, client_id, is_bridge=level != version)
+    connect = Connect(version, clean, keepalive_seconds, properties, client_id, is_bridge=bool(level & _BRIDGE))
     if has_will:
         will_properties = reader.properties((*_MESSAGE_PROPERTIES, _P.WILL_DELAY)) if version == V5 else {}
         will_topic = reader.binary()
@@ -250,12 +254,12 @@ def decode(first_byte: int, body: bytes, version: int) -> Packet:
         code, _ = _read_reason(kind, reader, version, (_P.REASON_STRING,))
         packet = Ack(kind, packet_id, failed=code >= _FAILURE)
     elif kind in (SUBSCRIBE, UNSUBSCRIBE):
-        packet = _decode_filters(reader, version, adds=kind == SUBSCRIBE)
+        packet = _decode_filters(reader, version, is_subscribe=kind == SUBSCRIBE)
     elif kind == DISCONNECT:
         code, properties = _read_reason(
             kind, reader, version, (_P.REASON_STRING, _P.SESSION_EXPIRY, _P.SERVER_REFERENCE)
         )
-        packet = Disconnect(keeps_will=code != 0, expiry_seconds=properties.get(_P.SESSION_EXPIRY))
+        packet = Disconnect(wants_will_sent=code != 0, expiry_seconds=properties.get(_P.SESSION_EXPIRY))
     elif kind == PINGREQ:
         packet = Ping()
     else:
@@ -284,8 +288,8 @@ def _check_message(publish: Publish) -> None:
         for name in (_P.MESSAGE_EXPIRY, _P.RESPONSE_TOPIC):
             if not publish.properties.get(name):
                 publish.properties.pop(name, None)
-    # The topic may be empty only if an alias stands for it.
-    if not is_topic(publish.topic) and (publish.topic or _P.TOPIC_ALIAS not in publish.properties):
+    has_only_alias = not publish.topic and _P.TOPIC_ALIAS in publish.properties
+    if not has_only_alias and not is_topic(publish.topic):
         rule = f"use 1 to {LEVELS_MAX} levels of UTF-8, without +, # or control characters"
         raise MqttError(Reason.TOPIC_NAME_INVALID, f"{publish.topic[:60]!r} is not a valid topic: {rule}")
     response_topic = publish.properties.get(_P.RESPONSE_TOPIC) if publish.properties else None
@@ -300,13 +304,14 @@ def _read_reason(kind: int, reader: PacketReader, version: int, allowed: Sequenc
     code = reader.number(1)
     if code not in _REASON_CODES[kind]:
         raise protocol_error(f"a packet of type {kind} cannot have the reason code {code:#04x}")
-    return code, reader.properties(allowed) if reader.left_bytes else {}
+    properties = reader.properties(allowed) if reader.left_bytes else {}
+    return code, properties
 
 
-def _decode_filters(reader: PacketReader, version: int, *, adds: bool) -> Subscribe | Unsubscribe:
-    """Decode SUBSCRIBE if `adds`, and otherwise UNSUBSCRIBE."""
+def _decode_filters(reader: PacketReader, version: int, *, is_subscribe: bool) -> Subscribe | Unsubscribe:
+    """Decode SUBSCRIBE or UNSUBSCRIBE."""
     packet_id = reader.packet_id()
-    allowed = (_P.SUBSCRIPTION_ID,) if adds else ()
+    allowed = (_P.SUBSCRIPTION_ID,) if is_subscribe else ()
     properties = reader.properties(allowed) if version == V5 else {}
     # In MQTT 5, Retain Handling 3 and all higher bits are invalid. MQTT 3 has only the QoS, from 0 to 2.
     lowest_invalid_options = (RETAINED_IF_NEW | NO_RETAINED) if version == V5 else 3
@@ -315,15 +320,15 @@ def _decode_filters(reader: PacketReader, version: int, *, adds: bool) -> Subscr
         name = reader.text()
         if not name:
             raise protocol_error("a filter is empty")
-        options = reader.number(1) if adds else 0
-        if options & QOS == 3 or options >= lowest_invalid_options:
+        options = reader.number(1) if is_subscribe else 0
+        if (options & QOS_MASK) == 3 or options >= lowest_invalid_options:
             raise malformed(f"a subscription cannot have the options {options:#04x}")
         if len(filters) == PACKET_FILTERS_MAX:
             raise MqttError(Reason.QUOTA_EXCEEDED, f"a packet has over {PACKET_FILTERS_MAX} filters: send several")
         filters.append((name, options))
     if not filters:
         raise protocol_error("the packet names no filter")
-    if adds:
+    if is_subscribe:
         return Subscribe(packet_id, filters, properties.get(_P.SUBSCRIPTION_ID, 0))
     return Unsubscribe(packet_id, [name for name, _ in filters])
 
@@ -335,7 +340,7 @@ class Encoder:
 
     def __init__(self, version: int, properties: Properties) -> None:
         self.version = version
-        self.packet_bytes_max: int = properties.get(_P.MAXIMUM_PACKET_SIZE, 1 << 28)
+        self.packet_bytes_max: int = properties.get(_P.MAXIMUM_PACKET_SIZE, _PROTOCOL_PACKET_BYTES_MAX)
         self._wants_reason_strings = bool(properties.get(_P.REQUEST_PROBLEM_INFORMATION, 1))
 
     def connack(self, present: bool, limits: dict[Property, int], assigned_id: bytes) -> bytes:
@@ -354,14 +359,14 @@ class Encoder:
         raise MqttError(Reason.PACKET_TOO_LARGE, text)
 
     def refusal(self, error: MqttError) -> bytes:
-        """The CONNACK of a refused client. MQTT 3.1.1 has none for a malformed packet."""
+        """The CONNACK of a refused client. Empty if MQTT 3 has no code for the error, such as a malformed packet."""
         if self.version == V5:
             reason = Reason.SERVER_UNAVAILABLE if error.reason in _NOT_IN_CONNACK else error.reason
             return self._packet_with_reason(CONNACK << 4, bytes((0, reason)), error)
+        if error.reason not in _V3_CONNACK_CODES:
+            return b""
         # The bytes are the type, the length of the rest, no Session Present, and the return code.
-        return (
-            bytes((CONNACK << 4, 2, 0, _V3_CONNACK_CODES[error.reason])) if error.reason in _V3_CONNACK_CODES else b""
-        )
+        return bytes((CONNACK << 4, 2, 0, _V3_CONNACK_CODES[error.reason]))
 
     def disconnect(self, error: MqttError) -> bytes:
         """The DISCONNECT that tells why the node closes the connection. Empty before MQTT 5, which has none."""
@@ -393,7 +398,7 @@ class Encoder:
 
     def publish(self, flags: int, topic: bytes, packet_id: int, properties: bytes, payload: bytes) -> bytes:
         """`packet_id` is 0 for QoS 0."""
-        head = sized(topic) + packet_id.to_bytes(2) if packet_id else sized(topic)
+        head = sized(topic) + (packet_id.to_bytes(2) if packet_id else b"")
         return self._packet(PUBLISH << 4 | flags, head, properties, payload)
 
     def _packet_with_reason(self, first_byte: int, head: bytes, error: MqttError | None, tail: bytes = b"") -> bytes:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from quorumlog.node.mqtt.backlog import RANGES_MAX, OffsetRanges, SessionBacklog
-from quorumlog.node.mqtt.packets import QOS
+from quorumlog.node.mqtt.packets import QOS_MASK
 from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.node.mqtt.state import StoredSessions
 from quorumlog.proto import mqtt_pb2 as mq
@@ -55,15 +55,21 @@ class PendingMatches:
     def backlog_of(self, state: StoredSessions, session: StoredSession, *, as_ranges: bool) -> SessionBacklog:
         """A session's whole backlog: its own, those of its filters, and the pending matches.
 
+        A filter counts only from its `since`, the offset at which the session subscribed.
         Without `as_ranges`, the result has the form for feature levels below MQTT_FLEETS.
         """
         backlog = session.backlog.copy()
         owed = OffsetRanges()
         for name, subscription in session.filters.items():
-            for ranges in state.filter_backlogs.get(name), self._by_filter.get(name):
-                if ranges is not None and subscription.options & QOS:  # with QoS 0, nothing is owed
+            if not subscription.options & QOS_MASK:  # with QoS 0, nothing is owed
+                continue
+            stored = state.filter_backlogs.get(name)
+            pending = self._by_filter.get(name)
+            for ranges in stored, pending:
+                if ranges is not None:
                     owed.update(ranges.tail(max(backlog.cursor, subscription.since)))
         if as_ranges:
+            # This union of several backlogs is never stored, so it may keep more ranges than each of them.
             backlog.add_ranges(owed, 2 * RANGES_MAX, log_start=0)
         elif owed:
             matches = owed.as_offsets(session.key)

@@ -19,7 +19,7 @@ from quorumlog.node.util.mqtt_filters import Trie
 
 LEVEL_BYTES: Final = 260
 """The memory of one node of the trie. Topics share their first levels, so this errs on the high side."""
-SMALL_BYTES: Final = 512
+SMALL_PAYLOAD_BYTES: Final = 512
 """A payload up to this size always stays in memory."""
 PAYLOADS_PER_MEMORY: Final = 8
 """All payloads, also those on disk, may take this multiple of the budget. A starting node has to read them all."""
@@ -110,7 +110,7 @@ class Retained:
         self.total = RetainedUsage()
         self._left_out: set[int] = set()
         """The hashes of the topics that were left out for lack of memory. `mqtt.retained` still has their messages."""
-        self._forgotten = 0
+        self._untracked_count = 0
         """How many more were left out while `_left_out` was full. Those return only when this whole copy is rebuilt."""
         self._payload_bytes_max = PAYLOADS_PER_MEMORY * size_bytes_max
         self._by_owner: dict[bytes, RetainedUsage] = {}
@@ -121,7 +121,7 @@ class Retained:
         That happens through messages that cannot be refused.
         """
         self._messages = Trie[Kept]()
-        self._expiring = 0
+        self._expiring_count = 0
         """How many of the messages have an expiry."""
         self._sweep: Iterator[Kept | None] = iter(())
         """The messages that `remove_expired` has yet to look at in this round."""
@@ -134,7 +134,7 @@ class Retained:
     @property
     def left_out(self) -> int:
         """How many messages were left out for lack of memory."""
-        return len(self._left_out) + self._forgotten
+        return len(self._left_out) + self._untracked_count
 
     @property
     def can_load_more(self) -> bool:
@@ -147,7 +147,7 @@ class Retained:
     def take_over(self, loaded: Retained) -> None:
         """Add the left-out messages, which the caller has read again into `loaded`. They must be up to date."""
         self._left_out = loaded._left_out  # only those that did not fit into `loaded` either are still left out
-        self._forgotten += loaded._forgotten
+        self._untracked_count += loaded._untracked_count
         for kept in loaded._messages.of_all_topics():
             if kept is not None:
                 self._messages.put(message_of(kept).topic, kept)
@@ -163,19 +163,20 @@ class Retained:
 
     def apply(self, message: MqttMessage) -> bool:
         """Replace the topic's retained message. An empty payload only removes it. False if it was left out."""
-        is_known = self.remove(message.topic)
+        is_replacement = self.remove(message.topic)
         if not message.payload:
             return True
         size_bytes = self.total.size_bytes
         is_overfull = size_bytes > KEPT_PER_MEMORY * self.size_bytes_max
-        if is_overfull and not (is_known or self._may_grow(message.owner, len(message.payload))):
+        if is_overfull and not is_replacement and not self._may_grow(message.owner, len(message.payload)):
             if len(self._left_out) < max(LEFT_OUT_MIN, self.size_bytes_max // LEFT_OUT_BYTES):
                 self._left_out.add(hash(message.topic))
             else:
-                self._forgotten += 1
+                self._untracked_count += 1
             return False
-        fits = len(message.payload) <= SMALL_BYTES or size_bytes + len(message.payload) <= self.size_bytes_max // 2
-        kept = message if fits else Stub.of(message)
+        payload_bytes = len(message.payload)
+        keeps_payload = payload_bytes <= SMALL_PAYLOAD_BYTES or size_bytes + payload_bytes <= self.size_bytes_max // 2
+        kept = message if keeps_payload else Stub.of(message)
         self._messages.put(message.topic, kept)
         self._account(kept, sign=1)
         return True
@@ -198,7 +199,7 @@ class Retained:
             usage.size_bytes += sign * size_bytes
             usage.payload_bytes += sign * payload_bytes_of(kept)
         if message.expires_ms is not None:
-            self._expiring += sign
+            self._expiring_count += sign
         if own.count:
             self._by_owner[message.owner] = own
         else:
@@ -220,8 +221,7 @@ class Retained:
                 total_bytes -= max(0, usage.size_bytes - USER_SHARE_MAX * self.size_bytes_max)
                 total_payload_bytes -= max(0, usage.payload_bytes - USER_SHARE_MAX * self._payload_bytes_max)
         # Messages without an owner may come from many clients, so only the total limits them.
-        own = self._by_owner.get(owner) if owner else None
-        own = own or RetainedUsage()
+        own = self._by_owner[owner] if owner and owner in self._by_owner else RetainedUsage()
         has_memory = leaves_reserve(total=total_bytes, own=own.size_bytes, limit=self.size_bytes_max)
         return has_memory and leaves_reserve(
             total=total_payload_bytes, own=own.payload_bytes, limit=self._payload_bytes_max
@@ -235,10 +235,10 @@ class Retained:
         if not payload_bytes or self._may_grow(owner, payload_bytes):
             return True
         # Properties always stay in memory.
-        if properties_bytes > SMALL_BYTES and not self._may_grow(owner, payload_bytes=0):
+        if properties_bytes > SMALL_PAYLOAD_BYTES and not self._may_grow(owner, payload_bytes=0):
             return False
         old = self._messages.get(topic)
-        return old is not None and payload_bytes <= max(SMALL_BYTES, payload_bytes_of(old))
+        return old is not None and payload_bytes <= max(SMALL_PAYLOAD_BYTES, payload_bytes_of(old))
 
     def has_room_for_will(self, owner: bytes, topic: bytes, payload_bytes: int) -> bool:
         """Whether a will may be retained.
@@ -249,7 +249,7 @@ class Retained:
 
     def remove_expired(self, now_ms: int) -> None:
         """Check the next few messages, and remove the expired ones. Repeated calls go round all messages."""
-        if not self._expiring:
+        if not self._expiring_count:
             return
         visited = list(islice(self._sweep, SWEEP_NODES))
         if not visited:

@@ -34,8 +34,8 @@ class Filter(NamedTuple):
     """MQTT 5's Subscription Identifier; 0 if none."""
     since: int
     """The first offset of the log that the subscription applies to."""
-    walk: int = 0
-    """The number of the walk that sends its retained messages (see walks.py); 0 if none is stored."""
+    walk_number: int = 0
+    """Sending its retained messages is a *walk* (walks.py). This numbers that walk; 0 if the session stores none."""
     walk_since: int = 0
     """Where the log ended when that walk was requested."""
 
@@ -44,7 +44,14 @@ class Filter(NamedTuple):
         return cls(stored.name, stored.options, stored.subscription_id, stored.since, stored.walk, stored.walk_since)
 
     def stored(self) -> mq.Filter:
-        return mq.Filter(**self._asdict())
+        return mq.Filter(
+            name=self.name,
+            options=self.options,
+            subscription_id=self.subscription_id,
+            since=self.since,
+            walk=self.walk_number,
+            walk_since=self.walk_since,
+        )
 
 
 def filter_bytes(name: bytes) -> int:
@@ -183,7 +190,7 @@ class StoredSession:
 
     @property
     def deadline_ms(self) -> float:
-        """When it expires or its will becomes due, whichever is first."""
+        """When it expires or its will is due, whichever is first. Infinite while it is online or `will_is_due`."""
         if self.hub or self.will_is_due:
             return inf
         return min(self.ends_ms, self._ms_after_leaving(self.will_delay_seconds) if self.will else inf)

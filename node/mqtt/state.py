@@ -25,11 +25,11 @@ from typing import Final
 
 from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
 from quorumlog.node.mqtt.backlog import RANGES_MAX, OffsetRanges, SessionBacklog
-from quorumlog.node.mqtt.packets import QOS
+from quorumlog.node.mqtt.packets import QOS_MASK
 from quorumlog.node.mqtt.reserve import UserShare, leaves_reserve
 from quorumlog.node.mqtt.session import PACKET_ID_BYTES, SESSION_BYTES, Filter, StoredSession, filter_bytes
 from quorumlog.node.mqtt.table import SessionTable
-from quorumlog.node.mqtt.usage import USER_SHARES_MAX, Usage, user_of
+from quorumlog.node.mqtt.usage import SHARED_SUBSCRIPTIONS_PER_USER, Usage, user_of
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, FilterIndex
 from quorumlog.proto import mqtt_pb2 as mq
 
@@ -103,7 +103,7 @@ class StoredSessions:
 
     Invariants:
     - Below `matched`, a session's undelivered messages are in its backlog, or in `filter_backlogs` under its filters.
-    - `filter_backlogs` has no empty entry, and none at all until `serves_fleets`.
+    - `filter_backlogs` has no empty entry, and none at all until `has_fleets_level`.
     - A session is online exactly if one hub's `connections` names it.
     """
 
@@ -111,7 +111,7 @@ class StoredSessions:
         stored = stored or mq.SessionsSnapshot()
         self.matched = stored.matched
         """Below this offset of the log, the leader has logged the matches and copied the retained messages."""
-        self.serves_fleets = stored.fleets
+        self.has_fleets_level = stored.fleets
         """Whether the rules of the feature level MQTT_FLEETS apply. The first step of that level sets it for good."""
         self.filter_backlogs = {one.filter: OffsetRanges(one.offsets[:], one.ends[:]) for one in stored.filter_backlogs}
         """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
@@ -140,7 +140,7 @@ class StoredSessions:
         snapshot = mq.SessionsSnapshot(
             hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self._range_count
         )
-        snapshot.fleets = self.serves_fleets
+        snapshot.fleets = self.has_fleets_level
         for name, ranges in self.filter_backlogs.items():
             snapshot.filter_backlogs.add(filter=name, offsets=ranges.starts, ends=ranges.ends)
         for name, share in self.shares.items():
@@ -189,7 +189,7 @@ class StoredSessions:
     def apply(self, step: mq.Step, end_offset: int) -> None:
         """Apply a committed step. `end_offset` is where the log ends after the step's own records."""
         self.usage.size_bytes_max = step.size_bytes_max
-        self.serves_fleets |= step.fleets
+        self.has_fleets_level |= step.fleets
         if step.hub:
             self._apply_calls(step, end_offset)
         for hub_id in step.lost_hubs:
@@ -301,7 +301,8 @@ class StoredSessions:
         # Sizes count twice here and below, because a session is also kept encoded.
         added_bytes = 2 * len(claim.will.record) + (SESSION_BYTES + 2 * len(claim.key) if is_new else 0)
         # A session that exists may return to a full cluster, unless it brings a large will.
-        if added_bytes >= SESSION_BYTES and not self._has_room(claim.key, added_bytes, count=int(is_new)):
+        needs_room = added_bytes >= SESSION_BYTES
+        if needs_room and not self._has_room(claim.key, added_bytes, count=int(is_new)):
             return mq.FULL
         if session is None:
             session = StoredSession(claim.key, SessionBacklog(end_offset))
@@ -326,7 +327,8 @@ class StoredSessions:
         session = self.by_key.get(claim.key)
         if session is not None and session.hub:
             self._evict(session)
-            if not (claim.force or self.hubs[session.hub].lost):
+            may_take_now = claim.force or self.hubs[session.hub].lost
+            if not may_take_now:
                 return False
             self._release(session, now_ms)
         session = self.by_key.get(claim.key)  # the release may have removed it
@@ -363,14 +365,14 @@ class StoredSessions:
             self._apply_deadline(session, now_ms)
 
     def _has_room(self, key: bytes, size_bytes: int, *, count: int) -> bool:
-        rule = self.usage.has_room if self.serves_fleets else self.usage.has_room_before_fleets
+        rule = self.usage.has_room if self.has_fleets_level else self.usage.has_room_before_fleets
         return rule(key, size_bytes, count)
 
     def _may_begin_shares(self, user: bytes, count: int) -> bool:
         """Whether a user may begin `count` more shared subscriptions."""
         own = count + sum(one.user == user for one in self.shares.values())
-        if not self.serves_fleets:
-            return not user or own <= USER_SHARES_MAX
+        if not self.has_fleets_level:
+            return not user or own <= SHARED_SUBSCRIPTIONS_PER_USER
         # Clients without a login need not leave a reserve while no other user has a session. They then count as
         # holding 0, so that only the total limits them.
         own_limited = own if self.usage.has_own_limit(user) else 0
@@ -398,10 +400,10 @@ class StoredSessions:
                 if old is None:
                     share.sessions += 1
             added = Filter(one.name, one.options, one.subscription_id, since)
-            if one.walk:
-                added = added._replace(walk=one.walk, walk_since=end_offset)
+            if one.walk:  # the number of a new walk, or 0
+                added = added._replace(walk_number=one.walk, walk_since=end_offset)
             elif old is not None:  # its walk may be unfinished
-                added = added._replace(walk=old.walk, walk_since=old.walk_since)
+                added = added._replace(walk_number=old.walk_number, walk_since=old.walk_since)
             session.put_filter(added)
             self._index(session, added)
         self.usage.add(session.key, session.size_bytes - before_bytes)
@@ -413,7 +415,8 @@ class StoredSessions:
             self._index(session, one)
 
     def _index(self, session: StoredSession, added: Filter) -> None:
-        if added.options & QOS and not added.name.startswith(SHARE_PREFIX):
+        """Put a filter into `index`. One that does not belong there is removed, since it may replace one that did."""
+        if added.options & QOS_MASK and not added.name.startswith(SHARE_PREFIX):
             self.index.add(added.name, session, added.since)
         else:
             self.index.discard(added.name, session)

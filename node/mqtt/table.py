@@ -59,14 +59,14 @@ class SessionTable(Mapping[bytes, StoredSession]):
     def mark_changed(self, session: StoredSession) -> None:
         self._changed[session.key] = session
 
-    def encode_changes(self, left: int = CHANGED_MAX) -> None:
-        """Encode changed sessions until at most `left` remain. Call it only while no session is half changed."""
-        while len(self._changed) > left:
+    def encode_changes(self, remaining_max: int = CHANGED_MAX) -> None:
+        """Encode changed sessions until at most `remaining_max` remain. No session may be half changed."""
+        while len(self._changed) > remaining_max:
             key, session = self._changed.popitem(last=False)  # a recent one is likely to change again
             self._encoded[key] = session.encode()
 
     def store(self, snapshot: mq.SessionsSnapshot) -> None:
         """Write all sessions into `snapshot`."""
-        self.encode_changes(left=0)
+        self.encode_changes(remaining_max=0)
         snapshot.keys.extend(list(self._encoded))
         snapshot.sessions.extend(list(self._encoded.values()))

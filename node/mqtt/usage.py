@@ -19,7 +19,7 @@ OPEN_PERCENT: Final = 90
 """Any user may fill a limit up to here."""
 SMALL_PERCENT: Final = 1
 """A user who holds at most this much of a limit may also use the rest."""
-USER_SHARES_MAX: Final = 48
+SHARED_SUBSCRIPTIONS_PER_USER: Final = 48
 """How many shared subscriptions one user can begin, of the topic's 64."""
 
 
@@ -96,7 +96,8 @@ class Usage:
         if total_bytes > self.size_bytes_max and self._sizes:
             # Packet ids and progress are never refused, so a user can outgrow its share. Others must not pay for that.
             largest_bytes = max(self._sizes.values())
-            if largest_bytes != self._sizes.get(user):
+            is_largest = largest_bytes == self._sizes.get(user)
+            if not is_largest:
                 total_bytes -= max(0, largest_bytes - int(USER_SHARE_MAX * self.size_bytes_max))
         if count and not leaves_reserve(total=self.count + count, own=own_count, limit=SESSIONS_MAX):
             return False
@@ -105,8 +106,8 @@ class Usage:
     def has_room_before_fleets(self, key: bytes, size_bytes: int, count: int) -> bool:
         """`has_room` below the feature level MQTT_FLEETS, where replicas must decide like those of 0.6."""
         user = user_of(key)
-        own_count = self._counts.get(user, 0) + count if user else 0
-        own_bytes = self._sizes.get(user, 0) + size_bytes if user else 0
+        own_count = (self._counts.get(user, 0) + count) if user else 0
+        own_bytes = (self._sizes.get(user, 0) + size_bytes) if user else 0
         if count and not _fits(self.count + count, own_count, SESSIONS_MAX):
             return False
         return _fits(self.size_bytes + size_bytes, own_bytes, self.size_bytes_max)

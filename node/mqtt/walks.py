@@ -33,8 +33,8 @@ class Walk:
     """A pending job: send the retained messages of a filter, or resend one that was left unacknowledged."""
 
     subscription: Filter
-    """Its `walk` is this walk's number, or 0 if the session does not store the walk."""
-    since: int
+    """Its `walk_number` is this walk's number, or 0 if the session does not store the walk."""
+    at_offset: int
     """The walk runs once the client has been sent the log up to this offset.
 
     It skips retained messages from this offset on, because the client gets those from the log.
@@ -50,24 +50,24 @@ class Walk:
 
 
 def unfinished_walks(session: mq.Session, progress: mq.Progress) -> list[Walk]:
-    """The walks that a resumed session still has to do, in order. Their `since` never decreases."""
-    # First come the retained messages that were sent, but not acknowledged.
+    """The walks that a resumed session still has to do, in order. Their `at_offset` never decreases."""
+    # First come the retained messages that were sent, but not acknowledged. `since` is their walk's `at_offset`.
     unacknowledged = sorted(progress.retained, key=lambda sent: sent.since)
     walks = []
     for sent in unacknowledged:
         subscription = Filter(name=sent.topic, options=sent.qos, subscription_id=sent.subscription_id, since=0)
-        walks.append(Walk(subscription, since=sent.since, resend=sent))
+        walks.append(Walk(subscription, at_offset=sent.since, resend=sent))
 
     # The client is past this offset in the log, so retained messages below it can only come from a walk.
     # The last of `done_bounds` is the offset after the newest message that it has acknowledged.
     acknowledged_end = progress.done_bounds[-1] if progress.done_bounds else session.cursor
-    passed = max(session.cursor, acknowledged_end, *(sent.since for sent in unacknowledged))
+    passed_offset = max(session.cursor, acknowledged_end, *(sent.since for sent in unacknowledged))
 
-    # Then come the walk that was interrupted, and those that had not begun.
+    # Then come the walk that was interrupted, and those that had not begun. A `walk` field holds a walk's number.
     for stored in sorted(session.filters, key=lambda stored: stored.walk):
         was_interrupted = stored.walk == progress.walk and bool(progress.walk_topic)
         if was_interrupted or stored.walk > progress.walk:
             after = progress.walk_topic if was_interrupted else b""
-            since = max(stored.walk_since, passed)
-            walks.append(Walk(Filter.of(stored), since=since, after=after, is_resumed=True))
+            at_offset = max(stored.walk_since, passed_offset)
+            walks.append(Walk(Filter.of(stored), at_offset=at_offset, after=after, is_resumed=True))
     return walks

@@ -94,9 +94,10 @@ Properties = dict[int, Any]
 """A packet's properties by id: numbers or bytes. The value of USER is a list of (name, value) pairs."""
 
 _P: Final = Property
-_FLAGS: Final = (_P.PAYLOAD_FORMAT, _P.REQUEST_PROBLEM_INFORMATION, _P.REQUEST_RESPONSE_INFORMATION)
+_BOOLEANS: Final = (_P.PAYLOAD_FORMAT, _P.REQUEST_PROBLEM_INFORMATION, _P.REQUEST_RESPONSE_INFORMATION)
+"""The properties whose value is 0 or 1."""
 _SIZES: Final[dict[int, int]] = {
-    **dict.fromkeys(_FLAGS, 1),
+    **dict.fromkeys(_BOOLEANS, 1),
     **dict.fromkeys((_P.RECEIVE_MAXIMUM, _P.TOPIC_ALIAS_MAXIMUM, _P.TOPIC_ALIAS), 2),
     **dict.fromkeys((_P.MESSAGE_EXPIRY, _P.SESSION_EXPIRY, _P.WILL_DELAY, _P.MAXIMUM_PACKET_SIZE), 4),
 }
@@ -108,7 +109,7 @@ def varint(number: int) -> bytes:
     """Encode MQTT's Variable Byte Integer: seven bits to a byte, with the top bit set if more bytes follow."""
     if number < 128:
         return bytes((number,))
-    return bytes((number & 127 | 128,)) + varint(number >> 7)
+    return bytes(((number & 127) | 128,)) + varint(number >> 7)
 
 
 def sized(data: bytes) -> bytes:
@@ -116,11 +117,11 @@ def sized(data: bytes) -> bytes:
     return len(data).to_bytes(2) + data
 
 
-def encode_property(name: Property, value: int | bytes) -> bytes:
+def encode_property(property_id: Property, value: int | bytes) -> bytes:
     """Encode any property except USER."""
     if isinstance(value, bytes):
-        return bytes((name,)) + sized(value)
-    return bytes((name,)) + (value.to_bytes(_SIZES[name]) if name in _SIZES else varint(value))
+        return bytes((property_id,)) + sized(value)
+    return bytes((property_id,)) + (value.to_bytes(_SIZES[property_id]) if property_id in _SIZES else varint(value))
 
 
 def read_varint(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
@@ -128,10 +129,10 @@ def read_varint(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
     if start < len(data) and data[start] < 128:
         return data[start], start + 1
     number = 0
-    for step, byte in enumerate(data[start : start + 4]):
-        number |= (byte & 127) << 7 * step
+    for index, byte in enumerate(data[start : start + 4]):
+        number |= (byte & 127) << (7 * index)
         if byte < 128:
-            return number, start + step + 1
+            return number, start + index + 1
     if len(data) < start + 4:
         return None
     raise malformed("a length has more than four bytes")
@@ -167,10 +168,10 @@ class PacketReader:
         return packet_id
 
     def varint(self) -> int:
-        found = read_varint(self._data, self._position)
-        if found is None:
+        decoded = read_varint(self._data, self._position)
+        if decoded is None:
             raise malformed("the packet ends in the middle of a length")
-        number, self._position = found
+        number, self._position = decoded
         return number
 
     def binary(self) -> bytes:
@@ -189,31 +190,31 @@ class PacketReader:
 
     def properties(self, allowed: Container[int]) -> Properties:
         """Read a block of properties, and refuse those that are not `allowed`. USER is always allowed."""
-        found: Properties = {}
+        properties: Properties = {}
         size_bytes = self.varint()
         if not size_bytes:
-            return found
+            return properties
         inner = PacketReader(self.take(size_bytes))
         while inner.left_bytes:
-            name = inner.number(1)
-            if name == _P.USER:
-                found.setdefault(name, []).append((inner.text(), inner.text()))
-                if len(found[name]) > USER_PROPERTIES_MAX:
+            property_id = inner.number(1)
+            if property_id == _P.USER:
+                properties.setdefault(property_id, []).append((inner.text(), inner.text()))
+                if len(properties[property_id]) > USER_PROPERTIES_MAX:
                     raise MqttError(Reason.QUOTA_EXCEEDED, f"a packet has over {USER_PROPERTIES_MAX} user properties")
-            elif name not in allowed:
-                raise malformed(f"property {name} is not valid in this packet")
-            elif name in found:
-                raise protocol_error(f"property {_P(name).name} is repeated")
+            elif property_id not in allowed:
+                raise malformed(f"property {property_id} is not valid in this packet")
+            elif property_id in properties:
+                raise protocol_error(f"property {_P(property_id).name} is repeated")
             else:
-                found[name] = inner._property(name)
-        return found
+                properties[property_id] = inner._property(property_id)
+        return properties
 
-    def _property(self, name: int) -> int | bytes:
-        if name in (_P.CORRELATION_DATA, _P.AUTHENTICATION_DATA):
+    def _property(self, property_id: int) -> int | bytes:
+        if property_id in (_P.CORRELATION_DATA, _P.AUTHENTICATION_DATA):
             return self.binary()
-        if name not in _SIZES and name != _P.SUBSCRIPTION_ID:
+        if property_id not in _SIZES and property_id != _P.SUBSCRIPTION_ID:
             return self.text()
-        value = self.number(_SIZES[name]) if name in _SIZES else self.varint()
-        if (name in _FLAGS and value > 1) or (name in _NEVER_ZERO and not value):
-            raise protocol_error(f"property {_P(name).name} cannot be {value}")
+        value = self.number(_SIZES[property_id]) if property_id in _SIZES else self.varint()
+        if (property_id in _BOOLEANS and value > 1) or (property_id in _NEVER_ZERO and value == 0):
+            raise protocol_error(f"property {_P(property_id).name} cannot be {value}")
         return value

@@ -22,16 +22,16 @@ class Rights(NamedTuple):
     allowed: tuple[bytes, ...]
     denied: tuple[bytes, ...] = ()
 
-    def allow(self, name: bytes) -> bool:
+    def allows(self, name: bytes) -> bool:
         """Whether a client may use this topic or filter.
 
-        A filter passes even if some of the topics that it matches are denied; `allow_whole` rules that out.
+        A filter passes even if some of the topics that it matches are denied; `allows_whole` rules that out.
         """
         return self is ALL or (_any_covers(self.allowed, name) and not _any_covers(self.denied, name))
 
-    def allow_whole(self, name: bytes) -> bool:
+    def allows_whole(self, name: bytes) -> bool:
         """Whether every topic that a filter matches is permitted."""
-        return self.allow(name) and not any(overlap(one, name) for one in self.denied)
+        return self.allows(name) and not any(overlap(one, name) for one in self.denied)
 
 
 ALL: Final = Rights((_EVERYTHING,))
@@ -46,7 +46,7 @@ def mqtt_acls(policy: Policy, principal: str, operation: str, client_id: str = "
     """Return the MQTT ACLs that apply, each with its filter, in which `{user}` and `{client}` are filled in.
 
     An allowing ACL is left out if the value for one of its variables is not one plain topic level. A client id such
-    as `#` would otherwise reach the topics of others.
+    as `#` would otherwise reach the topics of others. A denying ACL is never left out, and takes the value as it is.
     """
     user = principal.removeprefix(DEVICE_PREFIX) if isinstance(principal, DevicePrincipal) else principal
     values = {USER_VARIABLE: user, CLIENT_VARIABLE: client_id}
@@ -65,17 +65,17 @@ def _is_level(value: str) -> bool:
     return value not in ("", WILDCARD) and not value.startswith("$") and not set(value) & set("/+#")
 
 
-def rights_of(policy: Policy, principal: str, operation: str, log: str, client_id: str = "") -> Rights:
+def rights_of(policy: Policy, principal: str, operation: str, messages_topic: str, client_id: str = "") -> Rights:
     """Return a client's rights for an operation.
 
-    `log` is the name of the quorumlog topic that stores all MQTT messages. An ACL on it counts for all MQTT topics.
+    `messages_topic` is the quorumlog topic that stores all MQTT messages. An ACL on it counts for all MQTT topics.
     """
     acls = mqtt_acls(policy, principal, operation, client_id)
-    if policy.allows(principal, operation, "topic", log):
+    if policy.allows(principal, operation, "topic", messages_topic):
         allowed: tuple[bytes, ...] = (_EVERYTHING,)
-    elif policy.denies(principal, operation, "topic", log):
+    elif policy.denies(principal, operation, "topic", messages_topic):
         allowed = ()
     else:
         allowed = tuple([name for acl, name in acls if not acl.deny])
     rights = Rights(allowed, tuple([name for acl, name in acls if acl.deny]))
-    return ALL if rights == ALL else rights  # `Rights.allow` recognizes ALL by identity, as a fast path
+    return ALL if rights == ALL else rights  # `Rights.allows` recognizes ALL by identity, as a fast path

@@ -72,13 +72,15 @@ def covers(wide: bytes, narrow: bytes) -> bool:
 
 def overlap(one: bytes, other: bytes) -> bool:
     """Whether some topic matches both filters."""
-    if any(a.startswith(b"$") and b.startswith((b"+", b"#")) for a, b in ((one, other), (other, one))):
+    if one.startswith(b"$") and other.startswith((b"+", b"#")):
+        return False
+    if other.startswith(b"$") and one.startswith((b"+", b"#")):
         return False
     short, long = sorted((one.split(b"/"), other.split(b"/")), key=len)
-    for pair in zip(short, long, strict=False):
-        if b"#" in pair:
+    for short_level, long_level in zip(short, long, strict=False):
+        if b"#" in (short_level, long_level):
             return True
-        if pair[0] != pair[1] and b"+" not in pair:
+        if short_level != long_level and b"+" not in (short_level, long_level):
             return False
     # The longer filter may have only a `#` left, which also matches no level at all.
     return long[len(short) :] in ([], [b"#"])
@@ -118,8 +120,10 @@ class Trie(Generic[V]):
             nodes.append(nodes[-1][level])
         nodes[-1].pop(None, None)
         # Remove the nodes that are now empty, from the leaf upward.
-        while levels and not nodes.pop():  # after the pop, `nodes[-1]` is the empty node's parent
-            del nodes[-1][levels.pop()]
+        for depth in reversed(range(len(levels))):
+            if nodes[depth + 1]:
+                break
+            del nodes[depth][levels[depth]]
 
     def of_filters(self, topic: bytes) -> list[V]:
         """In a trie of filters, the values of those that match a topic.

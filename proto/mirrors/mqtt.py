@@ -9,6 +9,7 @@ from quorumlog.proto.internal_pb2 import MirrorReport, RetainedCheckpoint
 
 def is_copied(checkpoint: RetainedCheckpoint, messages: MirrorReport, retained: MirrorReport) -> bool:
     """Whether the standby has all that the checkpoint covers. The reports are those on `mqtt` and `mqtt.retained`."""
+    # `copied_ends` has an offset for each partition, and these topics have only one.
     return (
         sum(messages.copied_ends) >= checkpoint.offset
         and sum(retained.copied_ends) >= checkpoint.retained_end

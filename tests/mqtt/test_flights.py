@@ -27,7 +27,7 @@ def test_exactly_the_unacknowledged_messages_come_again_with_their_ids(seed, mon
         for _ in range(rng.randrange(60)):
             if owed and flights.room:
                 offset = owed.pop(0)
-                packet_id = flights.free_id(delivery(offset, qos_of[offset]))
+                packet_id = flights.choose_id(delivery(offset, qos_of[offset]))
                 assert packet_id not in {0, *flights.releasing, *(ids[one] for one in sent)}
                 assert ids.setdefault(offset, packet_id) == packet_id
                 flights.begin(packet_id, delivery(offset, qos_of[offset]))
@@ -43,17 +43,17 @@ def test_exactly_the_unacknowledged_messages_come_again_with_their_ids(seed, mon
 
 def test_a_packet_id_that_the_client_may_still_hold_is_released_before_it_is_used_again():
     flights = Flights(10, mq.Progress(sending={5: NOT_IN_LOG}), is_level_12=True)
-    assert not flights.free_id(delivery(4, 2))
+    assert not flights.choose_id(delivery(4, 2))
     assert flights.give_up_below(4) == [5]
     del flights.releasing[5]
-    assert flights.free_id(delivery(4, 2)) == 5
+    assert flights.choose_id(delivery(4, 2)) == 5
 
 
 @pytest.mark.parametrize("qos", [1, 2])
 def test_level_12_stores_only_what_its_release_reads_and_never_stalls(qos):
     flights = Flights(10, mq.Progress(), is_level_12=True)
     for offset in range(1100):
-        flights.begin(packet_id := flights.free_id(delivery(offset, qos)), delivery(offset, qos))
+        flights.begin(packet_id := flights.choose_id(delivery(offset, qos)), delivery(offset, qos))
         assert packet_id
         if offset:
             flights.on_ack(packet_id, failed=False)

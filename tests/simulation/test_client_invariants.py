@@ -26,7 +26,7 @@ def test_a_hub_that_goes_back_in_the_log_is_caught(fleet):
 
 
 def test_a_keeper_that_miscounts_evictions_is_caught(fleet):
-    fleet.keeper.broker.parts.mqtt.keeper._evicting -= 1
+    fleet.keeper.broker.parts.mqtt.keeper._evicting_steps -= 1
     expect_violation(fleet.world, "MQTT keeper")
 
 

@@ -192,7 +192,7 @@ def test_a_client_of_mqtt_5_is_told_the_cap_and_cannot_pass_it_when_it_leaves(fl
 def test_below_level_13_sessions_and_retained_messages_are_stored_as_0_6_reads_them(fleet):
     for node in fleet.nodes:
         node.broker.catalogue.feature_level = 12
-        node.broker.multi.replicas[fleet.replica.group_id].partition.mqtt.serves_fleets = False
+        node.broker.multi.replicas[fleet.replica.group_id].partition.mqtt.has_fleets_level = False
     for name in "one", "two":
         fleet.client(0, user="ann").resume(name).subscribe("a").disconnect()
     fleet.client(1, user="ann").connect().publish("a", b"x", b"y", retain=True)

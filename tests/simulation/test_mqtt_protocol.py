@@ -94,8 +94,8 @@ def test_a_takeover_is_reported_only_when_clients_fight_over_an_id(fleet):
 def test_a_name_with_a_slash_escapes_no_deny():
     own = Acl("*", "write", "mqtt-topic", "devices/{user}/config", deny=True)
     rights = rights_of(Policy([Acl("*", "write", "mqtt-topic", "devices/#"), own]), "site/7", "write", "mqtt")
-    assert rights.allow(b"devices/site/7/state")
-    assert not rights.allow(b"devices/site/7/config")
+    assert rights.allows(b"devices/site/7/state")
+    assert not rights.allows(b"devices/site/7/config")
 
 
 @pytest.mark.parametrize(("qos", "kind"), [(1, PUBREC), (1, PUBCOMP), (2, PUBACK), (2, PUBCOMP)])
@@ -199,10 +199,10 @@ def test_a_fleet_with_one_login_is_kept_apart_by_client_id(fleet):
 def test_no_client_id_reaches_the_topics_of_others(client_id):
     policy = Policy([Acl("d1", "read", "mqtt-topic", name) for name in ("{client}", "{client}/#")])
     rights = rights_of(policy, "d1", "read", "mqtt", client_id)
-    assert not any(rights.allow(topic) for topic in (b"d1/x", b"$SYS/x", b"/x"))
+    assert not any(rights.allows(topic) for topic in (b"d1/x", b"$SYS/x", b"/x"))
 
 
 def test_a_device_has_only_the_acls_for_devices_although_another_certificate_has_its_name():
     policy = Policy([Acl("*", "read", "topic", "mqtt"), Acl("device:*", "all", "mqtt-topic", "own/{user}")])
-    assert rights_of(policy, "device:d7", "read", "mqtt").allow(b"other")
+    assert rights_of(policy, "device:d7", "read", "mqtt").allows(b"other")
     assert rights_of(policy, DevicePrincipal("device:d7"), "read", "mqtt").allowed == (b"own/d7",)

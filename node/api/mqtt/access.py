@@ -29,7 +29,8 @@ _REASONS: Final = {
     pb.THROTTLED: Reason.SERVER_BUSY,
 }
 """The MQTT reason code for each of the cluster's error codes."""
-_RESERVED: Final = (b"$SYS/", SHARE_PREFIX)
+_RESERVED_PREFIXES: Final = (b"$SYS/", SHARE_PREFIX)
+"""Clients may not publish under these, except for a bridge's state message."""
 _EMQX_HINTS: Final = {
     b"$queue": "it is an ordinary topic here; for a shared subscription, use $share/GROUP/FILTER",
     b"$delayed": "it is an ordinary topic here, whose messages are delivered at once",
@@ -87,28 +88,31 @@ class TopicAccess:
             self.write = rights_of(access.state.policy, principal, "write", MQTT_MESSAGES, self._client_id)
 
     def groups(self) -> list[str]:
-        """The groups in the client's token that some ACL names. Empty for other kinds of login."""
+        """The groups in the client's token that some ACL names. Empty for other kinds of login.
+
+        A session stores them with a delayed will, whose permission is checked again after the connection has ended.
+        """
         principal = self._context.principal
         policy = self._api.access.state.policy
         if not isinstance(principal, TokenPrincipal):
             return []
         return sorted(one for one in principal.groups if policy.mentions(group_principal(principal, one)))
 
-    def drops(self, topic: bytes) -> bool:
+    def must_discard(self, topic: bytes) -> bool:
         """Whether to acknowledge a message without storing it.
 
         That is done for a mosquitto bridge's state message that its user may not write: a refusal would stop the
         bridge.
         """
-        return is_bridge_state(topic) and not self.write.allow(topic)
+        return is_bridge_state(topic) and not self.write.allows(topic)
 
     def refuse_publish(self, topic: bytes) -> MqttError | None:
         """The error if the client may not publish to this topic; otherwise None."""
         if topic.startswith(b"$"):
-            if topic.startswith(_RESERVED) and not is_bridge_state(topic):
+            if topic.startswith(_RESERVED_PREFIXES) and not is_bridge_state(topic):
                 return MqttError(Reason.NOT_AUTHORIZED, "topics under $SYS/ and $share/ are reserved: choose another")
             _log_emqx_prefix(topic)
-        return None if self.write.allow(topic) else self._denial("mqtt_publish", "write", topic)
+        return None if self.write.allows(topic) else self._denial("mqtt_publish", "write", topic)
 
     def refuse_subscribe(self, name: bytes) -> MqttError | None:
         """The error if the client may not subscribe to this filter; otherwise None.
@@ -118,7 +122,7 @@ class TopicAccess:
         """
         _log_emqx_prefix(name)
         shared = shared_filter(name)  # the FILTER of $share/GROUP/FILTER; None for an ordinary subscription
-        allowed = self.read.allow(name) if shared is None else self.read.allow_whole(shared)
+        allowed = self.read.allows(name) if shared is None else self.read.allows_whole(shared)
         return None if allowed else self._denial("mqtt_subscribe", "read", shared or name)
 
     def _denial(self, operation: str, needs: str, name: bytes) -> MqttError:

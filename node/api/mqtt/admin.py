@@ -1,7 +1,6 @@
 """The API behind `quorumlog mqtt`: lists and ends sessions, and lists and clears retained messages.
 
 The calls are defined in proto/mqtt_admin.proto. They work on any node, and are admitted like those of `ClientApi`.
-Each handler defines its work as `answer`, which uses the `broker` that the `with` statement below it provides.
 """
 
 from __future__ import annotations
@@ -38,20 +37,20 @@ class MqttAdminApi:
     ) -> None:
         """One page of sessions."""
 
-        async def answer() -> ma.ListSessionsResponse:
+        async def answer(broker: Broker) -> ma.ListSessionsResponse:
             if (topic := await _topic_with_sessions(broker)) is None:
                 return ma.ListSessionsResponse()
             return (await ask_leader(broker.context, topic, Request(mqtt_list_sessions=request))).mqtt_list_sessions
 
         with self._api.serving(context, "list_mqtt_sessions") as broker:
-            broker.answer(ma.ListSessionsResponse, answer(), reply)
+            broker.answer(ma.ListSessionsResponse, answer(broker), reply)
 
     def end_sessions(
         self, context: RequestContext, request: ma.EndSessionsRequest, reply: Reply[ma.EndSessionsResponse]
     ) -> None:
         """End one page of sessions."""
 
-        async def answer() -> ma.EndSessionsResponse:
+        async def answer(broker: Broker) -> ma.EndSessionsResponse:
             topic = await _topic_with_sessions(broker)
             _require_selector(request)
             if topic is None:
@@ -63,32 +62,32 @@ class MqttAdminApi:
             return response
 
         with self._api.serving(context, "end_mqtt_sessions") as broker:
-            broker.answer(ma.EndSessionsResponse, answer(), reply)
+            broker.answer(ma.EndSessionsResponse, answer(broker), reply)
 
     def list_retained(
         self, context: RequestContext, request: ma.ListRetainedRequest, reply: Reply[ma.ListRetainedResponse]
     ) -> None:
         """One page of retained messages."""
 
-        async def answer() -> ma.ListRetainedResponse:
+        async def answer(broker: Broker) -> ma.ListRetainedResponse:
             _check_filter(request.selector)
-            if not await _has_retained(broker):
+            if not await _may_have_retained(broker):
                 return ma.ListRetainedResponse()
             return await list_retained(await broker.parts.mqtt.current_hub(), request)
 
         with self._api.serving(context, "list_mqtt_retained", MQTT_MESSAGES) as broker:
-            broker.answer(ma.ListRetainedResponse, answer(), reply)
+            broker.answer(ma.ListRetainedResponse, answer(broker), reply)
 
     def clear_retained(
         self, context: RequestContext, request: ma.ClearRetainedRequest, reply: Reply[ma.ClearRetainedResponse]
     ) -> None:
         """Clear one page of retained messages."""
 
-        async def answer() -> ma.ClearRetainedResponse:
-            has_retained = await _has_retained(broker)
+        async def answer(broker: Broker) -> ma.ClearRetainedResponse:
+            may_have_retained = await _may_have_retained(broker)
             _require_selector(request)
             _check_filter(request.selector)
-            if not has_retained:
+            if not may_have_retained:
                 return ma.ClearRetainedResponse()
             hub = await broker.parts.mqtt.current_hub()
             response = await clear_retained(hub, broker.parts.internal_producer, request)
@@ -97,7 +96,7 @@ class MqttAdminApi:
             return response
 
         with self._api.serving(context, "clear_mqtt_retained", MQTT_MESSAGES) as broker:
-            broker.answer(ma.ClearRetainedResponse, answer(), reply)
+            broker.answer(ma.ClearRetainedResponse, answer(broker), reply)
 
     def _audit(
         self, context: RequestContext, event: str, selector: ma.SessionSelector | ma.RetainedSelector, count: int
@@ -111,10 +110,13 @@ async def _topic_with_sessions(broker: Broker) -> Topic | None:
     await broker.context.metadata.current()
     check(broker.catalogue.require(FeatureLevel.MQTT_FLEETS, "listing or ending MQTT sessions"))
     topic = broker.catalogue.topics.get(MQTT_MESSAGES)
-    return topic if topic is not None and refuse_use(topic) is None else None
+    if topic is None:
+        return None
+    is_usable = refuse_use(topic) is None  # it is MQTT's own, and is not being restored or mirrored
+    return topic if is_usable else None
 
 
-async def _has_retained(broker: Broker) -> bool:
+async def _may_have_retained(broker: Broker) -> bool:
     """Whether the cluster may have retained messages. Raises Refused if they cannot be read yet."""
     await broker.context.metadata.current()
     topic = broker.catalogue.topics.get(MQTT_MESSAGES)

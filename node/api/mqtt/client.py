@@ -42,14 +42,14 @@ class MqttClientState:
     """Why the connection must end; None while it may go on."""
 
     @property
-    def serves_fleets(self) -> bool:
+    def has_fleets_level(self) -> bool:
         """Whether the cluster may store what needs the feature level MQTT_FLEETS."""
         return self.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
 
     @property
     def owner(self) -> bytes:
         """The user whose limit its retained messages count against. Empty without a login, or below MQTT_FLEETS."""
-        return user_of(self.key) if self.serves_fleets else b""
+        return user_of(self.key) if self.has_fleets_level else b""
 
     def end(self, error: MqttError) -> None:
         """Have the listener close the connection. Only the first error is kept."""

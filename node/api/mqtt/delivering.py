@@ -58,11 +58,11 @@ class Deliverer:
         """The client's shared subscriptions by name, the one that has waited longest first."""
         self._client = client
         self._replies = OrderedReplies(client.output)
-        self._unsaved: list[PendingReply] | None = None
+        self._awaiting_report: list[PendingReply] | None = None
         """The packets that wait for the next report of progress to be stored; None while no report is queued."""
         self._released: list[int] = []
         """Packet ids of messages that the client has published, which the next report tells the session to forget."""
-        self._last_progress: mq.Progress | None = None
+        self._final_progress: mq.Progress | None = None
         """Set by `close`, for a report that is still queued."""
         self._counted_bytes = 0
         """How much memory the connection's reservation holds for deliveries."""
@@ -104,17 +104,19 @@ class Deliverer:
         sent_bytes = 0
         now_ms = self._client.hub.context.clock.wall_ms()
         for _ in range(TURN_MESSAGES):
-            if self._replies.size_bytes >= HELD_BYTES_MAX or not (flights.room or subscriber.owed_bytes):
+            # Even with a full window, a message that waits may have QoS 0, and need no place in it.
+            may_send = flights.room or subscriber.owed_bytes
+            if not may_send or self._replies.size_bytes >= HELD_BYTES_MAX:
                 return sent_bytes
             if (delivery := subscriber.peek()) is not None:
-                if flights.was_begun(delivery.offset):  # an earlier connection has sent it with QoS 2
+                if flights.was_sent_with_qos_2(delivery.offset):  # by an earlier connection, so it keeps that QoS
                     delivery.qos = 2
-                packet_id = flights.free_id(delivery) if delivery.qos else 0
+                packet_id = flights.choose_id(delivery) if delivery.qos else 0
                 if delivery.qos and not packet_id:  # it must wait for an acknowledgement
                     return sent_bytes
                 subscriber.pop()
             elif (delivery := self._next_shared()) is not None:
-                packet_id = flights.free_id(delivery) if delivery.qos else 0
+                packet_id = flights.choose_id(delivery) if delivery.qos else 0
             else:
                 return sent_bytes
             sent_bytes += self._deliver(delivery, packet_id, now_ms)
@@ -137,9 +139,9 @@ class Deliverer:
         client = self._client
         message = delivery.message
         packet = b""
-        if message.has_expired(now_ms) and not self.flights.was_begun(delivery.offset):
+        if message.has_expired(now_ms) and not self.flights.was_sent_with_qos_2(delivery.offset):
             client.hub.context.drops[Drop.EXPIRED] += 1
-        elif client.access.read.allow(message.topic):
+        elif client.access.read.allows(message.topic):
             encoder = client.encoder
             flags = delivery.qos << 1 | delivery.retain
             if delivery.may_repeat and delivery.qos:
@@ -175,7 +177,7 @@ class Deliverer:
         memory = self._client.context.reservation
         if subscriber.owed_bytes and self._is_short_of_memory():
             subscriber.shed()  # frees the messages that wait; they are read from the log again later
-        waiting_bytes = subscriber.owed_bytes + WALK_BYTES * subscriber.walks + self._replies.size_bytes
+        waiting_bytes = subscriber.owed_bytes + WALK_BYTES * subscriber.walk_count + self._replies.size_bytes
         added_bytes = waiting_bytes + self.flights.size_bytes - self._counted_bytes
         if added_bytes:
             self._counted_bytes += added_bytes
@@ -193,7 +195,7 @@ class Deliverer:
             raise protocol_error(f"a message with QoS {awaited_qos} is answered with a packet of type {kind}")
         if kind == PUBCOMP:
             self.flights.releasing.pop(packet_id, None)
-        elif kind == PUBREC and not failed and not self.flights.knows(packet_id):  # so that the client frees the id
+        elif kind == PUBREC and not failed and not self.flights.is_in_use(packet_id):  # so that the client frees the id
             self._replies.send(self._client.encoder.ack(PUBREL, packet_id, unknown_packet_id(packet_id)))
         elif self.flights.on_ack(packet_id, failed=failed) and (packet_id in self.flights.releasing):
             # `on_ack` handles PUBACK and PUBREC. Only a successful PUBREC leaves the id in `releasing`.
@@ -223,8 +225,8 @@ class Deliverer:
         """Queue a report of progress, unless one is queued already. `reply` is sent once the report is stored."""
         client = self._client
 
-        def make() -> mq.Call:
-            self._unsaved = None
+        def make_report() -> mq.Call:
+            self._awaiting_report = None
             return mq.Call(connection=client.number, progress=self._progress())
 
         def on_saved(answer: Answer) -> None:
@@ -235,16 +237,17 @@ class Deliverer:
                     one.is_ready = True
                 client.wake()
 
+        # While this report is queued, later calls add their replies to this same list.
         pending: list[PendingReply] = [] if reply is None else [reply]
-        if self._unsaved is None:
-            self._unsaved = pending
-            client.hub.uplink.call(make, on_saved)
+        if self._awaiting_report is None:
+            self._awaiting_report = pending
+            client.hub.uplink.call(make_report, on_saved)
         else:
-            self._unsaved += pending
+            self._awaiting_report += pending
 
     def _progress(self) -> mq.Progress:
-        if self._last_progress is not None:
-            return self._last_progress
+        if self._final_progress is not None:
+            return self._final_progress
         if not self._client.is_persistent:
             return mq.Progress()
         progress = self.flights.progress(self.subscriber.next_offset)
@@ -257,9 +260,10 @@ class Deliverer:
     def close(self) -> mq.Progress:
         """Stop, and return the final progress."""
         self._client.hub.progress_callbacks.pop(self._save, None)
-        self._last_progress = self._progress()
+        self._final_progress = self._progress()
         self.subscriber.close()
         while self.members:
-            self.members.popitem()[1].close()
+            _, member = self.members.popitem()
+            member.close()
         self._count_memory()
-        return self._last_progress
+        return self._final_progress

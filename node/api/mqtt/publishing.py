@@ -36,18 +36,18 @@ class _Unanswered(NamedTuple):
 
     qos: int
     packet_id: int
-    pending: list[PendingReply]
+    acks: list[PendingReply]
     """Its acknowledgement, and those of its repeats."""
 
 
 class MqttPublisher:
     """The incoming half of a connection. `received` is the initial value of `_received`, from the stored session.
 
-    `save(reply, packet_id)` must make the stored session forget that packet id, and then mark `reply` as ready.
+    `save_release(reply, packet_id)` must make the stored session forget that packet id, and then mark `reply` as ready.
     """
 
     def __init__(
-        self, client: MqttClientState, received: dict[int, int], save: Callable[[PendingReply, int], None]
+        self, client: MqttClientState, received: dict[int, int], save_release: Callable[[PendingReply, int], None]
     ) -> None:
         self.marks_own = False
         """Whether its messages get a header that identifies their sender, so that they are not sent back to it.
@@ -56,7 +56,7 @@ class MqttPublisher:
         """
         self.replies = OrderedReplies(client.output)
         self._client = client
-        self._save = save
+        self._save_release = save_release
         self._received = received
         """By packet id: the checksum of each message with QoS 2 that awaits PUBREL, or 0 if it is unknown."""
         self._writes: dict[HubWrite, _Unanswered] = {}
@@ -97,14 +97,14 @@ class MqttPublisher:
         stored_id = packet_id if qos == 2 and client.is_persistent else 0
         write = HubWrite(client.number, record, record.ByteSize(), stored_id, checksum, self._on_done)
         ack_kind = PUBACK if qos == 1 else PUBREC
-        pending = [self.replies.hold(client.encoder.ack(ack_kind, packet_id))] if qos else []
-        self._writes[write] = _Unanswered(qos, packet_id, pending)
-        self._add_pending(write, sign=1)
+        acks = [self.replies.hold(client.encoder.ack(ack_kind, packet_id))] if qos else []
+        self._writes[write] = _Unanswered(qos, packet_id, acks)
+        self._count_memory(write, sign=1)
         if qos == 2:
             self._received[packet_id] = checksum
 
         # Drop, store or refuse the message.
-        if client.access.drops(publish.topic):  # a bridge's report of its own state, which its user may not write
+        if client.access.must_discard(publish.topic):  # a bridge's report of its state, which its user may not write
             client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1
             self._on_done(write, error=None)
         elif (refusal := _refuse_publish(client, publish, write.size_bytes)) is None:
@@ -117,7 +117,7 @@ class MqttPublisher:
         packet = self._client.encoder.ack(PUBREC, packet_id)
         for unanswered in reversed(self._writes.values()):
             if unanswered.qos == 2 and unanswered.packet_id == packet_id:
-                unanswered.pending.append(self.replies.hold(packet))
+                unanswered.acks.append(self.replies.hold(packet))
                 return
         self.replies.send(packet)
 
@@ -137,7 +137,7 @@ class MqttPublisher:
         for write in self._writes:
             write.refusal = write.refusal or self._client.access.refuse_publish(write.record.key)
 
-    def _add_pending(self, write: HubWrite, sign: int) -> None:
+    def _count_memory(self, write: HubWrite, sign: int) -> None:
         """Count the memory of a waiting write (`sign` is 1), or release it (`sign` is -1)."""
         self._pending_bytes += sign * write.size_bytes
         self._client.context.reservation.hold(sign * (WRITE_BYTES + 2 * write.size_bytes))
@@ -146,24 +146,24 @@ class MqttPublisher:
         """Acknowledge a message that is stored, or report why it is not."""
         is_oldest = write is next(iter(self._writes))
         client = self._client
-        qos, packet_id, pending = self._writes.pop(write)
-        self._add_pending(write, sign=-1)
+        qos, packet_id, acks = self._writes.pop(write)
+        self._count_memory(write, sign=-1)
         if error is not None and qos == 2 and self._received.get(packet_id) == write.checksum:
             del self._received[packet_id]  # it was not stored, so a resend must not count as a repeat
         if error is None:
-            for reply in pending:
+            for reply in acks:
                 reply.is_ready = True
-        elif not qos or client.encoder.version != V5 or error.reason not in _IN_PUBACK:
+        elif qos and client.encoder.version == V5 and error.reason in _IN_PUBACK:
+            client.count_refusal("publish", error)
+            packet = client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id, error)
+            for reply in acks:
+                reply.packet = packet
+                reply.is_ready = True
+        else:
             client.end(error)  # no acknowledgement can carry this error
             if is_oldest:  # withdraw the later messages, or they would be stored before the client's resend of this one
                 for later in self._writes:
                     later.refusal = error
-        else:
-            client.count_refusal("publish", error)
-            packet = client.encoder.ack(PUBACK if qos == 1 else PUBREC, packet_id, error)
-            for reply in pending:
-                reply.packet = packet
-                reply.is_ready = True
         client.wake()
 
     def release(self, packet_id: int) -> None:
@@ -173,7 +173,7 @@ class MqttPublisher:
         self._received.pop(packet_id, None)
         packet = client.encoder.ack(PUBCOMP, packet_id, error)
         if client.is_persistent and error is None:
-            self._save(self.replies.hold(packet), packet_id)
+            self._save_release(self.replies.hold(packet), packet_id)
         else:
             self.replies.send(packet)
 

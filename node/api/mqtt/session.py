@@ -30,9 +30,10 @@ from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.filter_memory import FREE_FILTERS, FilterRoom
 from quorumlog.node.mqtt.messages import to_record
 from quorumlog.node.mqtt.packets import (
+    BASE_PACKET_BYTES_MAX,
     NO_LOCAL,
     NO_RETAINED,
-    QOS,
+    QOS_MASK,
     RETAIN_AS_PUBLISHED,
     RETAINED_IF_NEW,
     Connect,
@@ -50,7 +51,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.names import MQTT_MESSAGES
 
 CLIENT_ID_BYTES_MAX: Final = 1024
-STEP_FILTERS: Final = 1000
+FILTERS_PER_CALL: Final = 1000
 """A packet with more filters is handled in parts, so that other work gets through."""
 
 
@@ -75,8 +76,8 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
         raise from_error(rejected.error) from None
     if (error := admit_connection(api, context)) is not None:
         raise from_error(error)
-    may_omit_id = connect.clean or connect.version == V5
-    if len(connect.client_id) > CLIENT_ID_BYTES_MAX or not (connect.client_id or may_omit_id):
+    needs_id = not connect.clean and connect.version != V5
+    if len(connect.client_id) > CLIENT_ID_BYTES_MAX or (needs_id and not connect.client_id):
         text = f"a client id has at most {CLIENT_ID_BYTES_MAX} bytes, and a persistent session needs one"
         raise MqttError(Reason.CLIENT_IDENTIFIER_NOT_VALID, text)
     hub = await broker.parts.mqtt.open_hub()
@@ -122,7 +123,7 @@ class MqttSession:
         """`_user_deleted_ms()` at the time of the claim. A later value means that the user was deleted since."""
         self._is_claimed = False
         """Whether the connection has become the session's owner, and so must release it."""
-        self._last_walk = 0
+        self._last_walk_number = 0
         """The highest number that the session has given to a walk: the sending of one filter's retained messages."""
         self._filters_peak = 0
         """The most filters that the connection has had at once."""
@@ -143,9 +144,10 @@ class MqttSession:
         if self._will_topic and (denial := client.access.refuse_publish(self._will_topic)) is not None:
             self._will_topic = b""
             client.end(denial)
-        for name in self.deliverer.members if self.deliverer is not None else ():
-            if (denial := client.access.refuse_subscribe(name)) is not None:
-                client.end(denial)
+        if self.deliverer is not None:
+            for name in self.deliverer.members:  # its shared subscriptions
+                if (denial := client.access.refuse_subscribe(name)) is not None:
+                    client.end(denial)
 
     def _on_login_ended(self, error: pb.Error) -> None:
         """Close the connection. Its will is still sent, unless `close` finds that the user was deleted."""
@@ -175,7 +177,7 @@ class MqttSession:
 
         # Prepare the claim, and the limits that CONNACK will announce.
         claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
-        if client.serves_fleets:  # below the feature level MQTT_FLEETS, these fields cannot be stored
+        if client.has_fleets_level:  # below the feature level MQTT_FLEETS, these fields cannot be stored
             claim.protocol = V5 if connect.version == V5 else V311
             claim.user_deleted_ms = self._user_deleted_ms()
             self._claimed_deleted_ms = claim.user_deleted_ms
@@ -192,7 +194,7 @@ class MqttSession:
         # A trial, which raises if CONNACK is too large for the client. Fail before the claim ends an older session.
         client.encoder.connack(present=False, limits=limits, assigned_id=assigned_id)
         will = connect.will
-        self._has_dropped_will = will is not None and client.access.drops(will.topic)
+        self._has_dropped_will = will is not None and client.access.must_discard(will.topic)
         if will is not None and not self._has_dropped_will:
             self._add_will(claim, will)
 
@@ -213,8 +215,8 @@ class MqttSession:
         """The largest packet in bytes, by each setting that limits it."""
         hub = self.client.hub
         return {
-            f"max.message.bytes of topic {MQTT_MESSAGES!r}": max(packets.PACKET_BYTES_MIN, hub.uplink.size_bytes_max),
-            "request_bytes_max": max(packets.PACKET_BYTES_MIN, budgets_of(hub.context.config).request_bytes),
+            f"max.message.bytes of topic {MQTT_MESSAGES!r}": max(BASE_PACKET_BYTES_MAX, hub.uplink.size_bytes_max),
+            "request_bytes_max": max(BASE_PACKET_BYTES_MAX, budgets_of(hub.context.config).request_bytes),
         }
 
     def check_packet_size(self, size_bytes: int) -> None:
@@ -246,11 +248,11 @@ class MqttSession:
         client = self.client
         progress = mq.Progress.FromString(stored.progress)
         filters = [Filter.of(one) for one in stored.filters]
-        self._last_walk = max([progress.walk, *(one.walk for one in filters)])
+        self._last_walk_number = max([progress.walk, *(one.walk_number for one in filters)])
         # This node's metadata may be behind. So the feature level also counts as reached if the stored session has
         # fields that are written only at that level.
         has_level = client.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME
-        has_level |= bool(self._last_walk or progress.done_bounds or progress.displaced)
+        has_level |= bool(self._last_walk_number or progress.done_bounds or progress.displaced)
         client.resumes_exactly = client.is_persistent and has_level
         self.deliverer = Deliverer(client, window, progress)
         self.publisher = MqttPublisher(client, received_in(stored), self.deliverer.save_release)
@@ -304,8 +306,9 @@ class MqttSession:
         SUBACK waits until this node has read the log to its end, so that the retained messages are the latest.
         """
         results: list[int | MqttError] = []
-        for start in range(0, len(packet.filters), STEP_FILTERS):
-            results += await self._subscribe_some(packet.filters[start : start + STEP_FILTERS], packet.subscription_id)
+        for start in range(0, len(packet.filters), FILTERS_PER_CALL):
+            filters = packet.filters[start : start + FILTERS_PER_CALL]
+            results += await self._subscribe_some(filters, packet.subscription_id)
         self.client.output.append(self.client.encoder.suback(packet.packet_id, results))
 
     async def _subscribe_some(self, filters: list[tuple[bytes, int]], subscription_id: int) -> list[int | MqttError]:
@@ -315,7 +318,7 @@ class MqttSession:
         # Limit the walks that wait, or a client that subscribes again and again could fill the memory. The limit
         # allows two for each filter, and one for each message that an earlier connection left unacknowledged.
         walks_max = 2 * max(FREE_FILTERS, self._filters_peak) + len(self.deliverer.flights.inherited)
-        if self.deliverer.subscriber.walks > walks_max:
+        if self.deliverer.subscriber.walk_count > walks_max:
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client subscribes again without taking its retained messages")
         room = FilterRoom(client.hub.filter_memory, self.deliverer.subscriber)
         checked = [self._check_filter(name, options, subscription_id, room) for name, options in filters]
@@ -353,17 +356,21 @@ class MqttSession:
         if self._is_bridge:
             options |= RETAIN_AS_PUBLISHED | (NO_LOCAL if shared is None else 0)
         if shared is not None:
-            if options & QOS == 2:  # grant only QoS 1, because another member may get a repeat
-                options = options & ~QOS | 1
+            if (options & QOS_MASK) == 2:  # grant only QoS 1, because another member may get a repeat
+                options = (options & ~QOS_MASK) | 1
             return Filter(name, options, subscription_id, since=0)
         # Number the walk, so that the session can store how far it has come, and a later connection can continue it.
-        if self.client.resumes_exactly and options & QOS and self._wants_retained(name, options):
-            self._last_walk += 1
-            return Filter(name, options, subscription_id, since=0, walk=self._last_walk)
+        if self.client.resumes_exactly and options & QOS_MASK and self._wants_retained(name, options):
+            self._last_walk_number += 1
+            return Filter(name, options, subscription_id, since=0, walk_number=self._last_walk_number)
         return Filter(name, options, subscription_id, since=0)
 
     def _wants_retained(self, name: bytes, options: int) -> bool:
-        return not (options & NO_RETAINED or (options & RETAINED_IF_NEW and self._has_filter(name)))
+        if options & NO_RETAINED:
+            return False
+        if options & RETAINED_IF_NEW:
+            return not self._has_filter(name)
+        return True
 
     async def _grant(self, wanted: Filter, answer: Answer) -> int | MqttError:
         """Start a subscription, given the `answer` to storing it. Returns the granted QoS, or the refusal."""
@@ -385,13 +392,13 @@ class MqttSession:
             old = self.deliverer.subscriber.filters.get(name)
             since = self.client.hub.position if old is None else old.since
             self._add_filter(wanted._replace(since=since), with_retained=self._wants_retained(name, options))
-        return options & QOS
+        return options & QOS_MASK
 
     async def unsubscribe(self, packet: packets.Unsubscribe) -> None:
         """Handle UNSUBSCRIBE. Messages that are already on their way are still sent."""
         existed: list[bool] = []
-        for start in range(0, len(packet.filters), STEP_FILTERS):
-            names = packet.filters[start : start + STEP_FILTERS]
+        for start in range(0, len(packet.filters), FILTERS_PER_CALL):
+            names = packet.filters[start : start + FILTERS_PER_CALL]
             existed += map(self._has_filter, names)
             known = sorted(set(filter(self._has_filter, names)))
             if known:
@@ -428,11 +435,11 @@ class MqttSession:
         if self._user_deleted_ms() > self._claimed_deleted_ms:
             release.drop_will = True  # the leader of `mqtt` may not know of the deletion yet
         if disconnect is not None:
-            release.drop_will |= not disconnect.keeps_will
+            release.drop_will |= not disconnect.wants_will_sent
             if disconnect.expiry_seconds is not None:
                 release.expiry_seconds = _capped_expiry(disconnect.expiry_seconds, client.hub.context.config)
         if self.deliverer is not None:
-            if self._has_dropped_will and (disconnect is None or disconnect.keeps_will):
+            if self._has_dropped_will and (disconnect is None or disconnect.wants_will_sent):
                 client.hub.context.drops[Drop.MQTT_BRIDGE_STATE] += 1
             release.progress.CopyFrom(self.deliverer.close())
 

@@ -38,7 +38,7 @@ from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.mqtt_filters import FilterIndex, is_topic
-from quorumlog.node.util.tasks import Callback, Refused, Turns, pause
+from quorumlog.node.util.tasks import Callback, Refused, Task, Turns, pause
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.relay_pb2 import Request
@@ -57,14 +57,11 @@ MATCH_WAITS_MAX: Final = 8
 PROGRESS_SECONDS: Final = 0.25
 HEARTBEAT_SECONDS: Final = 2.0
 """How often an idle hub contacts the keeper, which gives up on silent hubs."""
-STEP_OFFERS: Final = 4096
-"""The hub lets the event loop run after this many offers, so that Raft's heartbeats get through.
-
-"Step" in this name and the next means a stretch of work, not a step of the uplink.
-"""
-STEP_WAKES: Final = 256
+OFFERS_PER_SLICE: Final = 4096
+"""The hub lets the event loop run after this many offers, so that Raft's heartbeats get through."""
+WAKES_PER_SLICE: Final = 256
 """It also lets the event loop run after waking this many subscribers."""
-RECORD_OFFERS: Final = 8
+RECORD_COST: Final = 8
 """Looking at one record costs about as much as this many offers."""
 
 
@@ -100,7 +97,7 @@ class Hub:
     - `position` never falls. While it is negative, there are no subscribers.
     - Every subscriber belongs to one of `connections`.
     - `filter_memory` counts exactly the filters of the subscribers.
-    - Between two event-loop iterations, `_offers` is below STEP_OFFERS. If it is 0, `_offered` is empty.
+    - Between two event-loop iterations, `_slice_work` is below OFFERS_PER_SLICE. If it is 0, `_offered` is empty.
     """
 
     def __init__(self, context: BrokerContext, messages: Topic, retained: Topic) -> None:
@@ -144,18 +141,22 @@ class Hub:
         """The calls of `reach` that wait, as a heap with the lowest offset first."""
         self._offered: dict[Listening, None] = {}
         """Subscribers that were offered a message, and are not woken yet."""
-        self._offers = 0
-        """Offers since subscribers were last woken, plus RECORD_OFFERS for each record."""
+        self._slice_work = 0
+        """The work since subscribers were last woken: 1 for each offer, plus RECORD_COST for each record."""
         self._progress_at = 0.0
         """When the next report of progress is due, in seconds of the monotonic clock."""
-        self.part.run(context.tasks.spawn, self._run())
+        self.spawn(self._run())
+
+    def spawn(self, task: Task) -> None:
+        """Start a background task. An unexpected exception in it ends the hub."""
+        self.part.run(self.context.tasks.spawn, task)
 
     def end(self, error: MqttError) -> None:
         """Close all connections. The keeper releases their sessions once it misses this hub."""
         if self.error is None:
             self.error = error
-            for end in list(self.connections.values()):
-                end(error)
+            for close in list(self.connections.values()):
+                close(error)
             self.uplink.close()
             while self._waiting:
                 self._waiting.pop().resume(None)
@@ -215,7 +216,10 @@ class Hub:
         """
         end_offset = answer.end_offset
         for _ in range(MATCH_WAITS_MAX):
-            if answer.session is None or end_offset - max(answer.matched, answer.session.cursor) <= UNMATCHED_MAX:
+            if answer.session is None:
+                break
+            unmatched_records = end_offset - max(answer.matched, answer.session.cursor)
+            if unmatched_records <= UNMATCHED_MAX:
                 break
             await self.context.tasks.sleep(MATCH_WAIT_SECONDS)
             answer = await self.call(mq.Call(connection=number))  # only fetches the session again
@@ -236,29 +240,30 @@ class Hub:
         """Pass each message of `mqtt.retained` to `keep`. Those that the keeper has not copied yet are in `mqtt`."""
         clock = self.context.clock
         offset = 0
-        end = 1  # not known yet; this makes the loop read once
-        heard_at = clock.now()
-        while offset < end and self.error is None:
+        has_more = True
+        heartbeat_sent_at = clock.now()
+        while has_more and self.error is None:
             fetched = await read(self.context, self.retained_topic, offset)
             if is_trimmed(fetched, offset):
                 offset = fetched.error.log_start_offset
-                end = offset + 1
                 continue
-            end = fetched.high_watermark if fetched.batches else offset
             for batch in batches_of(fetched, offset):
-                for records, _ in batch.steps(offset):  # decodes a limited number of records at a time
+                for records, _ in batch.slices(offset):
                     for message in messages_of(records):
                         message.offset = NOT_IN_LOG
                         message.retain = True
                         keep(message)
                     await pause()
                 offset = batch.end
-            if clock.now() >= heard_at + HEARTBEAT_SECONDS:
+            has_more = bool(fetched.batches) and offset < fetched.high_watermark
+            if clock.now() >= heartbeat_sent_at + HEARTBEAT_SECONDS:
                 await self.call(mq.Call())  # a heartbeat
-                heard_at = clock.now()
+                heartbeat_sent_at = clock.now()
 
     async def _load_left_out(self) -> None:
         """Load the retained messages that were left out for lack of memory. Meanwhile no message is offered."""
+        # Collect them separately: until the log is read too, some may be outdated, and no subscriber may get those.
+        loaded = Retained(self.retained.size_bytes_max // 2)
 
         def keep(message: MqttMessage) -> None:
             if self.retained.has_left_out(message.topic):
@@ -269,8 +274,6 @@ class Hub:
                 if message.retain and message.offset < self.position:
                     keep(message)
 
-        # Collect them separately: until the log is read too, some may be outdated, and no subscriber may get those.
-        loaded = Retained(self.retained.size_bytes_max // 2)
         start = (await self.call(mq.Call())).copied
         await self._load_retained(keep)
         if self.error is None:
@@ -303,40 +306,40 @@ class Hub:
             self.cache.log_start = max(self.cache.log_start, response.fetched.log_start_offset)
             ended = set(response.ended)  # those of the evicted connections whose sessions an operator has ended
             for number in response.evicted:
-                if (end := self.connections.get(number)) is not None:
-                    end(_session_ended() if number in ended else taken_over())
+                if (close := self.connections.get(number)) is not None:
+                    close(_session_ended() if number in ended else taken_over())
             for batch in batches_of(response.fetched, self.position):
                 self.cache.add(batch)
-                for records, next_offset in batch.steps(self.position):
+                for records, next_offset in batch.slices(self.position):
                     await self._offer(records)
                     self._advance(next_offset)
             await self._wake_offered()
 
     async def _offer(self, records: list[pb.Record]) -> None:
         for record in records:
-            found = self.index.of_filters(record.key)  # for each filter that matches, its subscribers
+            matching = self.index.of_filters(record.key)  # for each filter that matches, its subscribers
             # Without subscribers, a record matters only if it is retained, which one of its headers would say.
-            if (found or record.headers) and is_topic(record.key):
+            if (matching or record.headers) and is_topic(record.key):
                 message = MqttMessage(record)
                 if message.retain:
                     self._retain(self.retained, message)
-                for subscribers in found:
-                    self._offers += len(subscribers)
+                for subscribers in matching:
+                    self._slice_work += len(subscribers)
                     for subscriber, subscription in subscribers.items():
                         subscriber.offer(message, subscription)
                         self._offered[subscriber] = None
             self.position = record.offset + 1
-            self._offers += RECORD_OFFERS
-            if self._offers >= STEP_OFFERS:
+            self._slice_work += RECORD_COST
+            if self._slice_work >= OFFERS_PER_SLICE:
                 await self._wake_offered()
                 await pause()
 
     async def _wake_offered(self) -> None:
         offered, self._offered = self._offered, {}
-        self._offers = 0
+        self._slice_work = 0
         for number, subscriber in enumerate(offered, 1):
             subscriber.wake()
-            if not number % STEP_WAKES:
+            if not number % WAKES_PER_SLICE:
                 await pause()
 
     def _advance(self, position: int) -> None:

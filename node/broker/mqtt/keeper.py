@@ -48,7 +48,7 @@ NODE_LOST_SECONDS: Final = 3.0
 HUB_SILENT_SECONDS: Final = 10.0
 """The same for the newest hub of a node that is in touch. The node may have restarted, or only be busy."""
 TICK_SECONDS: Final = 0.25
-STEP_SESSIONS: Final = 256
+SESSIONS_PER_STEP: Final = 256
 """The most sessions that one of the keeper's own steps ends, or sends the wills of."""
 RETRY_SECONDS: Final = 0.2
 _NO_TIMEOUT_MS: Final = (1 << 32) - 1
@@ -87,9 +87,9 @@ class Keeper:
     Invariants, while it is active (the simulator checks them):
 
     - A hub's open step is the next one in its sequence, or has just been applied.
-    - `_evicting` counts every open step that evicts. No step begins while it is above 0, so only the newest one in
-      `_open` can evict.
-    - A step is in `_waiting` only while `_evicting` is above 0, or its hub has an open step.
+    - `_evicting_steps` counts every open step that evicts. No hub's step begins while it is above 0, so only the
+      newest one in `_open` can evict. The keeper's own steps do not wait.
+    - A step is in `_waiting` only while `_evicting_steps` is above 0, or its hub has an open step.
 
     Args:
         copy: stores retained messages in the topic `mqtt.retained`.
@@ -107,7 +107,7 @@ class Keeper:
     ) -> None:
         self.leader = leader
         self.part = part
-        self.polls: dict[Callable[[], None], mq.ReadRequest] = {}
+        self.waiting_reads: dict[Callable[[], None], mq.ReadRequest] = {}
         """The hubs' waiting reads, each under the function that ends it early when there is news for its hub."""
         self.context = context
         self._producing = producing
@@ -120,7 +120,7 @@ class Keeper:
         """Hubs' steps that have not begun, oldest first."""
         self._open: dict[int, _OpenStep] = {}
         """By hub id, oldest first. A hub has at most one."""
-        self._evicting = 0
+        self._evicting_steps = 0
         """How many steps under way may take sessions from their connections. The keeper's own steps count too."""
         self._silent_ticks: dict[int, int] = {}
         """By hub id: the ticks, of TICK_SECONDS each, since its last step or read."""
@@ -148,9 +148,9 @@ class Keeper:
         return self.leader.active and not self._is_closed
 
     @property
-    def serves_fleets(self) -> bool:
+    def has_fleets_level(self) -> bool:
         """Whether the cluster has reached the feature level MQTT_FLEETS, which can list and end sessions."""
-        return self.matcher.serves_fleets
+        return self.matcher.has_fleets_level
 
     def start(self) -> None:
         self.context.tasks.spawn(self.matcher.run(lambda: self.is_active))
@@ -163,8 +163,8 @@ class Keeper:
         self._waiting = []
         for reply in replies:
             reply(failure(not_the_keeper()))
-        for end in list(self.polls):
-            end()
+        for interrupt in list(self.waiting_reads):
+            interrupt()
 
     def news_for(self, read: mq.ReadRequest) -> mq.ReadResponse:
         """Tell a reading hub whether it was given up, and which connections it must close.
@@ -193,13 +193,13 @@ class Keeper:
 
     def _begin_waiting(self) -> None:
         """Begin the waiting steps of hubs that have no open step, oldest first, until one evicts."""
-        while self.is_active and not self._evicting:
+        while self.is_active and not self._evicting_steps:
             for position, waiting in enumerate(self._waiting):
                 if waiting.request.step.hub not in self._open:
                     del self._waiting[position]
                     self._begin(waiting.request, waiting.reply)
                     break
-            else:
+            else:  # none of them can begin
                 return
 
     def _begin(self, request: mq.StepRequest, reply: Reply) -> None:
@@ -213,7 +213,7 @@ class Keeper:
         records = []
         step.CopyFrom(sent)
         # Only messages with QoS 2 have a packet id and a checksum here. The step takes both to the sender's session,
-        # which can then recognize a resend.
+        # which can then recognize a resend. `receivers` names those sessions' connections, and `received` the ids.
         checksums = iter(request.checksums)
         for position, record in enumerate(request.records):
             sender = request.senders[position]
@@ -231,7 +231,7 @@ class Keeper:
         # A claim with `force` takes the session without waiting any longer for its previous connection.
         evicts = any(call.claim.force for call in step.calls)
         self._open[hub.hub] = _OpenStep(step.sequence, evicts, reply)
-        self._evicting += evicts
+        self._evicting_steps += evicts
         self._append(step, records, partial(self._on_step, step, evicts), Exempt.NONE)
 
     def _on_step(self, step: mq.Step, evicts: bool, error: pb.Error | None) -> None:
@@ -244,15 +244,16 @@ class Keeper:
             del step.receivers[:], step.received[:], step.checksums[:]
             self._append(step, [], partial(self._on_step, step, evicts), Exempt.NONE)
             return
-        self._evicting -= evicts
+        self._evicting_steps -= evicts
         if (answered := self._open.pop(step.hub, None)) is not None:
             answered.reply(self._answer(step) if error is None else failure(error))
         self._after_step()
 
     def _after_step(self) -> None:
         """Pass news to the hubs' waiting reads, begin waiting steps, and send the wills that have become due."""
-        for end in [end for end, read in self.polls.items() if self.has_news(read)]:
-            end()
+        with_news = [interrupt for interrupt, read in self.waiting_reads.items() if self.has_news(read)]
+        for interrupt in with_news:
+            interrupt()
         self._begin_waiting()
         if self.state.due_wills:
             self._tidy_soon()
@@ -281,7 +282,7 @@ class Keeper:
         """Append a step, and its records if there are any, so that both count or neither."""
         step.now_ms = self.context.clock.wall_ms()
         step.size_bytes_max = self._size_bytes_max
-        step.fleets = self.serves_fleets
+        step.fleets = self.has_fleets_level
         if not self.is_active:
             done(not_the_keeper())
         elif records:
@@ -291,7 +292,9 @@ class Keeper:
             self._producing.produce(request, reply, exempt=exempt, receipt=Receipt(mqtt=step))
         else:
             payload = ControlRecord(mqtt=step).SerializeToString()
-            self.leader.commit(EntryKind.CONTROL, payload, lambda one: done(one if isinstance(one, pb.Error) else None))
+            self.leader.commit(
+                EntryKind.CONTROL, payload, lambda result: done(result if isinstance(result, pb.Error) else None)
+            )
 
     async def _commit(self, step: mq.Step, wills: list[pb.Record] | None = None) -> None:
         """Append a step of the keeper's own. Raises Refused."""
@@ -327,7 +330,7 @@ class Keeper:
             # A new keeper collects the deadlines of wills and expiry, from a few sessions at a time.
             has_all_deadlines = self.state.prepare_some()
             # `earlier_wall_ms` is the lower median of the nodes' clocks, so one fast clock ends no session early.
-            due = self.state.take_due(self.context.clock.earlier_wall_ms(), STEP_SESSIONS)
+            due = self.state.take_due(self.context.clock.earlier_wall_ms(), SESSIONS_PER_STEP)
             if not (lost or due or self.state.due_wills):
                 if has_all_deadlines:
                     break
@@ -345,22 +348,22 @@ class Keeper:
     async def _release(self, lost: list[int], due: list[bytes]) -> None:
         """Release sessions of the hubs in `lost`, and apply the will or expiry of the session keys in `due`."""
         try:
-            await self._take_sessions(mq.Step(lost_hubs=lost, due=due))
+            await self._commit_evicting(mq.Step(lost_hubs=lost, due=due))
         except Refused:
             self.state.forget_deadlines()  # so that `due` comes again
             raise
 
-    async def end(self, endings: list[mq.Ending]) -> None:
-        """End up to STEP_SESSIONS sessions. It needs `serves_fleets`. Raises Refused."""
-        await self._take_sessions(mq.Step(endings=endings))
+    async def end_sessions(self, endings: list[mq.Ending]) -> None:
+        """End up to SESSIONS_PER_STEP sessions. It needs `has_fleets_level`. Raises Refused."""
+        await self._commit_evicting(mq.Step(endings=endings))
 
-    async def _take_sessions(self, step: mq.Step) -> None:
+    async def _commit_evicting(self, step: mq.Step) -> None:
         """Commit a step that may take sessions from their connections. Raises Refused."""
-        self._evicting += 1
+        self._evicting_steps += 1
         try:
             await self._commit(step)
         finally:
-            self._evicting -= 1
+            self._evicting_steps -= 1
             self._after_step()
 
     async def _send_wills(self) -> None:
@@ -368,7 +371,7 @@ class Keeper:
         step = mq.Step()
         wills = []
         size_bytes = 0
-        for key in islice(self.state.due_wills, STEP_SESSIONS):
+        for key in islice(self.state.due_wills, SESSIONS_PER_STEP):
             step.wills_sent.append(key)
             session = self.state.by_key[key]
             will = pb.Record.FromString(session.will)
@@ -391,11 +394,12 @@ class Keeper:
         has_outlived_user = security.deletions_ms.get(user, 0) > session.user_deleted_ms
         if has_outlived_user:
             return False
-        if not (session.will_delay_seconds and security.enabled):
+        needs_check = session.will_delay_seconds > 0 and security.enabled
+        if not needs_check:
             return True
         is_device = is_device_name(user, security.policy, has_device_ca=self.context.config.mqtt_client_ca is not None)
         principal = DevicePrincipal(user) if is_device else TokenPrincipal(user, session.will_groups)
-        return rights_of(security.policy, principal, "write", MQTT_MESSAGES, client_id).allow(will.key)
+        return rights_of(security.policy, principal, "write", MQTT_MESSAGES, client_id).allows(will.key)
 
 
 def _on_produced(done: Done, result: pb.ProduceResult) -> None:

@@ -53,7 +53,7 @@ def limit_uses(hub: Hub | None, keeper: Keeper | None) -> Iterator[LimitUse]:
     if keeper is not None:
         state = keeper.state
         yield LimitUse("sessions", state.usage.count, state.usage.fullness, state.usage.largest_users)
-        if keeper.serves_fleets:  # the cluster has reached the feature level MQTT_FLEETS
+        if keeper.has_fleets_level:  # SHARES_MAX applies only from the feature level MQTT_FLEETS
             yield LimitUse("shares", len(state.shares), len(state.shares) / SHARES_MAX, state.largest_sharers)
 
 
@@ -65,7 +65,7 @@ def limit_findings(node_id: int, hub: Hub | None, keeper: Keeper | None) -> Iter
     """Warn the operator of limits that are nearly reached. MQTT has no way to warn the clients."""
     left_out = 0 if hub is None else hub.retained.left_out  # retained messages that did not fit into memory
     for use in limit_uses(hub, keeper):
-        has_overflowed = use.name == "retained" and left_out
+        has_overflowed = use.name == "retained" and left_out > 0
         if use.fullness <= NEARLY_FULL and not has_overflowed:
             continue
         largest = use.largest(USERS_NAMED)

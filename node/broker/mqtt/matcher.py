@@ -85,7 +85,7 @@ class Matcher:
         """When the last checkpoint ended, in seconds of the monotonic clock."""
         self._trimmed_at = self._stored_at
         """When a checkpoint last trimmed the filters' backlogs, on the same clock."""
-        self._copied_at_source = min(retained_offset(context.catalogue, topic), replica.high_watermark)
+        self._source_copied_offset = min(retained_offset(context.catalogue, topic), replica.high_watermark)
         """In a promoted mirror: the value of `copied` that the source cluster last reported."""
         self.position = self.copied
         """The next offset to match."""
@@ -93,19 +93,19 @@ class Matcher:
     @property
     def copied(self) -> int:
         """The offset below which `mqtt.retained` has all retained messages."""
-        return max(self._state().matched, self._copied_at_source, self._replica.log_start_offset)
+        return max(self._state().matched, self._source_copied_offset, self._replica.log_start_offset)
 
     @property
-    def serves_fleets(self) -> bool:
+    def has_fleets_level(self) -> bool:
         """Whether the feature level has MQTT_FLEETS, from which backlogs are stored as ranges.
 
         The sessions' state may show that before this node's metadata.
         """
-        return self._state().serves_fleets or self._context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
+        return self._state().has_fleets_level or self._context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
 
     def backlog_of(self, session: StoredSession) -> SessionBacklog:
         """A session's stored backlog plus the matches since the last checkpoint. It is complete below `position`."""
-        return self._pending.backlog_of(self._state(), session, as_ranges=self.serves_fleets)
+        return self._pending.backlog_of(self._state(), session, as_ranges=self.has_fleets_level)
 
     def count_owed(self, session: StoredSession) -> int:
         """An upper bound for a session's undelivered messages below `position` that the log still has."""
@@ -131,7 +131,7 @@ class Matcher:
                 await context.tasks.sleep(RETRY_SECONDS)
 
     @property
-    def _is_full(self) -> bool:
+    def _is_memory_full(self) -> bool:
         return self._pending.size_bytes + self._retained_bytes >= UNSTORED_BYTES_MAX
 
     def _is_behind(self) -> bool:
@@ -140,7 +140,7 @@ class Matcher:
     def _seconds_to_checkpoint(self) -> float:
         if self.position <= self._state().matched:
             return CHECKPOINT_SECONDS  # nothing new to store
-        if self._is_full:
+        if self._is_memory_full:
             return 0.0
         due = self._stored_at + (RETAINED_SECONDS if self._retained else CHECKPOINT_SECONDS)
         return due - self._context.clock.now()
@@ -152,34 +152,34 @@ class Matcher:
         elif not fetched.batches:  # blocked by an open transaction from before MQTT used this topic
             await self._context.tasks.sleep(RETRY_SECONDS)
         for batch in batches_of(fetched, self.position):
-            # A batch comes in portions, each with the offset after it. They are unrelated to `mq.Step`.
-            for records, end in batch.steps(self.position):
+            for records, next_offset in batch.slices(self.position):
                 for record in records:
                     self._match(record)
                     if self._work >= _WORK_PER_PAUSE:
                         self.position = record.offset + 1
                         self._work = 0
                         await pause()
-                    if self._is_full:
+                    if self._is_memory_full:
                         self.position = record.offset + 1
                         return
-                self.position = end
+                self.position = next_offset
 
     def _match(self, record: pb.Record) -> None:
         """Note a record for the next checkpoint: its offset under each matching filter, and a copy if retained."""
         qos, retain = qos_and_retain(record)
         topic = record.key
         # For each matching filter, the sessions that have it. Offline sessions are owed nothing with QoS 0.
-        found = self._state().index.of_filters(topic) if qos else []
-        self._work += _WORK_PER_RECORD + len(found)
-        if not (retain or found) or not is_topic(topic):
+        matching = self._state().index.of_filters(topic) if qos else []
+        self._work += _WORK_PER_RECORD + len(matching)
+        matters = retain or bool(matching)
+        if not matters or not is_topic(topic):  # other protocols may write records with any key
             return
         if retain:  # an empty payload clears the retained message, so its copy is a tombstone
             copy = pb.Record(key=topic, value=record.value or None, headers=record.headers)
             copy.timestamp_ms = record.timestamp_ms
             self._retained[topic] = copy
             self._retained_bytes += RECORD_BYTES + copy.ByteSize()
-        for owners in found:
+        for owners in matching:
             self._pending.add(owners.name, record.offset)  # `name` is the filter
 
     async def _checkpoint(self) -> None:
@@ -190,7 +190,7 @@ class Matcher:
         if clock.now() >= self._trimmed_at + TRIM_SECONDS:
             step = await self._store(finished_matches(self._state(), self.position), step)
             self._trimmed_at = clock.now()
-        step = await self._store(self._pending.changes(self._state(), as_ranges=self.serves_fleets), step)
+        step = await self._store(self._pending.changes(self._state(), as_ranges=self.has_fleets_level), step)
         step.matched = self.position
         await self._commit(step)
         self._pending = PendingMatches()

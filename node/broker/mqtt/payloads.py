@@ -53,7 +53,7 @@ class Payloads:
 
     async def _read(self, message: MqttMessage) -> bytes:
         if message.offset != NOT_IN_LOG:
-            batch = await self._cache.load(message.offset, alone=True)  # without reading ahead
+            batch = await self._cache.load(message.offset, read_ahead=False)
             if batch is not None:
                 records, _ = batch.take(message.offset, count=1)
                 return records[0].value if records else b""

@@ -19,9 +19,11 @@ from quorumlog.proto.rows import BatchRows
 TIMEOUT_SECONDS: Final = 30.0
 """How long a request waits for a leader. After that, the node closes its MQTT connections."""
 READ_BYTES: Final = 256 << 10
-STEP_RECORDS: Final = 256
+READ_AHEAD_BYTES_MAX: Final = 4 * READ_BYTES
+"""One read stops caching beyond this much memory. Compressed or tiny batches take far more than was read."""
+RECORDS_PER_SLICE: Final = 256
 """The most records that are decoded at a time, so that the event loop is not blocked."""
-STEP_BYTES: Final = 128 << 10
+BYTES_PER_SLICE: Final = 128 << 10
 """The same limit in bytes, judged by a batch's average record."""
 LOADS_MAX: Final = 8
 """The most reads that a cache has under way. Further readers wait, and then often find their batch cached."""
@@ -42,20 +44,21 @@ class Batch(NamedTuple):
     def size_bytes(self) -> int:
         return BATCH_BYTES + (self.rows.size_bytes + RECORD_BYTES * len(self.rows.offsets) if self.rows else 0)
 
-    def take(self, offset: int, count: int = STEP_RECORDS) -> tuple[list[pb.Record], int]:
+    def take(self, offset: int, count: int = RECORDS_PER_SLICE) -> tuple[list[pb.Record], int]:
         """Decode up to `count` records from `offset` on. Returns them, and the offset at which to continue."""
         rows = self.rows
         if rows is None:
             return [], self.end
         total = len(rows.offsets)
         first = bisect_left(rows.offsets, offset)
-        # How many records of average size make STEP_BYTES; at least one.
-        count_by_size = STEP_BYTES * total // (rows.size_bytes + 1) + 1
+        # How many records of average size make BYTES_PER_SLICE; at least one.
+        count_by_size = BYTES_PER_SLICE * total // (rows.size_bytes + 1) + 1
         stop = min(total, first + count, first + count_by_size)
-        return rows.decode(first, stop), rows.offsets[stop] if stop < total else self.end
+        next_offset = rows.offsets[stop] if stop < total else self.end
+        return rows.decode(first, stop), next_offset
 
-    def steps(self, offset: int) -> Iterator[tuple[list[pb.Record], int]]:
-        """Yield the results of repeated calls of `take`, until the batch ends."""
+    def slices(self, offset: int) -> Iterator[tuple[list[pb.Record], int]]:
+        """Yield the records from `offset` on, a few at a time, each time with the offset that follows them."""
         while offset < self.end:
             records, offset = self.take(offset)
             yield records, offset
@@ -106,7 +109,7 @@ async def read_to_end(
             offset = fetched.error.log_start_offset
             continue
         for batch in batches_of(fetched, offset):
-            for records, _ in batch.steps(offset):
+            for records, _ in batch.slices(offset):
                 take(records)
                 await pause()
             offset = batch.end
@@ -155,10 +158,10 @@ class BatchCache:
         self._size_bytes -= self._by_end.pop(end).size_bytes
         del self._ends[bisect_left(self._ends, end)]
 
-    async def load(self, offset: int, *, alone: bool) -> Batch | None:
+    async def load(self, offset: int, *, read_ahead: bool) -> Batch | None:
         """The batch at a committed offset; None if retention has taken it. Raises Refused.
 
-        With `alone`, only that batch is read. Otherwise the next ones are read ahead and cached.
+        With `read_ahead`, the next batches are read and cached too.
         """
         self._load_count += 1
         await self._turns.take(self._load_count)
@@ -167,18 +170,18 @@ class BatchCache:
             if found is not None or offset < self.log_start:
                 return found
             # A read returns at least one batch, so asking for one byte gets exactly one.
-            fetched = await read(self._context, self._topic, offset, size_bytes=1 if alone else READ_BYTES)
+            fetched = await read(self._context, self._topic, offset, size_bytes=READ_BYTES if read_ahead else 1)
         finally:
             self._turns.release()
         if is_trimmed(fetched, offset):
             self.log_start = max(self.log_start, fetched.error.log_start_offset)
             return None
-        opened_bytes = 0
+        cached_bytes = 0
         for batch in batches_of(fetched, offset):
             self.add(batch)
             found = found or batch
-            opened_bytes += batch.size_bytes
-            if opened_bytes > 4 * READ_BYTES:  # compressed or tiny batches take far more memory than was read
+            cached_bytes += batch.size_bytes
+            if cached_bytes > READ_AHEAD_BYTES_MAX:
                 break
         if found is None:
             raise Refused(pb.Error(code=pb.OUT_OF_RANGE, message=f"the log no longer reaches offset {offset}"))

@@ -9,16 +9,17 @@ from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.mqtt.messages import RETAIN_HEADER
-from quorumlog.node.mqtt.retained import SMALL_BYTES, Kept, message_of, payload_bytes_of
+from quorumlog.node.mqtt.retained import SMALL_PAYLOAD_BYTES, Kept, message_of, payload_bytes_of
 from quorumlog.node.util.tasks import Callback, check, pause, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
 
 _INT64_MAX: Final = (1 << 63) - 1
+"""The latest expiry that the response can carry."""
 PAGE_MESSAGES: Final = 1000
 PAGE_BYTES: Final = 256 << 10
 """A page also ends once its topic names take this much."""
-STEP_NODES: Final = 1024
+TRIE_NODES_PER_SLICE: Final = 1024
 """How many nodes of the retained messages' trie are visited before yielding to the event loop."""
 
 
@@ -26,26 +27,27 @@ class _RetainedPage(NamedTuple):
     messages: list[Kept]
     """As they are held in memory, where a large one may lack its payload."""
     next: bytes
-    """The last topic, if more may follow."""
+    """The last topic, if more may follow; otherwise empty."""
 
 
 async def _select(hub: Hub, selector: ma.RetainedSelector, after: bytes, count_max: int) -> _RetainedPage:
     """Up to `count_max` unexpired messages that the selector matches, in order, from those after the topic `after`."""
     if selector.HasField("filter"):
-        walk = hub.retained.matching_in_order(selector.filter.encode(), after)
+        candidates = hub.retained.matching_in_order(selector.filter.encode(), after)
     else:
-        walk = hub.retained.all_in_order(after)
+        candidates = hub.retained.all_in_order(after)
     owner = selector.user.encode() if selector.HasField("user") else None
     now_ms = hub.context.clock.wall_ms()
     found: list[Kept] = []
     size_bytes = 0
-    for visited, kept in enumerate(walk, 1):
-        if not visited % STEP_NODES:
+    for visited, kept in enumerate(candidates, 1):
+        if not visited % TRIE_NODES_PER_SLICE:
             await pause()
-        if kept is None:  # the walk yields None between messages, so that it can be paused
+        if kept is None:  # a node of the trie without a match, which only gives a chance to pause
             continue
         message = message_of(kept)
-        if owner in (None, message.owner) and not message.has_expired(now_ms):
+        is_of_owner = owner is None or owner == message.owner
+        if is_of_owner and not message.has_expired(now_ms):
             found.append(kept)
             size_bytes += len(message.topic)
             if len(found) >= count_max or size_bytes >= PAGE_BYTES:
@@ -61,12 +63,14 @@ async def list_retained(hub: Hub, request: ma.ListRetainedRequest) -> ma.ListRet
         message = message_of(kept)
         size_bytes = payload_bytes_of(kept)
         expires_ms = None if message.expires_ms is None else min(message.expires_ms, _INT64_MAX)
+        # Only small payloads are listed. They are always in memory.
+        payload = message.payload if size_bytes <= SMALL_PAYLOAD_BYTES else None
         response.messages.add(
             topic=message.topic.decode(),
             user=message.owner.decode(),
             qos=message.qos,
             size_bytes=size_bytes,
-            payload=message.payload if size_bytes <= SMALL_BYTES else None,
+            payload=payload,
             expires_ms=expires_ms,
         )
     return response
@@ -82,5 +86,7 @@ async def clear_retained(
         records = [pb.Record(key=message_of(kept).topic, value=b"", headers=[retain]) for kept in page.messages]
         # Clearing frees space, so no limit may refuse it. The topic has only partition 0.
         send = partial(producer.send, hub.messages_topic.topic_id, 0, records, exempt=Exempt.ALL)
-        check(await uninterrupted(Callback[pb.Error | None](send)))
+        # The operator must learn the outcome, even if it loses its permission meanwhile.
+        error = await uninterrupted(Callback[pb.Error | None](send))
+        check(error)
     return ma.ClearRetainedResponse(cleared=len(page.messages), next=page.next)

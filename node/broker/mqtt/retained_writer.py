@@ -27,7 +27,7 @@ EXPIRED_BYTES_MAX: Final = 8 << 20
 """The memory for the MQTT topics that one sweep finds expired. Further ones wait for the next sweep."""
 TOPIC_BYTES: Final = 100
 """The memory of one such topic, besides its name."""
-STEP_TOMBSTONES: Final = 1024
+TOMBSTONES_PER_WRITE: Final = 1024
 """The most tombstones in one write."""
 
 
@@ -120,7 +120,7 @@ class RetainedWriter:
         for topic in topics:
             tombstones.append(pb.Record(key=topic))
             size_bytes += len(topic)
-            if len(tombstones) >= STEP_TOMBSTONES or size_bytes >= BATCH_BYTES:
+            if len(tombstones) >= TOMBSTONES_PER_WRITE or size_bytes >= BATCH_BYTES:
                 await self._write(tombstones)
                 tombstones = []
                 size_bytes = 0

@@ -51,9 +51,9 @@ from quorumlog.proto.findings import finding
 from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED
 from quorumlog.proto.relay_pb2 import Request, Response
 
-SWEEP_SECONDS: Final = 2.0
+DELETE_UNUSED_SECONDS: Final = 2.0
 """How often the unused queues of shared subscriptions are deleted."""
-REPORTED_SECONDS: Final = 3600
+MISSED_WARNING_SECONDS: Final = 3600
 """How long the warning about missed messages lasts."""
 
 
@@ -82,16 +82,17 @@ class MqttService(Service):
         self._fetching = fetching
         self._forwarder = forwarder
         self._part = context.supervisor.part("MQTT's topics", drop=lambda: self._on_created(not_the_keeper()))
+        """Owns the creation of the topics. After a bug there, those who wait for it get an error."""
         self._awaiting_topics: list[Callable[[pb.Error | None], None]] = []
         """The callbacks that wait for the creation of MQTT's topics. They share one attempt."""
-        self._failed: LeaderTerm | None = None
+        self._failed_term: LeaderTerm | None = None
         """The leader's term in which a bug has stopped the keeper, until the supervisor restarts it."""
-        self._sweep_at = 0.0
+        self._delete_unused_at = 0.0
         """When unused queues are next deleted, in seconds of the monotonic clock."""
-        self._missed = 0
+        self._missed_count = 0
         """At most how many messages retention has deleted before this node's subscribers got them."""
         self._missed_at = -inf
-        """When `_missed` last grew, on the same clock."""
+        """When `_missed_count` last grew, on the same clock."""
         servers = context.relay.servers
         servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read, mqtt_lookup=self._serve_lookup)
         servers.update(mqtt_list_sessions=self._serve_operator, mqtt_end_sessions=self._serve_operator)
@@ -204,17 +205,17 @@ class MqttService(Service):
         topic = context.catalogue.topics.get(MQTT_MESSAGES)
         if self.keeper is not None or topic is None or refuse_use(topic):
             return
-        if (leader := context.leaders.serving.get(topic.partitions[0].group_id)) is None or leader is self._failed:
+        if (leader := context.leaders.serving.get(topic.partitions[0].group_id)) is None or leader is self._failed_term:
             return
 
         # The supervisor calls `drop` after an unexpected exception in the keeper, and `restart` later.
         def drop() -> None:
             if self.keeper is not None and self.keeper.part is part:
-                self._failed = leader
+                self._failed_term = leader
                 self._stop_keeper()
 
         def restart() -> None:
-            self._failed = None
+            self._failed_term = None
             self._start_keeper()
 
         part = context.supervisor.part("the MQTT keeper", leader.replica, drop, restart)
@@ -235,15 +236,15 @@ class MqttService(Service):
             else:
                 hub.end(error)
                 self.hub = None
-            if (missed := self._context.drops[Drop.MQTT_MISSED]) != self._missed:
-                self._missed = missed
+            if (missed := self._context.drops[Drop.MQTT_MISSED]) != self._missed_count:
+                self._missed_count = missed
                 self._missed_at = now
         if (keeper := self.keeper) is not None:
             keeper.part.run(keeper.tick, now)
             if self._review is not None:
                 keeper.part.run(self._review.tick, now)
-            if now >= self._sweep_at:
-                self._sweep_at = now + SWEEP_SECONDS
+            if now >= self._delete_unused_at:
+                self._delete_unused_at = now + DELETE_UNUSED_SECONDS
                 keeper.part.run(self._context.tasks.spawn, self.shares.delete_unused(keeper))
 
     def _reply(self, session: RelaySession, request_id: int, response: Response) -> None:
@@ -284,7 +285,7 @@ class MqttService(Service):
 
         def answer(fetched: pb.FetchedPartition) -> None:
             if keeper is not None:
-                keeper.polls.pop(interrupt, None)
+                keeper.waiting_reads.pop(interrupt, None)
             if read.hub and (keeper is None or not keeper.is_active):
                 reply(failure(not_the_keeper()))
             elif fetched.error.code not in (pb.OK, pb.OUT_OF_RANGE):
@@ -295,7 +296,7 @@ class MqttService(Service):
                 reply(response)
 
         def interrupt() -> None:
-            cancel()
+            cancel_fetch()  # assigned below, before the keeper can call this
             answer(pb.FetchedPartition())
 
         topic = self._context.catalogue.topic_by_id(read.topic_id)
@@ -308,12 +309,12 @@ class MqttService(Service):
         wanted = pb.FetchRequest(max_bytes=read.max_bytes, kafka_batches=True)
         wanted.partitions.add(topic_id=read.topic_id, offset=read.offset, merging=pb.MERGE_SMALL)
         if keeper is not None:
-            keeper.polls[interrupt] = read  # the keeper calls `interrupt` when it has news for this hub
+            keeper.waiting_reads[interrupt] = read  # the keeper calls `interrupt` when it has news for this hub
             wanted.max_wait_ms = int(1000 * HEARTBEAT_SECONDS)
-        cancel = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
+        cancel_fetch = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
 
     def _serve_operator(self, session: RelaySession, request: Request) -> None:
-        """List or end sessions for an operator. That needs the feature level MQTT_FLEETS (`serves_fleets`)."""
+        """List or end sessions for an operator. That needs the feature level MQTT_FLEETS."""
 
         async def answer(keeper: Keeper) -> None:
             try:
@@ -325,7 +326,7 @@ class MqttService(Service):
                 response = failure(refused.error)
             self._reply(session, request.id, response)
 
-        if (keeper := self.keeper) is not None and keeper.is_active and keeper.serves_fleets:
+        if (keeper := self.keeper) is not None and keeper.is_active and keeper.has_fleets_level:
             keeper.part.run(self._context.tasks.spawn, answer(keeper))
         else:
             self._reply(session, request.id, failure(not_the_keeper()))
@@ -341,8 +342,8 @@ class MqttService(Service):
     def findings(self) -> Iterator[pb.Finding]:
         """Warnings for the operator about missed messages, nearly full limits and slow subscribers."""
         subject = self._context.node_id
-        if self._context.clock.now() < self._missed_at + REPORTED_SECONDS:
-            text = f"retention has deleted up to {self._missed} messages before their MQTT subscribers got them"
+        if self._context.clock.now() < self._missed_at + MISSED_WARNING_SECONDS:
+            text = f"retention has deleted up to {self._missed_count} messages before their MQTT subscribers got them"
             fix = f"raise retention.ms or retention.bytes: quorumlog topic alter {MQTT_MESSAGES}"
             yield finding(pb.WARNING, "MQTT_MESSAGES_MISSED", subject, text, fix)
         yield from limit_findings(subject, self.hub, self.keeper)

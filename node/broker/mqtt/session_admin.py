@@ -8,7 +8,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, NamedTuple
 
-from quorumlog.node.broker.mqtt.keeper import STEP_SESSIONS, Keeper
+from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP, Keeper
 from quorumlog.node.mqtt.session import NEVER, StoredSession
 from quorumlog.node.mqtt.usage import client_id_of, user_of
 from quorumlog.node.util.tasks import pause
@@ -20,9 +20,9 @@ PAGE_SESSIONS: Final = 1000
 PAGE_BYTES: Final = 1 << 20
 EXAMINED_MAX: Final = 8192
 """The most sessions that one page examines, not counting those that the user or client id rules out."""
-STEP_KEYS: Final = 16_384
+KEYS_PER_SLICE: Final = 16_384
 """How many keys are compared before yielding to the event loop."""
-STEP_EXAMINED: Final = 128
+SESSIONS_PER_SLICE: Final = 128
 """How many sessions are examined before yielding to the event loop."""
 FILTERS_LISTED: Final = 100
 """The most filters that are listed for one session."""
@@ -31,7 +31,7 @@ FILTERS_LISTED: Final = 100
 class _SessionPage(NamedTuple):
     sessions: list[StoredSession]
     next: bytes
-    """The last key that was looked at, if more may follow."""
+    """The last key that was looked at, if more may follow; otherwise empty."""
 
 
 async def list_sessions(keeper: Keeper, request: ma.ListSessionsRequest) -> ma.ListSessionsResponse:
@@ -46,7 +46,7 @@ async def list_sessions(keeper: Keeper, request: ma.ListSessionsRequest) -> ma.L
         if size_bytes >= PAGE_BYTES:
             response.next = session.key
             break
-        if not number % STEP_EXAMINED:
+        if not number % SESSIONS_PER_SLICE:
             await pause()
     return response
 
@@ -54,15 +54,17 @@ async def list_sessions(keeper: Keeper, request: ma.ListSessionsRequest) -> ma.L
 async def end_sessions(keeper: Keeper, request: ma.EndSessionsRequest) -> ma.EndSessionsResponse:
     """End one page of the selected sessions, or with `dry_run` only count them. Raises Refused."""
     selector = request.selector
-    count_max = PAGE_SESSIONS if request.dry_run else STEP_SESSIONS  # as many as the keeper ends in one step
+    count_max = PAGE_SESSIONS if request.dry_run else SESSIONS_PER_STEP  # the keeper ends them in one log entry
     page = await _select(keeper, selector, request.after, count_max)
     now_ms = keeper.context.clock.wall_ms()
     # Check again: sessions may have changed while `_select` yielded to the event loop.
     sessions = [one for one in page.sessions if _is_selected(keeper, one, selector, now_ms)]
     if sessions and not request.dry_run:
-        # With `left_ms`, a session selected for being offline is spared if its device returns before the commit.
+        # `left_ms` is when a session went offline. An ending with it has no effect if the device returns before the
+        # commit, so a session that was selected for being offline is then spared.
         only_offline = selector.offline_ms or (selector.HasField("online") and not selector.online)
-        await keeper.end([mq.Ending(key=one.key, left_ms=one.left_ms if only_offline else None) for one in sessions])
+        endings = [mq.Ending(key=one.key, left_ms=one.left_ms if only_offline else None) for one in sessions]
+        await keeper.end_sessions(endings)
     return ma.EndSessionsResponse(ended=len(sessions), next=page.next)
 
 
@@ -78,24 +80,24 @@ async def _select(keeper: Keeper, selector: ma.SessionSelector, after: bytes, co
             found.append(session)
         if len(found) == count_max:
             return _SessionPage(found, key)
-        if not number % STEP_EXAMINED:
+        if not number % SESSIONS_PER_SLICE:
             await pause()
     return _SessionPage(found, keys[-1] if len(keys) == EXAMINED_MAX else b"")
 
 
 async def _next_keys(keeper: Keeper, selector: ma.SessionSelector, after: bytes) -> list[bytes]:
     """The lowest EXAMINED_MAX keys above `after` that have the selected user and client id, sorted."""
-    user_part = selector.user.encode() + b"\0" if selector.HasField("user") else b""
-    # A key has exactly one NUL, before its client id.
-    id_start = b"\0" + selector.client_id_prefix.encode()
-    id_end = b"\0" + selector.client_id.encode() if selector.HasField("client_id") else b""
+    # A key has exactly one NUL, before its client id. So each condition is a text that the key must have.
+    user_and_nul = (selector.user.encode() + b"\0") if selector.HasField("user") else b""
+    nul_and_prefix = b"\0" + selector.client_id_prefix.encode()
+    nul_and_id = (b"\0" + selector.client_id.encode()) if selector.HasField("client_id") else b""
     keys = list(keeper.state.by_key)
     lowest: list[bytes] = []
-    for start in range(0, len(keys), STEP_KEYS):
+    for start in range(0, len(keys), KEYS_PER_SLICE):
         lowest += [
             key
-            for key in keys[start : start + STEP_KEYS]
-            if key > after and key.startswith(user_part) and id_start in key and key.endswith(id_end)
+            for key in keys[start : start + KEYS_PER_SLICE]
+            if key > after and key.startswith(user_and_nul) and nul_and_prefix in key and key.endswith(nul_and_id)
         ]
         lowest = sorted(lowest)[:EXAMINED_MAX]
         await pause()

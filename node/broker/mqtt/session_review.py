@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
-from quorumlog.node.broker.mqtt.keeper import STEP_SESSIONS, Keeper
+from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP, Keeper
 from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.node.mqtt.usage import user_of
 from quorumlog.node.util.tasks import Refused, pause
@@ -14,7 +14,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 PAUSE_SECONDS_MIN: Final = 2.0
 SESSIONS_PER_SECOND: Final = 5000
 """A review looks at all sessions. The pause after it keeps the average below this rate."""
-STEP_EXAMINED: Final = 512
+SESSIONS_PER_SLICE: Final = 512
 """How many sessions are examined before yielding to the event loop."""
 
 
@@ -35,10 +35,12 @@ class SessionReview:
     def tick(self, now: float) -> None:
         """Begin a review if one is due, or if users have changed and none is running.
 
-        Reviews begin only once the cluster has the feature level MQTT_FLEETS (`serves_fleets`).
+        Reviews begin only once the cluster has the feature level MQTT_FLEETS.
         """
-        users_changed = self._security_version != self._security.version and self._review_at < inf
-        if (users_changed or now >= self._review_at) and self._keeper.serves_fleets:
+        is_running = self._review_at == inf
+        users_changed = self._security_version != self._security.version
+        is_due = users_changed or now >= self._review_at
+        if is_due and not is_running and self._keeper.has_fleets_level:
             self._review_at = inf
             self._security_version = self._security.version
             self._keeper.context.tasks.spawn(self._review())
@@ -48,16 +50,16 @@ class SessionReview:
         keeper = self._keeper
         clock = keeper.context.clock
         keys = list(keeper.state.by_key)
-        for start in range(0, len(keys), STEP_EXAMINED):
+        for start in range(0, len(keys), SESSIONS_PER_SLICE):
             if not keeper.is_active:
                 return
             now_ms = clock.earlier_wall_ms()  # the cluster's time for expiry: the lower median of the nodes' clocks
-            sessions = filter(None, map(keeper.state.by_key.get, keys[start : start + STEP_EXAMINED]))
+            sessions = filter(None, map(keeper.state.by_key.get, keys[start : start + SESSIONS_PER_SLICE]))
             endings = [ending for one in sessions if (ending := self._ending_of(one, now_ms)) is not None]
             try:
-                # The keeper ends at most STEP_SESSIONS sessions at once.
-                for first in range(0, len(endings), STEP_SESSIONS):
-                    await keeper.end(endings[first : first + STEP_SESSIONS])
+                # The keeper ends them with a step, one entry in its log, whose size is limited.
+                for first in range(0, len(endings), SESSIONS_PER_STEP):
+                    await keeper.end_sessions(endings[first : first + SESSIONS_PER_STEP])
             except Refused:
                 break  # the next review finds them again
             await pause()

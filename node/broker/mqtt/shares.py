@@ -26,7 +26,7 @@ from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.mqtt_topics import is_share_queue
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, MqttDelivery
 from quorumlog.node.mqtt.messages import MqttMessage
-from quorumlog.node.mqtt.packets import QOS, RETAIN_AS_PUBLISHED
+from quorumlog.node.mqtt.packets import QOS_MASK, RETAIN_AS_PUBLISHED
 from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.mqtt_filters import is_topic, shared_filter
@@ -85,7 +85,7 @@ class SharedSubscriber:
                 message = MqttMessage(record)
                 ids = (subscription_id,) if subscription_id else ()
                 retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
-                qos = min(message.qos, options & QOS)
+                qos = min(message.qos, options & QOS_MASK)
                 return MqttDelivery(message, NOT_IN_LOG, qos, retain, subscription_ids=ids, on_done=settle)
             settle()  # its key is no MQTT topic, so skip it
         return None

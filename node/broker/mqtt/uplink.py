@@ -165,8 +165,8 @@ class Uplink:
         """Move the waiting writes and calls that fit one step into `_writes` and `_calls`, and build its request."""
         self._sequence += 1
         request = Request()
-        sent = request.mqtt_step
-        step = request.mqtt_step.step
+        step_request = request.mqtt_step
+        step = step_request.step
         step.hub = self._hub_id
         step.node_id = self._context.node_id
         step.sequence = self._sequence
@@ -181,11 +181,11 @@ class Uplink:
             free_bytes -= call.ByteSize()
             self._calls.append(waiting.popleft())
         # The writes travel beside the step, as one list for each of their fields.
-        sent.records.extend([one.record for one in self._writes])
-        sent.senders.extend([one.connection for one in self._writes])
-        sent.packet_ids.extend([one.packet_id for one in self._writes])
+        step_request.records.extend([one.record for one in self._writes])
+        step_request.senders.extend([one.connection for one in self._writes])
+        step_request.packet_ids.extend([one.packet_id for one in self._writes])
         if self._context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME:
-            sent.checksums.extend([one.checksum for one in self._writes if one.packet_id])
+            step_request.checksums.extend([one.checksum for one in self._writes if one.packet_id])
         return request
 
     def _take_writes(self) -> None:
@@ -224,5 +224,5 @@ class Uplink:
         for call, sent, outcome in zip(calls, step.calls, result.outcomes, strict=True):
             session = sessions.get(sent.connection)
             is_gone = outcome == mq.RESUMED and session is None  # a later step of another hub has taken it
-            known = mq.NOT_OWNER if is_gone else outcome
-            call.done(Answer(known, result.end_offset, response.matched, response.copied, session))
+            current_outcome = mq.NOT_OWNER if is_gone else outcome
+            call.done(Answer(current_outcome, result.end_offset, response.matched, response.copied, session))

@@ -16,7 +16,7 @@ from quorumlog.node.api.quotas import Ticket, limiter_of
 from quorumlog.node.api.refusals import CONNECT
 from quorumlog.node.listeners.mqtt.login import log_in
 from quorumlog.node.mqtt import packets
-from quorumlog.node.mqtt.packets import PACKET_BYTES_MIN, Ack, Connect, Disconnect, Encoder, Packet, Publish
+from quorumlog.node.mqtt.packets import BASE_PACKET_BYTES_MAX, Ack, Connect, Disconnect, Encoder, Packet, Publish
 from quorumlog.node.mqtt.wire import VERSION_NAMES, MqttError, Reason, protocol_error, read_varint
 from quorumlog.node.net.connection import BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
@@ -43,6 +43,7 @@ CONTESTED_SECONDS: Final = 60
 """If a connection loses its session to another one within this time, that is logged: two clients may share an id."""
 _PING: Final = bytes((packets.PINGREQ << 4, 0))
 _REQUESTS: Final = (Publish, packets.Subscribe, packets.Unsubscribe)
+"""The packets that count against the user's quota."""
 
 
 class _Throttled(NamedTuple):
@@ -61,7 +62,8 @@ def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]
 class MqttConnection(BaseConnection):
     """The `StreamHandler` for MQTT clients.
 
-    Packets are handled in order, and none while `_is_waiting` or `_throttled` is set.
+    Packets are handled in order, and none while `_is_waiting` or `_throttled` is set. The exception is PINGREQ, which
+    may be answered while a SUBSCRIBE or the like waits.
 
     The base class schedules the work. `_run` calls `_work` for one time slice now, `wake` soon, and `_retry_later`
     after a short pause. `defer` puts an action into `_deferred`, which the next time slice runs first.
@@ -157,8 +159,8 @@ class MqttConnection(BaseConnection):
         ping_start = len(self._buffer) - len(_PING)
         start = 0
         with suppress(MqttError):  # a malformed packet is refused in its turn
-            while start < ping_start and (found := read_varint(self._buffer, start + 1)) is not None:
-                size_bytes, body_start = found
+            while start < ping_start and (header := read_varint(self._buffer, start + 1)) is not None:
+                size_bytes, body_start = header
                 start = body_start + size_bytes
         if start == ping_start and self._session is not None:  # otherwise these bytes are part of another packet
             del self._buffer[ping_start:]
@@ -217,26 +219,29 @@ class MqttConnection(BaseConnection):
         is_over_time_share = self.link.throttled  # it has used too much event-loop time; this is not the user's quota
         again = False
         if not self._is_ending:
-            self._check_session()
+            self._raise_if_session_ended()
             again = not is_over_time_share and self._read_packets()
-            self._check_session()
+            self._raise_if_session_ended()
         if self._is_ending:
             return False
         self._is_held_back = is_over_time_share or not self._may_go_on()
-        # End once the client has closed and its last packets are handled. End at once if it has closed during its
-        # login (it waits, and has no session yet), because that login may never return.
-        if self._is_gone and (not (again or self._is_held_back) or (self._is_waiting and self._session is None)):
+        # End once the client has closed and its last packets are handled. Do not wait for a login, which may then
+        # never return.
+        may_have_packets = again or self._is_held_back
+        is_logging_in = self._is_waiting and self._session is None
+        if self._is_gone and (is_logging_in or not may_have_packets):
             self._end(None if self._websocket is None else self._websocket.error)
             return False
         must_poll = self._send()
-        is_paused = (self._is_held_back and len(self._buffer) > READ_AHEAD_BYTES) or self._is_short_of_memory()
+        has_read_enough = self._is_held_back and len(self._buffer) > READ_AHEAD_BYTES
+        is_paused = has_read_enough or self._is_short_of_memory()
         self._is_held_back |= is_paused
         self.link.set_reading(not is_paused)
         if must_poll or is_paused or is_over_time_share or self._throttled is not None:
             self._retry_later()
         return again
 
-    def _check_session(self) -> None:
+    def _raise_if_session_ended(self) -> None:
         if self._session is not None and (error := self._session.client.error) is not None:
             raise error
 
@@ -269,18 +274,18 @@ class MqttConnection(BaseConnection):
             while start < len(buffer) and not self._is_ending and self._may_go_on():
                 if self._encoder is None and buffer[0] != packets.CONNECT << 4:
                     raise protocol_error(other_protocol(bytes(buffer[:4])) or "the first packet is not MQTT's CONNECT")
-                if (found := read_varint(buffer, start + 1)) is None:
+                if (header := read_varint(buffer, start + 1)) is None:
                     break
-                body_bytes, body_start = found
+                body_bytes, body_start = header
                 end = body_start + body_bytes
-                if end - start > PACKET_BYTES_MIN:
+                if end - start > BASE_PACKET_BYTES_MAX:
                     self._check_large_packet(end - start)
                 if end > len(buffer):
                     break
-                first = buffer[start]
+                first_byte = buffer[start]
                 start = end
-                self._on_packet(first, bytes(buffer[body_start:end]))
-                self._check_session()
+                self._on_packet(first_byte, bytes(buffer[body_start:end]))
+                self._raise_if_session_ended()
                 if self.out_of_time:
                     return True
         finally:
@@ -290,17 +295,18 @@ class MqttConnection(BaseConnection):
 
     def _check_large_packet(self, size_bytes: int) -> None:
         if self._session is None:
-            raise MqttError(Reason.PACKET_TOO_LARGE, f"CONNECT has {size_bytes} bytes, and may have {PACKET_BYTES_MIN}")
+            text = f"CONNECT has {size_bytes} bytes, and may have {BASE_PACKET_BYTES_MAX}"
+            raise MqttError(Reason.PACKET_TOO_LARGE, text)
         self._session.check_packet_size(size_bytes)
 
-    def _on_packet(self, first: int, body: bytes) -> None:
-        """Decode a packet from its `first` byte and its body. Handle it, unless it must wait for the user's quota."""
+    def _on_packet(self, first_byte: int, body: bytes) -> None:
+        """Decode a packet from its first byte and its body. Handle it, unless it must wait for the user's quota."""
         if self._encoder is None:
             self._encoder = Encoder(packets.version_of(body), properties={})
             self._memory.hold(len(body))  # the session keeps the will
             self._wait_for(self._open(packets.decode_connect(body)))
             return
-        packet = packets.decode(first, body, self._encoder.version)
+        packet = packets.decode(first_byte, body, self._encoder.version)
         is_request = isinstance(packet, _REQUESTS)
         if is_request and (limiter := limiter_of(self._api, self._context.principal)) is not None:
             ticket = (
@@ -327,13 +333,13 @@ class MqttConnection(BaseConnection):
             self._wait_for(session.subscribe(packet))
         elif isinstance(packet, packets.Unsubscribe):
             self._wait_for(session.unsubscribe(packet))
-        elif not isinstance(packet, Disconnect):  # only PINGREQ is left
-            session.client.output.append(packets.PONG)
-        elif packet.expiry_seconds and not session.client.is_persistent:
-            raise protocol_error("DISCONNECT sets a session expiry, but CONNECT had none")
-        else:
+        elif isinstance(packet, Disconnect):
+            if packet.expiry_seconds and not session.client.is_persistent:
+                raise protocol_error("DISCONNECT sets a session expiry, but CONNECT had none")
             self._disconnect = packet
             self._end(error=None)
+        else:  # PINGREQ
+            session.client.output.append(packets.PONG)
 
     def _wait_for(self, work: Awaitable[None]) -> None:
         """Handle no further packet until the work has ended."""
@@ -381,15 +387,15 @@ class MqttConnection(BaseConnection):
         """Write answers and deliveries. Returns whether deliveries wait for something that must be polled."""
         if (session := self._session) is None or session.deliverer is None:
             return False
-        polls = session.deliverer.send(writable=self.link.writable and not self._is_gone)
+        must_poll = session.deliverer.send(writable=self.link.writable and not self._is_gone)
         self._flush()
         if self._unread_bytes > UNREAD_BYTES_MAX:
             raise MqttError(Reason.QUOTA_EXCEEDED, "the client keeps sending, but does not read the answers")
-        return polls
+        return must_poll
 
     def _flush(self) -> None:
         if self._session is not None and (output := self._session.client.output):
-            self._is_accepted = True
+            self._is_accepted = True  # a session's first output is the CONNACK that accepts it
             self._write(b"".join(output))
             output.clear()
 
@@ -401,7 +407,8 @@ class MqttConnection(BaseConnection):
         described.heartbeat_seconds = self._keepalive_seconds
         assert self._encoder is not None
         version = VERSION_NAMES[self._encoder.version]
-        described.properties["version"] = f"MQTT {version}" + " over WebSocket" * (self._websocket is not None)
+        transport = "" if self._websocket is None else " over WebSocket"
+        described.properties["version"] = f"MQTT {version}{transport}"
 
     def _consumers(self) -> Iterator[DescribedConsumer]:
         """Describe each subscription for operators, as a consumer without jobs. Only a shared one has a queue."""
@@ -409,7 +416,8 @@ class MqttConnection(BaseConnection):
             plain = [(one, "") for one in deliverer.subscriber.filters.values()]
             shared = [(one.subscription, one.queue_name) for one in deliverer.members.values()]
             for one, queue in plain + shared:
-                yield ap.Consumer(queue=queue, tag=shown(one.name.decode()), no_ack=not one.options & packets.QOS), ()
+                qos = one.options & packets.QOS_MASK
+                yield ap.Consumer(queue=queue, tag=shown(one.name.decode()), no_ack=qos == 0), ()
 
     def _check_handshake(self) -> None:
         if self._encoder is None:
@@ -464,7 +472,8 @@ class MqttConnection(BaseConnection):
 
     def _release_if_ended(self) -> None:
         """Release a closed connection's session. A running claim or subscription must finish first."""
-        if self._is_ending and not self._is_releasing and not (self._is_waiting and self._session is not None):
+        is_session_busy = self._is_waiting and self._session is not None
+        if self._is_ending and not self._is_releasing and not is_session_busy:
             self._is_releasing = True
             if self._session is None:
                 self._on_released()

@@ -1,11 +1,9 @@
 """A simulated MQTT workload: devices with persistent sessions lose their connections, and reconnect to any node.
 
-*Meters* publish numbered readings, and *readers* subscribe to them. The module `sent` encodes the devices' packets.
+*Meters* publish numbered readings, and *readers* subscribe to them.
 `misbehaves(chance)` is true with that probability until the run's faults end, and `active` is true until then too.
 
-In this file, `first` is a packet's first byte. Its upper four bits are the packet's type.
-The devices speak MQTT 3.1.1, so they pass None for a packet's MQTT 5 properties. The arguments of `sent.publish` are
-topic, payload, QoS, packet id, properties and flags; those of `sent.subscribe` are filter, QoS and properties.
+The upper four bits of a packet's first byte are its type. The devices speak MQTT 3.1.1, which has no `properties`.
 
 From `Workload`: `repeat(connection, until)` runs one connection after another, and ignores Disconnected.
 `spawn_writer` repeats so while `active`, and `spawn_reader` until the workload is stopped.
@@ -19,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt import packets
 from quorumlog.chaos.sim.clients.permissions import FORBIDDEN, OUTSIDER
 from quorumlog.chaos.sim.clients.workload import PASSWORD, Workload
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
@@ -50,7 +48,7 @@ class _Meter:
     qos: int
     count: int = 0
     """How many readings it has published, and so the number of the next."""
-    open: dict[int, int | None] = field(default_factory=dict)
+    in_flight: dict[int, int | None] = field(default_factory=dict)
     """Its publishes in flight, by packet id: the number of the reading, or None after PUBREC."""
     has_session: bool = False
     """Whether a node has accepted it before, so that its session must be present."""
@@ -103,18 +101,18 @@ class MqttLoad(Workload):
         self.spawn(self._finish())
         self.spawn_writer(self._intrude)
 
-    async def _connect(self, socket: Socket, name: bytes, *, clean: bool, will: sent.Will | None = None) -> bool:
+    async def _connect(self, socket: Socket, name: bytes, *, clean: bool, will: packets.Will | None = None) -> bool:
         """Returns whether the session is present."""
         login = (self.user.encode(), PASSWORD) if self.login else ()
-        socket.write(sent.connect(name, None, clean=clean, will=will, login=login))
-        first, body = await next_packet(socket)
+        socket.write(packets.connect(name, properties=None, clean=clean, will=will, login=login))
+        first_byte, body = await next_packet(socket)
         # The body of CONNACK is the flag "session present", and then the return code.
-        self.require(first == CONNACK << 4 and body[1] in (0, _UNAVAILABLE), f"{name!r} is answered {body!r}")
+        self.require(first_byte == CONNACK << 4 and body[1] in (0, _UNAVAILABLE), f"{name!r} is answered {body!r}")
         if body[1] == _UNAVAILABLE:
             raise Disconnected
         return bool(body[0])
 
-    async def _resume(self, socket: Socket, device: _Meter | _Reader, will: sent.Will | None = None) -> None:
+    async def _resume(self, socket: Socket, device: _Meter | _Reader, will: packets.Will | None = None) -> None:
         present = await self._connect(socket, device.name, clean=False, will=will)
         self.require(present or not device.has_session, f"the session of {device.name!r} is lost")
         device.has_session = True
@@ -126,57 +124,67 @@ class MqttLoad(Workload):
         """
         while not all(one.is_subscribed for one in self._readers):
             await self.sleep(0.1)
-        await self.repeat(partial(self._publish, meter), lambda: meter.has_session and not (self.active or meter.open))
+        await self.repeat(
+            partial(self._publish, meter), lambda: meter.has_session and not self.active and not meter.in_flight
+        )
         self._running -= 1
 
     async def _publish(self, meter: _Meter) -> None:
         """One connection of a meter: repeat what was in flight, and then publish new readings."""
         with Socket(self.any_node(), "mqtt") as socket:
-            await self._resume(socket, meter, sent.Will(b"states/" + meter.name, b"offline", retain=True))
-            socket.write(sent.publish(b"states/" + meter.name, b"online", 0, 0, None, sent.RETAIN))
-            for packet_id, number in meter.open.items():
+            state_topic = b"states/" + meter.name
+            await self._resume(socket, meter, packets.Will(state_topic, b"offline", retain=True))
+            online = packets.publish(state_topic, b"online", qos=0, packet_id=0, properties=None, flags=packets.RETAIN)
+            socket.write(online)
+            for packet_id, number in meter.in_flight.items():
                 if number is None:
-                    socket.write(sent.ack(PUBREL, packet_id))
+                    socket.write(packets.ack(PUBREL, packet_id))
                 else:
-                    socket.write(sent.publish(meter.name, b"%d" % number, meter.qos, packet_id, None, sent.DUP))
+                    payload = b"%d" % number
+                    socket.write(
+                        packets.publish(meter.name, payload, meter.qos, packet_id, properties=None, flags=packets.DUP)
+                    )
             # Go on while there is something to publish or to wait for, but drop the connection at random.
-            while (self.active or meter.open) and not self.misbehaves(0.03):
+            while (self.active or meter.in_flight) and not self.misbehaves(0.03):
                 # With room in the window, choose at random between publishing and reading an answer, if one is due.
-                if self.active and len(meter.open) < WINDOW and (not meter.open or self.rng.random() < 0.5):
+                if self.active and len(meter.in_flight) < WINDOW and (not meter.in_flight or self.rng.random() < 0.5):
                     await self.pause(0.2)
-                    packet_id = min({*range(1, WINDOW + 1)} - meter.open.keys())  # reuses ids as early as possible
+                    packet_id = min({*range(1, WINDOW + 1)} - meter.in_flight.keys())  # reuses ids as early as possible
                     number = meter.count
                     meter.count += 1
-                    meter.open[packet_id] = number
-                    socket.write(sent.publish(meter.name, b"%d" % number, meter.qos, packet_id, None))
+                    meter.in_flight[packet_id] = number
+                    socket.write(packets.publish(meter.name, b"%d" % number, meter.qos, packet_id, properties=None))
                 else:
                     self._on_answer(socket, meter, *await next_packet(socket))
 
-    def _on_answer(self, socket: Socket, meter: _Meter, first: int, body: bytes) -> None:
+    def _on_answer(self, socket: Socket, meter: _Meter, first_byte: int, body: bytes) -> None:
         """Check the node's PUBACK, PUBREC or PUBCOMP for one of a meter's publishes, and take the next step."""
         packet_id = int.from_bytes(body)
-        if packet_id in meter.open and meter.open[packet_id] is None:
+        if packet_id in meter.in_flight and meter.in_flight[packet_id] is None:
             expected = PUBCOMP
         else:
             expected = PUBREC if meter.qos == 2 else PUBACK
-        self.require(packet_id in meter.open and first >> 4 == expected, f"{meter.name!r} gets {first:#x} {body!r}")
+        self.require(
+            packet_id in meter.in_flight and first_byte >> 4 == expected,
+            f"{meter.name!r} gets {first_byte:#x} {body!r}",
+        )
         if expected == PUBREC:
-            meter.open[packet_id] = None
+            meter.in_flight[packet_id] = None
             # A reboot forgets all publishes in flight, so allow it only when each of them has got its PUBREC.
-            if self._resumes_exactly and set(meter.open.values()) == {None} and self.misbehaves(0.3):
-                meter.open.clear()  # it reboots before PUBREL, and uses the ids again
+            if self._resumes_exactly and set(meter.in_flight.values()) == {None} and self.misbehaves(0.3):
+                meter.in_flight.clear()  # it reboots before PUBREL, and uses the ids again
                 self.world.count("mqtt_reboots")
                 raise Disconnected
-            socket.write(sent.ack(PUBREL, packet_id))
+            socket.write(packets.ack(PUBREL, packet_id))
         else:
-            del meter.open[packet_id]
+            del meter.in_flight[packet_id]
 
     async def _read(self, reader: _Reader) -> None:
         """One connection of a reader. It ends at random or after a silence, and the reader may then stay away."""
         with Socket(self.any_node(), "mqtt") as socket:
             await self._resume(socket, reader)
             if not reader.is_subscribed:
-                socket.write(sent.subscribe(b"meters/+", reader.qos, None))
+                socket.write(packets.subscribe(b"meters/+", reader.qos, properties=None))
             silent_seconds = 0.0
             while not self.stopped and silent_seconds < ANSWER_SECONDS and not self.misbehaves(0.02):
                 if await socket.poll(0.5):
@@ -186,26 +194,26 @@ class MqttLoad(Workload):
                     silent_seconds += 0.5
         await self.pause(8.0 if self.misbehaves(0.1) else 0.0)
 
-    def _on_packet(self, socket: Socket, reader: _Reader, first: int, body: bytes) -> None:
-        if first >> 4 == SUBACK:
+    def _on_packet(self, socket: Socket, reader: _Reader, first_byte: int, body: bytes) -> None:
+        if first_byte >> 4 == SUBACK:
             # The body of SUBACK is two bytes of packet id, and then the granted QoS.
             self.require(body[2] == reader.qos, f"a subscription is answered {body!r}")
             reader.is_subscribed = True
-        elif first >> 4 == PUBREL:
+        elif first_byte >> 4 == PUBREL:
             packet_id = int.from_bytes(body)
             reader.unreleased.discard(packet_id)
-            socket.write(sent.ack(PUBCOMP, packet_id))
+            socket.write(packets.ack(PUBCOMP, packet_id))
         else:
-            message = sent.received(first, body, has_properties=False)
+            message = packets.received(first_byte, body, has_properties=False)
             # With QoS 2, a packet id that still awaits PUBREL marks a repeat, which a client must ignore.
             if message.qos == 1 or message.packet_id not in reader.unreleased:
                 self._check(reader, message)
             if message.qos == 2:
                 reader.unreleased.add(message.packet_id)
             if message.qos == 2 or not self.misbehaves(0.02):
-                socket.write(sent.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
+                socket.write(packets.ack(PUBREC if message.qos == 2 else PUBACK, message.packet_id))
 
-    def _check(self, reader: _Reader, message: sent.Received) -> None:
+    def _check(self, reader: _Reader, message: packets.Received) -> None:
         """Require that a reading is the next one of its meter. Only with QoS 1 may it be an earlier one again."""
         number = int(message.payload)
         expected = reader.counts[message.topic]
@@ -231,9 +239,11 @@ class MqttLoad(Workload):
             await self._resume(socket, _Meter(b"installer", qos=2))
             for packet_id, topic in enumerate(SETTINGS, 1):
                 if topic not in stored:  # no PUBREL is sent, so the session recognizes a repeat by its packet id
-                    socket.write(sent.publish(topic, b"1", 2, packet_id, None, sent.RETAIN))
-                    first, _ = await next_packet(socket)
-                    self.require(first == PUBREC << 4, f"{topic!r} is not stored")
+                    socket.write(
+                        packets.publish(topic, b"1", qos=2, packet_id=packet_id, properties=None, flags=packets.RETAIN)
+                    )
+                    first_byte, _ = await next_packet(socket)
+                    self.require(first_byte == PUBREC << 4, f"{topic!r} is not stored")
                     stored.add(topic)
 
     async def _take_settings(self, device: _Reader) -> None:
@@ -245,19 +255,19 @@ class MqttLoad(Workload):
                 device.has_session = False
             await self._resume(socket, device)
             if not device.is_subscribed:
-                socket.write(sent.subscribe(b"settings/+", 2, None))
+                socket.write(packets.subscribe(b"settings/+", options=2, properties=None))
             while not (_has_settings(device) or self.misbehaves(0.15)):
-                first, body = await next_packet(socket)
-                if first >> 4 != PUBLISH:
-                    self._on_packet(socket, device, first, body)
+                first_byte, body = await next_packet(socket)
+                if first_byte >> 4 != PUBLISH:
+                    self._on_packet(socket, device, first_byte, body)
                     continue
-                message = sent.received(first, body, has_properties=False)
+                message = packets.received(first_byte, body, has_properties=False)
                 if message.packet_id not in device.unreleased:
                     self.require(message.topic not in device.states, f"{device.name!r} gets {message.topic!r} twice")
                     device.states[message.topic] = message.payload
                     self.world.count("mqtt_retained_deliveries")
                 device.unreleased.add(message.packet_id)
-                socket.write(sent.ack(PUBREC, message.packet_id))
+                socket.write(packets.ack(PUBREC, message.packet_id))
 
     async def _intrude(self) -> None:
         """A user without permission takes a reader's client id. Another workload checks that nothing is stored."""
@@ -266,13 +276,18 @@ class MqttLoad(Workload):
             return
         with Socket(self.any_node(), "mqtt") as socket:
             # FORBIDDEN is the payload by which that workload would recognize this user's messages.
-            will = sent.Will(b"meters/a", FORBIDDEN.encode()) if self.rng.random() < 0.3 else None
-            socket.write(sent.connect(self._readers[0].name, None, will=will, login=(OUTSIDER.encode(), PASSWORD)))
+            will = packets.Will(b"meters/a", FORBIDDEN.encode()) if self.rng.random() < 0.3 else None
+            socket.write(
+                packets.connect(self._readers[0].name, properties=None, will=will, login=(OUTSIDER.encode(), PASSWORD))
+            )
             _, connack = await next_packet(socket)
             if connack[1]:  # the return code: it is refused
                 return
             self.require(will is None, "a user without permission has left a will")
-            socket.write(sent.subscribe(b"#", 1, None) + sent.publish(b"meters/a", FORBIDDEN.encode(), 1, 1, None))
+            socket.write(
+                packets.subscribe(b"#", options=1, properties=None)
+                + packets.publish(b"meters/a", FORBIDDEN.encode(), qos=1, packet_id=1, properties=None)
+            )
             refusal = (SUBACK << 4, b"\0\1\x80")  # packet id 1, and the code for a failure
             self.require(await next_packet(socket) == refusal, "a user without permission reads")
             self.world.count("requests_denied")
@@ -293,11 +308,11 @@ class MqttLoad(Workload):
     async def _read_states(self, watcher: _Reader) -> None:
         with Socket(self.any_node(), "mqtt") as socket:
             await self._connect(socket, watcher.name, clean=True)
-            socket.write(sent.subscribe(b"states/#", 0, None))
+            socket.write(packets.subscribe(b"states/#", options=0, properties=None))
             while await socket.poll(1.0):
-                first, body = await next_packet(socket)
-                if first >> 4 == PUBLISH:
-                    message = sent.received(first, body, has_properties=False)
+                first_byte, body = await next_packet(socket)
+                if first_byte >> 4 == PUBLISH:
+                    message = packets.received(first_byte, body, has_properties=False)
                     watcher.states[message.topic] = message.payload
 
 
@@ -307,5 +322,5 @@ def _has_settings(device: _Reader) -> bool:
 
 async def next_packet(socket: Socket) -> tuple[int, bytes]:
     """The first byte and the body of a packet of under 128 bytes. Raises Disconnected."""
-    first, size_bytes = await socket.read(2, ANSWER_SECONDS)
-    return first, await socket.read(size_bytes, ANSWER_SECONDS)
+    first_byte, size_bytes = await socket.read(2, ANSWER_SECONDS)
+    return first_byte, await socket.read(size_bytes, ANSWER_SECONDS)

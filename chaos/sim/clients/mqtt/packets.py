@@ -1,7 +1,7 @@
 """Encodes the packets that a simulated MQTT client sends, and decodes the PUBLISH that it receives.
 
 The argument `properties` selects the version: encoded properties, even empty ones, for MQTT 5, and None for 3.1.1.
-`first` is a packet's first byte: the type in the upper four bits, and flags in the lower four.
+A packet's first byte has the type in the upper four bits, and flags in the lower four.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ class Will(NamedTuple):
     properties: bytes = b""
 
 
-def packet(first: int, body: bytes = b"") -> bytes:
-    return bytes((first,)) + varint(len(body)) + body
+def packet(first_byte: int, body: bytes = b"") -> bytes:
+    return bytes((first_byte,)) + varint(len(body)) + body
 
 
 def _property_block(properties: bytes | None) -> bytes:
@@ -103,12 +103,12 @@ def ack(kind: int, packet_id: int) -> bytes:
     return packet(kind << 4 | flags, packet_id.to_bytes(2))
 
 
-def received(first: int, body: bytes, *, has_properties: bool) -> Received:
+def received(first_byte: int, body: bytes, *, has_properties: bool) -> Received:
     """Decode a PUBLISH."""
     reader = PacketReader(body)
-    qos = (first >> 1) & 0b11
+    qos = (first_byte >> 1) & 0b11
     topic = reader.text()
     packet_id = reader.packet_id() if qos else 0
     properties = reader.take(reader.varint()) if has_properties else b""
     payload = reader.take(reader.left_bytes)
-    return Received(topic, payload, qos, bool(first & RETAIN), bool(first & DUP), packet_id, properties)
+    return Received(topic, payload, qos, bool(first_byte & RETAIN), bool(first_byte & DUP), packet_id, properties)
