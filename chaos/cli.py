@@ -18,7 +18,7 @@ from typing import Any
 
 from quorumlog.chaos.checkers.verdict import Finding, Verdict
 from quorumlog.chaos.cluster.command import check_command
-from quorumlog.chaos.cluster.workers import worker_words
+from quorumlog.chaos.cluster.workers import worker_argv
 from quorumlog.chaos.faults.catalogue import FAULTS, possible_here
 from quorumlog.chaos.history.reading import read_facts
 from quorumlog.chaos.judge import judge
@@ -159,7 +159,7 @@ def _repeating(arguments: argparse.Namespace, seed: int) -> str:
 def orders_of(arguments: argparse.Namespace) -> Orders:
     """Build the run's options. A replay takes those not given from the original run. Raises InvalidRequest."""
     command = _command(arguments.application)
-    workers = tuple(map(worker_words, arguments.worker or ()))
+    workers = tuple(map(worker_argv, arguments.worker or ()))
     if workers and not command:
         raise UsageError(
             "--worker needs a command after --, which gives the workers work and checks their results",
@@ -202,7 +202,7 @@ def orders_of(arguments: argparse.Namespace) -> Orders:
         arguments.schedule,
         network,
         command,
-        spare_stdout=arguments.output == "json",
+        stdout_to_stderr=arguments.output == "json",
         in_turn=bool(command) and arguments.faults is None,
         workers=workers,
     )

@@ -271,12 +271,12 @@ def _bites(evidence: Evidence) -> Iterator[Gate]:
     """There was a fault, each kind began as often as planned, and each fault had an observed effect."""
     planned = Counter(str(one.get("fault")) for one in evidence.history.planned)
     begun = Counter(fault.kind for fault in evidence.history.faults)
-    bit = Counter(fault.kind for fault in evidence.history.faults if fault.bit and not fault.failed)
+    worked = Counter(fault.kind for fault in evidence.history.faults if fault.effect and not fault.failed)
     yield Gate("faults", begun.total(), 1, f"{begun.total()} faults began")
     for kind in sorted(planned | begun):
         required = max(planned[kind], begun[kind])
-        text = f"{kind} was planned {planned[kind]} times, began {begun[kind]} times, took effect {bit[kind]} times"
-        yield Gate(f"bite {kind}", bit[kind], required, text)
+        text = f"{kind} was planned {planned[kind]} times, began {begun[kind]} times, took effect {worked[kind]} times"
+        yield Gate(f"bite {kind}", worked[kind], required, text)
 
 
 def _final_reads(evidence: Evidence) -> Gate:

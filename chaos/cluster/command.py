@@ -26,9 +26,9 @@ _EXIT_LINE_BYTES = 16
 """Enough for the line in which keeper.py sends the exit code."""
 
 
-def check_command(words: Sequence[str]) -> None:
+def check_command(argv: Sequence[str]) -> None:
     """Raise InvalidRequest if there is no such program, before a cluster is started for it."""
-    name = words[0]
+    name = argv[0]
     if shutil.which(name) is not None:
         return
     if os.path.isfile(name):
@@ -60,7 +60,7 @@ class Command:
     Its parent is the *keeper* (keeper.py), a small process that signals or kills all that the command has started.
 
     Args:
-        words: the program and its arguments.
+        argv: the program and its arguments.
         variables: added to its environment.
         reads_stdin: give it this program's standard input.
         has_terminal: make its standard output a pseudo-terminal instead of a pipe. Most languages then write each line
@@ -71,7 +71,7 @@ class Command:
     """
 
     def __init__(
-        self, words: Sequence[str], variables: Mapping[str, str], *, reads_stdin: bool, has_terminal: bool = False
+        self, argv: Sequence[str], variables: Mapping[str, str], *, reads_stdin: bool, has_terminal: bool = False
     ) -> None:
         inherited = {name: value for name, value in os.environ.items() if name not in _VARIABLES_TO_DROP}
         self._socket, keeper_socket = socket.socketpair()
@@ -79,9 +79,10 @@ class Command:
         self._exit_code: int | None = None
         reading_end, writing_end = _open_terminal() if has_terminal else os.pipe()
         self.stdout = os.fdopen(reading_end, "rb")
+        # With -IS, the keeper ignores the user's Python settings and packages, which are meant for the command.
         with keeper_socket, os.fdopen(writing_end, "wb") as child_stdout:
             self._keeper = subprocess.Popen(
-                [sys.executable, "-IS", keeper.__file__, str(keeper_socket.fileno()), *words],
+                [sys.executable, "-IS", keeper.__file__, str(keeper_socket.fileno()), *argv],
                 env={**_UNBUFFERED, **inherited, **variables},
                 stdin=None if reads_stdin else subprocess.DEVNULL,
                 stdout=child_stdout,
@@ -98,7 +99,7 @@ class Command:
             self.stdout.close()
             self.stderr.close()
             hint = "a script needs a first line that names an installed interpreter, such as #!/bin/sh"
-            raise InvalidRequest(f"cannot start {words[0]!r}: {cause}", hint=hint)
+            raise InvalidRequest(f"cannot start {argv[0]!r}: {cause}", hint=hint)
 
     @property
     def exit_code(self) -> int | None:

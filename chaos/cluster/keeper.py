@@ -33,20 +33,20 @@ def descendants(ancestor: int) -> list[int]:
             # The format is "pid (name) state parent ...", and the name may contain any character.
             _state, parent, *_ = stat.read().rpartition(b")")[2].split(maxsplit=2)
             children[int(parent)].append(int(name))
-    found = children.pop(ancestor, [])
-    for pid in found:  # grows while it is read
-        found.extend(children.pop(pid, []))
-    return found
+    pids = children.pop(ancestor, [])
+    for pid in pids:  # grows while it is read
+        pids.extend(children.pop(pid, []))
+    return pids
 
 
 def _signal_descendants(number: int) -> bool:
     """Return whether any descendant got the signal. A process of another user, as after sudo, does not."""
-    found = False
+    has_signalled = False
     for pid in descendants(os.getpid()):
         with contextlib.suppress(OSError):
             os.kill(pid, number)
-            found = True
-    return found
+            has_signalled = True
+    return has_signalled
 
 
 def _relay_signals(run: socket.socket, exit_reported: threading.Event) -> None:
@@ -56,7 +56,7 @@ def _relay_signals(run: socket.socket, exit_reported: threading.Event) -> None:
             _signal_descendants(received[0])
     # Repeat the kill, because a process may have forked meanwhile.
     while _signal_descendants(signal.SIGKILL) or not exit_reported.is_set():
-        threading.Event().wait(_KILL_INTERVAL_SECONDS)
+        threading.Event().wait(_KILL_INTERVAL_SECONDS)  # a plain sleep
     os._exit(0)
 
 
@@ -65,11 +65,11 @@ def _send_line(run: socket.socket, line: object) -> None:
         run.sendall(f"{line}\n".encode())
 
 
-def _run_command(run: socket.socket, words: list[str]) -> None:
+def _run_command(run: socket.socket, argv: list[str]) -> None:
     """Start the command, and reap children until none is left."""
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
     try:
-        command = subprocess.Popen(words, start_new_session=True)  # so a script's `kill 0` spares this process
+        command = subprocess.Popen(argv, start_new_session=True)  # so a script's `kill 0` spares this process
     except OSError as error:
         _send_line(run, error.strerror)
         return

@@ -37,15 +37,15 @@ class Output:
     Args:
         folder: the run's folder, which gets the excerpt.
         seconds: how long the program is expected to run.
-        spare_stdout: keep our standard output free, by passing the command's on to standard error.
+        stdout_to_stderr: pass the command's standard output on to standard error, because ours is for JSON.
     """
 
-    def __init__(self, folder: Path, seconds: float, *, spare_stdout: bool) -> None:
+    def __init__(self, folder: Path, seconds: float, *, stdout_to_stderr: bool) -> None:
         self._seconds = seconds
-        self._stdout_target = _STDERR_FD if spare_stdout else _STDOUT_FD
+        self._stdout_target = _STDERR_FD if stdout_to_stderr else _STDOUT_FD
         """The file descriptor that the command's standard output is passed on to."""
         self._recorder: Recorder | None = Recorder(folder, "output")
-        """None once closed."""
+        """Writes events to the run's history. None once closed."""
         self._excerpts: dict[tuple[str, str], Excerpt] = {}
         """One for each source and stream, so that a process that prints much cannot crowd out another."""
         self._lock = threading.Lock()
@@ -88,25 +88,26 @@ class Output:
     def _read(self, source: str, stream: str, pipe: IO[bytes]) -> None:
         """Read a pipe to its end. The command's bytes are passed on unchanged, a worker's lines as plain text."""
         target = self._stdout_target if stream == STDOUT else _STDERR_FD
-
-        def take(lines: list[bytes]) -> None:
-            self._keep(source, stream, lines)
-            if source != COMMAND:
-                texts = (line.removesuffix(b"\r").decode(errors="replace") for line in lines)
-                _write(_STDERR_FD, "".join(f"{source}: {as_text(text)}\n" for text in texts).encode())
-
         unfinished = b""
         with pipe:
             while chunk := _next_chunk(pipe):
                 *lines, unfinished = (unfinished + chunk).split(b"\n")
                 unfinished = unfinished[:_CHUNK_BYTES]  # bounds the memory of a line that never ends
-                take(lines)
+                self._on_lines(source, stream, lines)
                 if source == COMMAND:
                     _write(target, chunk)
         if unfinished:
-            take([unfinished])
+            self._on_lines(source, stream, [unfinished])
+
+    def _on_lines(self, source: str, stream: str, lines: list[bytes]) -> None:
+        """Offer lines to the excerpt. A worker's lines also go to standard error, each after the worker's name."""
+        self._keep(source, stream, lines)
+        if source != COMMAND:
+            texts = (line.removesuffix(b"\r").decode(errors="replace") for line in lines)
+            _write(_STDERR_FD, "".join(f"{source}: {as_text(text)}\n" for text in texts).encode())
 
     def _keep(self, source: str, stream: str, lines: list[bytes]) -> None:
+        """Add lines to their stream's excerpt, and record those that it chooses."""
         with self._lock:
             if (source, stream) not in self._excerpts:
                 self._excerpts[source, stream] = Excerpt(source, stream, self._seconds)

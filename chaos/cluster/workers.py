@@ -1,4 +1,7 @@
-"""The user's workers of `chaos run --worker COMMAND`: processes that are kept running, and that faults may strike."""
+"""The user's workers of `chaos run --worker COMMAND`: processes that are kept running, and that faults may strike.
+
+Their connections pass through the run's proxy, which reports the traffic. So a fault can wait until a worker is busy.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ _NEEDS_A_SHELL = re.compile(r"[|&;<>()$`*?\[~#\n]|^\s*(\w+=|exec\s)")
 """Finds shell syntax: a special character, a leading variable assignment, or `exec`."""
 
 
-def worker_words(line: str) -> tuple[str, ...]:
+def worker_argv(line: str) -> tuple[str, ...]:
     """Return the program and arguments that run a worker's command line.
 
     Raises:
@@ -38,13 +41,13 @@ def worker_words(line: str) -> tuple[str, ...]:
         return ("sh", "-c", line)
     hint = "give a whole command in quotes, as in: --worker 'python worker.py'"
     try:
-        words = shlex.split(line)
+        argv = shlex.split(line)
     except ValueError as error:
         raise InvalidRequest(f"cannot read --worker {line!r}: {str(error).lower()}", hint=hint) from error
-    if not words:
+    if not argv:
         raise InvalidRequest("--worker is empty", hint=hint)
-    check_command(words)
-    return tuple(words)
+    check_command(argv)
+    return tuple(argv)
 
 
 class Worker:
@@ -52,25 +55,25 @@ class Worker:
 
     Args:
         name: what messages and the report call it, such as "worker 1".
-        words: the program and its arguments.
+        argv: the program and its arguments.
         variables: added to its environment.
         output: takes what it prints.
-        groups_stand_still: tells whether the program's consumer groups have committed nothing since a given time.
+        are_groups_stalled: tells whether the program's consumer groups have committed nothing since a given time.
     """
 
     def __init__(
         self,
         name: str,
-        words: Sequence[str],
+        argv: Sequence[str],
         variables: Mapping[str, str],
         output: Output,
-        groups_stand_still: Callable[[float], bool],
+        are_groups_stalled: Callable[[float], bool],
     ) -> None:
-        self._groups_stand_still = groups_stand_still
         self.name = name
-        self._words = words
+        self._argv = argv
         self._variables = variables
         self._output = output
+        self._are_groups_stalled = are_groups_stalled
         self.command: Command | None = None
         """Its current processes; None between an end and the next start."""
         self._started_at = 0.0
@@ -97,7 +100,7 @@ class Worker:
     @property
     def facts(self) -> dict[str, Any]:
         """Its entry in run.json."""
-        return {"name": self.name, "command": list(self._words), "own_exits": self._own_exits}
+        return {"name": self.name, "command": list(self._argv), "own_exits": self._own_exits}
 
     def pids(self) -> list[int]:
         """The ids of its processes."""
@@ -117,9 +120,10 @@ class Worker:
             self._restart_at = now + BACKOFF_SECONDS[min(self._early_exits, len(BACKOFF_SECONDS)) - 1]
         if self.command is None and now >= self._restart_at:
             self._output.note(self.name, "is started")
-            # With a pipe, Ruby, Perl and C would hold their lines back, and lose them at each kill.
+            # It gets a terminal, because with a pipe Ruby, Perl and C would hold their lines back, and lose them at
+            # each kill. A "dumb" one asks for no colours or cursor movements.
             variables = {**self._variables, "TERM": "dumb"}
-            self.command = Command(self._words, variables, reads_stdin=False, has_terminal=True)
+            self.command = Command(self._argv, variables, reads_stdin=False, has_terminal=True)
             self._output.follow(self.name, self.command)
             self._started_at = now
             self._traffic_began_at = 0.0
@@ -181,7 +185,7 @@ class Worker:
         session of its killed predecessor to time out.
         """
         has_traffic = self._traffic_at - max(self._traffic_began_at, since) >= seconds
-        return has_traffic and not self._groups_stand_still(since)
+        return has_traffic and not self._are_groups_stalled(since)
 
     async def next_ack(self) -> None:
         """Wait until it next sends an ack or a commit."""

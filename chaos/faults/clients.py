@@ -44,7 +44,7 @@ class ClientKill(_OneClient):
         pid = client.pid
         client.end()
         client.start()
-        self.bit = {"killed": pid, "started": client.pid}
+        self.effect = {"killed": pid, "started": client.pid}
 
 
 class ClientPause(_OneClient):
@@ -60,12 +60,12 @@ class ClientPause(_OneClient):
 
     async def _hold(self, client: ClientProgram) -> None:
         """Pause the client for STILL_SECONDS. If it is killed meanwhile, pause its successor."""
-        while not self.bit:
+        while not self.effect:
             pid = client.pid
             client.signal(signal.SIGSTOP)
             await asyncio.sleep(STILL_SECONDS)
             if client.pid == pid:
-                self.bit = {"pid": pid, "still_seconds": STILL_SECONDS}
+                self.effect = {"pid": pid, "still_seconds": STILL_SECONDS}
 
     async def stop(self) -> None:
         await super().stop()
@@ -92,7 +92,7 @@ class ClientTwin(_OneClient):
         self._twin.start()
 
     @property
-    def has_bitten(self) -> bool:
+    def has_taken_effect(self) -> bool:
         """Whether it has taken an identity."""
         return self._twin is not None and bool(_taken(self._twin))
 
@@ -106,7 +106,7 @@ class ClientTwin(_OneClient):
         finally:
             twin.end()
         if taken := _taken(twin):
-            self.bit = {"identities": taken}
+            self.effect = {"identities": taken}
 
 
 def _taken(twin: ClientProgram) -> list[str]:

@@ -76,7 +76,7 @@ class _Disk(Fault):
             if node.preload is not None:
                 node.preload.begin_anew()  # a later power cut must not bring back what is gone now
         if harm:
-            self.bit = {"harm": harm}
+            self.effect = {"harm": harm}
 
     def harm(self, data: Path, rng: random.Random) -> list[dict[str, Any]]:
         """Damage the files, and return a description of each change."""

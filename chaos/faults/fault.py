@@ -17,6 +17,7 @@ from quorumlog.testing.proxy import Way
 from quorumlog.util.clock import monotonic
 
 LOOK_SECONDS = 0.05
+"""How often a wait checks its condition."""
 UP_SECONDS = 20.0
 """How long a fault waits for a running node to target."""
 
@@ -49,7 +50,10 @@ class Network(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Scene:
-    """What faults act on. `clients` is keyed by workload. `emptying` is locked while a node is drained."""
+    """What faults act on.
+
+    `sight` asks nodes for their status. `clients` is keyed by workload. `emptying` is locked while a node is drained.
+    """
 
     supervisor: Supervisor
     network: Network
@@ -79,7 +83,7 @@ class Fault(ABC):
     """One occurrence of a fault.
 
     `start` returns when the fault is in force, and `stop` when it is undone as far as possible. `stop` is safe to call
-    twice, or after a failed start. `bit` holds the observed effect, and is empty until there is one.
+    twice, or after a failed start. `effect` holds what it was observed to do, and is empty until then.
 
     Args:
         scene: what it works on.
@@ -110,13 +114,13 @@ class Fault(ABC):
         self.scene = scene
         self.parameters = parameters
         self.targets: list[str] = []
-        self.bit: dict[str, Any] = {}
+        self.effect: dict[str, Any] = {}
         self._meanwhile: asyncio.Task[None] | None = None
 
     @property
-    def has_bitten(self) -> bool:
-        """Whether an effect has been observed. Some faults fill in `bit` only when they stop."""
-        return bool(self.bit)
+    def has_taken_effect(self) -> bool:
+        """Whether an effect has been observed. Some faults fill in `effect` only when they stop."""
+        return bool(self.effect)
 
     @classmethod
     @abstractmethod

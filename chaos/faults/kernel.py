@@ -70,7 +70,7 @@ class _Answers(OneNode):
     def _note(self) -> None:
         count = sum(preload.count(self.counter) - before for preload, before in self._told)
         if count:
-            self.bit = {self.counter: count}
+            self.effect = {self.counter: count}
 
     async def stop(self) -> None:
         """Reset the settings."""

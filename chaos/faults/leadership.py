@@ -42,5 +42,5 @@ class Transfer(Administration):
                 with contextlib.suppress(QuorumlogError):
                     node_id = self.scene.supervisor.node(target).node_id
                     await cluster.transfer(topic, partition, node_id, timeout=CALL_SECONDS)
-                    self.bit["transfers"] = self.bit.get("transfers", 0) + 1
+                    self.effect["transfers"] = self.effect.get("transfers", 0) + 1
             await asyncio.sleep(self.parameters["every_seconds"])

@@ -49,7 +49,7 @@ class Limit(OneNode):
         while True:
             if self._pid is not None:
                 await self._look(node, self._pid)
-            if self.bit:
+            if self.effect:
                 return
             await asyncio.sleep(LOOK_SECONDS)
             self._take(node)
@@ -68,13 +68,13 @@ class Limit(OneNode):
             # Lower it again, so that the process cannot reuse what it has freed.
             limit = self.lower(pid)
             if limit and await self.lacks(node) and node.pid == pid:
-                self.bit = {"pid": pid, "limit": limit}
+                self.effect = {"pid": pid, "limit": limit}
                 return
             await asyncio.sleep(LOOK_SECONDS)
         # The supervisor may have started another one already.
         ended = next((one for one in node.exits if one.pid == pid), None) or await node.until_ended()
         if ended.status not in (0, -signal.SIGKILL, -signal.SIGTERM):
-            self.bit = {"pid": pid, "exit_code": ended.status}
+            self.effect = {"pid": pid, "exit_code": ended.status}
 
     @abstractmethod
     def used(self, pid: int) -> int:

@@ -76,9 +76,9 @@ class _Partition(_Ways):
         self.heal()
 
     @property
-    def has_bitten(self) -> bool:
+    def has_taken_effect(self) -> bool:
         """Whether something was held."""
-        return bool(self.bit) or self._chunks_held() > 0
+        return bool(self.effect) or self._chunks_held() > 0
 
     def _chunks_held(self) -> int:
         for way in self._held:
@@ -103,9 +103,9 @@ class _Partition(_Ways):
         held = self._chunks_held()
         self._held = ()
         if held:
-            self.bit["chunks_held"] = self.bit.get("chunks_held", 0) + held
+            self.effect["chunks_held"] = self.effect.get("chunks_held", 0) + held
             if resets:
-                self.bit["resets"] = self.bit.get("resets", 0) + resets
+                self.effect["resets"] = self.effect.get("resets", 0) + resets
 
 
 class Halves(_Partition):
@@ -285,7 +285,7 @@ class Delay(_Ways):
             way.jitter_seconds += self.parameters["jitter_seconds"]
 
     @property
-    def has_bitten(self) -> bool:
+    def has_taken_effect(self) -> bool:
         """Whether something was delayed."""
         return self.since()[1] > 0
 
@@ -297,7 +297,7 @@ class Delay(_Ways):
                 way.delay_seconds = 0.0
                 way.jitter_seconds = 0.0
         if self._on and self.since()[1]:
-            self.bit = {"chunks_delayed": self.since()[1]}
+            self.effect = {"chunks_delayed": self.since()[1]}
         self._on = ()
 
 
@@ -332,7 +332,7 @@ class Rate(_Ways):
             way.rates.append(float(self.parameters["bytes_per_second"]))
 
     @property
-    def has_bitten(self) -> bool:
+    def has_taken_effect(self) -> bool:
         """Whether something passed."""
         return self.since()[2] > 0
 
@@ -340,7 +340,7 @@ class Rate(_Ways):
         for way in self._on:
             way.rates.remove(float(self.parameters["bytes_per_second"]))
         if self._on and self.since()[2]:
-            self.bit = {"bytes_passed_slowly": self.since()[2]}
+            self.effect = {"bytes_passed_slowly": self.since()[2]}
         self._on = ()
 
 
@@ -363,7 +363,7 @@ class Stall(_Ways):
             way.stall_in_frame = True
 
     @property
-    def has_bitten(self) -> bool:
+    def has_taken_effect(self) -> bool:
         """Whether a chunk was split."""
         return any(way.chunks_split > before for way, before in self._on)
 
@@ -378,7 +378,7 @@ class Stall(_Ways):
                 way.release()
         self._on = ()
         if split:
-            self.bit = {"chunks_split": split}
+            self.effect = {"chunks_split": split}
 
 
 class Reset(_Ways):
@@ -400,7 +400,7 @@ class Reset(_Ways):
         while True:
             broken = self.scene.network.reset(self._before)
             if broken:
-                self.bit["resets"] = self.bit.get("resets", 0) + broken
+                self.effect["resets"] = self.effect.get("resets", 0) + broken
             await asyncio.sleep(self.parameters["every_seconds"])
 
 

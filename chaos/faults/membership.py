@@ -51,7 +51,7 @@ class Administration(Fault):
 
     @abstractmethod
     async def change(self, cluster: ClusterAdmin) -> None:
-        """Request the change, and record its effect in `bit`."""
+        """Request the change, and record it in `effect`."""
 
 
 class Reassign(Administration):
@@ -80,7 +80,7 @@ class Reassign(Administration):
                 changes = await cluster.reassign({place: nodes}, timeout=CALL_SECONDS)
                 if changes:
                     await self._until_moved(cluster, place)
-                    self.bit.setdefault("moves", []).append([place.partition, list(changes[0].before), nodes])
+                    self.effect.setdefault("moves", []).append([place.partition, list(changes[0].before), nodes])
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _until_moved(self, cluster: ClusterAdmin, place: TopicPartition) -> None:
@@ -127,7 +127,7 @@ class Drain(Administration):
             if told is not None and all(replica.topic == METADATA for replica in told.replicas):
                 break
             await asyncio.sleep(LOOK_SECONDS)
-        self.bit = {"node_id": node.node_id, "replicas_moved": len(moved)}
+        self.effect = {"node_id": node.node_id, "replicas_moved": len(moved)}
         await asyncio.Event().wait()  # until cancelled
 
     async def end(self, cluster: ClusterAdmin, node: Node, node_id: int) -> None:
@@ -162,7 +162,7 @@ class Replace(Drain):
             node.release()
         await insist(lambda: cluster.add(node.peer_advertised, timeout=CALL_SECONDS))
         await insist(lambda: cluster.balance(timeout=CALL_SECONDS))
-        self.bit = {"removed": node_id, "added": node.node_id}
+        self.effect = {"removed": node_id, "added": node.node_id}
 
 
 async def insist(call: Callable[[], Awaitable[A]]) -> A:

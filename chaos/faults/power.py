@@ -55,7 +55,7 @@ class PowerCut(Kill):
         async with _busy([node]):
             await super().strike(node)
         lost = await _cut(node, random.Random(self.parameters["seed"]))
-        self.bit = self.bit | {"lost": lost} if lost else {}
+        self.effect = self.effect | {"lost": lost} if lost else {}
 
 
 class PowerCutAll(KillAll):
@@ -78,7 +78,7 @@ class PowerCutAll(KillAll):
             await super().start()
         rng = random.Random(self.parameters["seed"])
         lost = {str(node.number): await _cut(node, rng) for node in self.scene.supervisor.nodes}
-        self.bit = self.bit | {"lost": lost} if any(lost.values()) else {}
+        self.effect = self.effect | {"lost": lost} if any(lost.values()) else {}
 
 
 def _preload_of(node: Node) -> Preload:

@@ -54,13 +54,13 @@ class OneNode(Fault):
 
     def watch(self) -> None:
         """If the fault took effect on a leader, watch for the successor in the background."""
-        if self._term and self.bit:
+        if self._term and self.effect:
             self.meanwhile(self._note_successor())
 
     async def _note_successor(self) -> None:
         lead = await self.scene.sight.until_led(*self._partition, above=self._term, seconds=TERM_SECONDS)
         if lead is not None:
-            self.bit |= {"term_before": self._term, "term_after": lead.term, "new_leader": lead.node}
+            self.effect |= {"term_before": self._term, "term_after": lead.term, "new_leader": lead.node}
 
 
 class Kill(OneNode):
@@ -80,7 +80,7 @@ class Kill(OneNode):
         pid = node.pid
         if node.signal(signal.SIGKILL):
             ended = await node.until_ended()
-            self.bit = {"pid": pid, "exit_code": ended.status}
+            self.effect = {"pid": pid, "exit_code": ended.status}
 
     async def stop(self) -> None:
         await super().stop()
@@ -114,7 +114,7 @@ class KillAll(Fault):
         killed = [node for node in nodes if node.signal(signal.SIGKILL)]
         ends = await asyncio.gather(*(node.until_ended() for node in killed))
         if ends:
-            self.bit = {"pids": [end.pid for end in ends], "exit_codes": [end.status for end in ends]}
+            self.effect = {"pids": [end.pid for end in ends], "exit_codes": [end.status for end in ends]}
 
     async def stop(self) -> None:
         while self._held:
@@ -137,7 +137,7 @@ class Pause(OneNode):
             return
         await wait(STOPPED_SECONDS, lambda: process_state(pid) == "T")
         if process_state(pid) == "T":
-            self.bit |= {"pid": pid, "state": "T"}
+            self.effect |= {"pid": pid, "state": "T"}
         self.watch()
 
     async def stop(self) -> None:
@@ -171,7 +171,7 @@ class RestartStorm(Fault):
             pid = node.pid
             if node.signal(signal.SIGKILL):
                 ended = await node.until_ended()
-                self.bit.setdefault("exits", []).append([number, pid, ended.status])
+                self.effect.setdefault("exits", []).append([number, pid, ended.status])
             await asyncio.sleep(self.parameters["every_seconds"])
 
 
@@ -194,7 +194,7 @@ class Rolling(Fault):
 
     async def _run(self) -> None:
         nodes = map(self.scene.supervisor.node, self.parameters["order"])
-        self.bit = {"exits": [await self._restart(node) for node in nodes]}
+        self.effect = {"exits": [await self._restart(node) for node in nodes]}
 
     async def _restart(self, node: Node) -> list[int]:
         """Stop a node, wait until it serves again, and return what shows that it had ended."""

@@ -24,7 +24,7 @@ TRAFFIC_SECONDS = 1.0
 """How long a kill or a pause waits for the request or reply that triggers it."""
 ACK_SECONDS = 6.0
 """How long a kill waits for an ack. Kafka's clients commit every 5 seconds by default."""
-REQUESTS = (2, 4)
+REQUESTS_BEFORE_KILL = (2, 4)
 """If a worker's acks cannot be recognized, a kill follows a random number of requests in this range instead."""
 WORKERS_MAX = 1000
 """A schedule draws a worker's index below this, and a run takes it modulo the number of its workers."""
@@ -57,16 +57,18 @@ class WorkerKill(Fault):
     async def _kill_repeatedly(self, worker: Worker) -> None:
         """Let the worker work, wait for the moment to strike, and kill it. The kinds of moment take turns."""
         work_timeout_seconds = FIRST_KILL_SECONDS
-        for wait_for_moment in cycle((self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)):
+        # Every other kill follows an ack, because that is where a worker that acks too early loses a job.
+        moments = (self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)
+        for wait_for_moment in cycle(moments):
             # Wait until it has worked for `every_seconds` in a row, counted from now.
             has_worked = partial(worker.has_worked, self.parameters["every_seconds"], since=monotonic())
             await wait(work_timeout_seconds, until=has_worked)
-            command = worker.command
-            pids = worker.pids()
+            command_before = worker.command  # each restart makes a new one
+            pids = worker.pids()  # looked up now, so that the kill follows its moment at once
             await wait_for_moment(worker)
-            if pids and worker.command is command:  # it has not been restarted meanwhile
+            if pids and worker.command is command_before:
                 worker.kill(pids)
-                self.bit["kills"] = self.bit.get("kills", 0) + 1  # `bit` is a fault's observed effect
+                self.effect["kills"] = self.effect.get("kills", 0) + 1
                 work_timeout_seconds = NEXT_KILL_SECONDS
 
     async def _after_an_ack(self, worker: Worker) -> None:
@@ -77,7 +79,7 @@ class WorkerKill(Fault):
                 async with asyncio.timeout(ACK_SECONDS):
                     await worker.next_ack()
                 return
-            for _ in range(self.scene.rng.randint(*REQUESTS)):
+            for _ in range(self.scene.rng.randint(*REQUESTS_BEFORE_KILL)):
                 async with asyncio.timeout(TRAFFIC_SECONDS):
                     await worker.next_traffic(Direction.REQUEST)
 
@@ -114,7 +116,7 @@ class WorkerPause(Fault):
 
         await wait(STOPPED_SECONDS, lambda: bool(stopped()))
         if stopped():
-            self.bit = {"pids": stopped(), "state": "T"}
+            self.effect = {"pids": stopped(), "state": "T"}
 
     async def stop(self) -> None:
         worker, self._worker = self._worker, None

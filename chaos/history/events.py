@@ -251,12 +251,12 @@ class Catalogue(Operation):
 
 @dataclass(slots=True)
 class Nemesis(Operation):
-    """A fault, from start to end. `bit` holds its observed effect, and is empty if there was none."""
+    """A fault, from start to end. `effect` holds what it was observed to do, if anything. Its stored key is `bit`."""
 
     kind: str
     targets: list[Any]
     parameters: dict[str, Any]
-    bit: dict[str, Any]
+    effect: dict[str, Any]
     met: bool = False
     """Whether it met the user's program, if there was one."""
 

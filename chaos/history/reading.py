@@ -435,7 +435,7 @@ class _Collector:
                 kind=told["kind"],
                 targets=list(told.get("targets") or ()),
                 parameters=told.get("params") or {},
-                bit=told.get("bit") or {},
+                effect=told.get("bit") or {},
                 met=bool(told.get("met", told.get("bit"))),  # 0.6 recorded only the effect
             )
         )

@@ -54,9 +54,11 @@ def _outages(history: History) -> list[_Outage]:
     for node_exit in history.run.get("exits") or ():
         exited_at = int(node_exit["at_seconds"] * SECOND)
         during_fault = any(fault.invoked <= exited_at <= fault.completed for fault in history.faults)
-        if node_exit["expected"] and not during_fault:  # the run itself stops all nodes at its end
+        # An exit is `expected` if the run has caused it. Outside a fault, that is the stop of all nodes at its end.
+        if node_exit["expected"] and not during_fault:
             continue
         node = node_exit["node"]
+        # A sample's `silent` are the nodes that did not answer. A node that never does is down until the last sample.
         answered_at = (sample.at for sample in history.samples if sample.at > exited_at and node not in sample.silent)
         last_sample_at = history.samples[-1].at if history.samples else exited_at
         back_at = max(next(answered_at, last_sample_at), exited_at + RESTART_SECONDS * SECOND)

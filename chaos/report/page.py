@@ -168,7 +168,7 @@ def _table(title: str, names: Sequence[str], rows: Iterable[Sequence[object]]) -
 
 def _faults(history: History, happened: Timeline) -> Iterator[Sequence[object]]:
     for fault, trouble in zip(history.faults, happened.troubles, strict=True):
-        seen = ", ".join(f"{name} {value}" for name, value in fault.bit.items()) or "nothing: it did not bite"
+        seen = ", ".join(f"{name} {value}" for name, value in fault.effect.items()) or "nothing: it did not bite"
         if trouble.missed_program:
             seen += "; it did not meet the program"
         yield f"{trouble.begin:.1f} s", f"{trouble.end:.1f} s", fault.kind, " ".join(trouble.targets), seen

@@ -132,13 +132,13 @@ def _draw_faults(panel: Axes, lanes: Sequence[Sequence[Trouble]], *, lost_majori
     _title(panel, "faults, with the node where it is one")
     for row, lane in enumerate(lanes):
         for one in lane:
-            colour = ORANGE if one.missed_program else GREY if one.bit else RED
+            colour = ORANGE if one.missed_program else GREY if one.had_effect else RED
             panel.barh(row, one.end - one.begin, left=one.begin, height=0.8, color=colour, alpha=0.5)
             panel.text(one.begin, row, f" {_label(one)}", va="center", fontsize=FONT_SIZE, color=INK, clip_on=True)
     panel.set_ylim(max(1, len(lanes)) - 0.5, -0.5)
     panel.set_yticks([])
     keys = [Patch(label="no majority", **NO_MAJORITY)] if lost_majority else []
-    if not all(one.bit for lane in lanes for one in lane):
+    if not all(one.had_effect for lane in lanes for one in lane):
         keys.append(Patch(color=RED, alpha=0.5, label="did not bite"))
     if any(one.missed_program for lane in lanes for one in lane):
         keys.append(Patch(color=ORANGE, alpha=0.5, label="did not meet the program"))

@@ -43,7 +43,7 @@ class Trouble:
     end: float
     kind: str
     targets: tuple[str, ...]
-    bit: bool
+    had_effect: bool
     missed_program: bool = False
     """Whether it had an effect, but none on the user's program."""
 
@@ -183,5 +183,5 @@ def _reigns(told: list[tuple[int, int, int]], began: int) -> Iterator[Reign]:
 def _trouble(fault: Nemesis, began: int, seconds: int, *, has_program: bool) -> Trouble:
     begin = (fault.invoked - began) / SECOND
     end = float(seconds) if fault.completed == NEVER else (fault.completed - began) / SECOND
-    missed_program = has_program and bool(fault.bit) and not fault.met
-    return Trouble(begin, end, fault.kind, tuple(map(str, fault.targets)), bool(fault.bit), missed_program)
+    missed_program = has_program and bool(fault.effect) and not fault.met
+    return Trouble(begin, end, fault.kind, tuple(map(str, fault.targets)), bool(fault.effect), missed_program)

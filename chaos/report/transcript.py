@@ -38,7 +38,8 @@ def transcript(history: History) -> list[Entry]:
 
 
 def _fault_entries(fault: Nemesis, began_ns: int) -> Iterator[Entry]:
-    targets = printable(", ".join("the program's topics" if one == ANY_TOPIC else str(one) for one in fault.targets))
+    names = ("the program's topics" if target == ANY_TOPIC else str(target) for target in fault.targets)
+    targets = printable(", ".join(names))
     # A fault meets the program if it takes effect on something that the program uses.
     remark = "" if fault.met else " (it did not meet the program)"
     yield Entry((fault.invoked - began_ns) / SECOND, FAULT, FAULT, f"{fault.kind} begins: {targets}{remark}")

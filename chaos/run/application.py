@@ -23,25 +23,32 @@ FINISH_SECONDS = 120.0
 """How long the command may go on after the last fault is over."""
 STOP_SECONDS = 10.0
 """The time between the signal that asks the processes to stop, and SIGKILL."""
+START_RETRY_SECONDS = 10.0
+"""The pause after a worker could not be started again."""
 
 
 class Application:
     """A command to run against the cluster, and the workers that run beside it for as long as it does.
 
     Args:
-        words: the command's program and its arguments.
+        argv: the command's program and its arguments.
         workers: the same for each worker.
         say: called with each line of progress.
-        spare_stdout: send the command's standard output to standard error.
+        stdout_to_stderr: send the command's standard output to standard error.
     """
 
     def __init__(
-        self, words: Sequence[str], workers: Sequence[Sequence[str]], say: Callable[[str], None], *, spare_stdout: bool
+        self,
+        argv: Sequence[str],
+        workers: Sequence[Sequence[str]],
+        say: Callable[[str], None],
+        *,
+        stdout_to_stderr: bool,
     ) -> None:
-        self._words = words
-        self._worker_words = workers
+        self._argv = argv
+        self._worker_argvs = workers
         self._say = say
-        self._spare_stdout = spare_stdout
+        self._stdout_to_stderr = stdout_to_stderr
         self._command: Command | None = None
         self._overdue = False
         """Whether the command was still running FINISH_SECONDS after the last fault."""
@@ -54,7 +61,7 @@ class Application:
     def facts(self) -> dict[str, Any]:
         """Its entry in run.json, once it has ended."""
         assert self._command is not None
-        return {"command": list(self._words), "exit_code": self._command.exit_code, "overdue": self._overdue}
+        return {"command": list(self._argv), "exit_code": self._command.exit_code, "overdue": self._overdue}
 
     @contextlib.asynccontextmanager
     async def running(self, scene: Scene, folder: Path, seconds: float) -> AsyncIterator[Contact]:
@@ -68,11 +75,12 @@ class Application:
         """
         variables = _variables(scene, folder)
         async with Sampler(scene, folder) as sampler:
-            if sampler.ours:  # the topics of the run's own test clients, its workloads
-                self._say(f"the command must leave the workloads' topics alone: {', '.join(sorted(sampler.ours))}")
+            if sampler.workload_topics:  # the workloads are the run's own test clients
+                topics = ", ".join(sorted(sampler.workload_topics))
+                self._say(f"the command must leave the workloads' topics alone: {topics}")
             self._say("the command starts with " + " ".join(f"{name}={value}" for name, value in variables.items()))
-            contact = Contact(scene, lambda: sampler.leaders)
-            with contextlib.closing(Output(folder, seconds, spare_stdout=self._spare_stdout)) as output:
+            contact = Contact(scene, lambda: sampler.leading_nodes)
+            with contextlib.closing(Output(folder, seconds, stdout_to_stderr=self._stdout_to_stderr)) as output:
                 stop_signal = signal.SIGTERM
                 try:
                     self._start(scene, variables, output, sampler)
@@ -87,16 +95,16 @@ class Application:
 
     def _start(self, scene: Scene, variables: Mapping[str, str], output: Output, sampler: Sampler) -> None:
         """Start the workers, which are added to `scene.workers`, and then the command."""
-        for number, words in enumerate(self._worker_words, 1):
-            worker = Worker(f"worker {number}", words, variables, output, sampler.groups_stand_still)
+        for number, argv in enumerate(self._worker_argvs, 1):
+            worker = Worker(f"worker {number}", argv, variables, output, sampler.are_groups_stalled)
             scene.workers.append(worker)
             worker.supervise()  # the first call starts it
-        self._command = Command(self._words, variables, reads_stdin=True, has_terminal=output.goes_to_a_terminal)
+        self._command = Command(self._argv, variables, reads_stdin=True, has_terminal=output.goes_to_a_terminal)
         output.follow(COMMAND, self._command)
 
     @contextlib.asynccontextmanager
     async def _supervising(self, workers: Sequence[Worker], output: Output) -> AsyncIterator[None]:
-        """Restart workers that exit during the block. After it, note the command's exit in the output."""
+        """Run `_supervise` during the block. After it, note the command's exit in the output."""
         task = asyncio.create_task(self._supervise(workers))
         try:
             yield
@@ -107,13 +115,14 @@ class Application:
             output.note_end(COMMAND, f"ended with {how_it_ended(self._command.exit_code)}")
 
     async def _supervise(self, workers: Sequence[Worker]) -> None:
-        while workers:
+        """Restart workers that exit, until cancelled."""
+        while True:
             for worker in workers:
                 try:
                     worker.supervise()
                 except InvalidRequest as error:  # its program was removed during the run
                     self._say(f"{worker.name}: {error}")
-                    await asyncio.sleep(STOP_SECONDS)
+                    await asyncio.sleep(START_RETRY_SECONDS)
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _until_ended(self) -> None:
@@ -124,12 +133,14 @@ class Application:
             self._overdue = True
             self._say("the command has not ended, and gets SIGTERM")
 
-    async def _stop(self, workers: Sequence[Worker], number: signal.Signals) -> None:
+    async def _stop(self, workers: Sequence[Worker], stop_signal: signal.Signals) -> None:
         """Send all processes the signal, and kill those that are left after STOP_SECONDS."""
-        commands = [one for one in (self._command, *(worker.command for worker in workers)) if one is not None]
+        commands = [worker.command for worker in workers if worker.command is not None]
+        if self._command is not None:
+            commands.insert(0, self._command)
         try:
             for command in commands:
-                command.signal(number)
+                command.signal(stop_signal)
             await wait(STOP_SECONDS, lambda: all(command.is_gone for command in commands))
         finally:
             for command in commands:

@@ -60,15 +60,15 @@ class Contact:
 
         `began` is when the fault began, and `leading` the leaders of the program's partitions at that time.
         """
-        # `bit` holds a fault's observed effect. `needs_workload` marks a fault of one of the run's own clients.
-        if not fault.bit or fault.needs_workload:
+        # `needs_workload` marks a fault of one of the run's own test clients, which are not part of the program.
+        if not fault.effect or fault.needs_workload:
             return False
         if fault.needs_worker:  # it struck one of the program's workers
             return True
         ways = fault.parameters.get("ways", ())
         if any(CLIENTS in way for way in ways):  # it struck clients' links: did the program use one of those nodes?
             return any(node in self._used_since(began) for way in ways for node in way)
-        if not self.is_active_since(began - RECENT_SECONDS):
+        if not self.is_active_since(began - RECENT_SECONDS):  # the program was idle
             return False
         struck = _central_nodes(ways) or _nodes_named(fault.targets)
         if not struck:  # the fault names no node: it has moved partitions, as an operator would
@@ -107,8 +107,8 @@ def aimed_at(parameters: Parameters, node: int, *, unless_in: Collection[int]) -
         return parameters
     if "node" in parameters:
         return {**parameters, "node": node}
-    (drawn,) = struck
-    swap = {drawn: node, node: drawn}
+    (planned_node,) = struck
+    swap = {planned_node: node, node: planned_node}
     return {**parameters, "ways": [[swap.get(end, end) for end in way] for way in parameters["ways"]]}
 
 
@@ -119,4 +119,4 @@ def _central_nodes(ways: Collection[Collection[int]]) -> set[int]:
 
 
 def _nodes_named(targets: Iterable[str]) -> set[int]:
-    return {int(found[1]) for target in targets if (found := re.fullmatch(r"node (\d+)", target))}
+    return {int(match[1]) for target in targets if (match := re.fullmatch(r"node (\d+)", target))}

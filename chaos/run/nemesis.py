@@ -156,14 +156,14 @@ class Nemesis:
             await self._wait(began + planned.end_seconds - monotonic())
             # Another fault may delay this one's effect, and clients need a moment to find a new leader.
             if self._scene.clients or fault.kind not in OF_CLIENTS:  # a command may never talk to that node
-                await self._wait(self._patience(fault, planned), lambda: fault.has_bitten)
+                await self._wait(self._patience(fault, planned), lambda: fault.has_taken_effect)
             await self._wait(SERVE_SECONDS, lambda: self._served_since(before) or not self._somebody_is_served())
         finally:
             await fault.stop()
             self._in_force.remove(fault)
             met = contact is not None and contact.was_met(fault, struck_at, leading)
-            operation.ok(phase="stop", targets=fault.targets, bit=fault.bit, met=met, **told)
-        if not fault.bit:
+            operation.ok(phase="stop", targets=fault.targets, bit=fault.effect, met=met, **told)
+        if not fault.effect:
             self._say(f"          {fault.kind} {' '.join(fault.targets)} did not bite")
         elif contact is not None and not met:
             self._say(f"          {fault.kind} {' '.join(fault.targets)} did not meet the program")

@@ -55,7 +55,7 @@ def draw_rounds(rng: random.Random, layout: Layout, kinds: Sequence[str], second
     for number in range(count):
         begin = WARM_UP_SECONDS + number * length
         plan += _Round(rng, layout, kinds, begin, begin + length).draw()
-    return sorted(plan, key=lambda one: one.at_seconds)
+    return sorted(plan, key=lambda planned: planned.at_seconds)
 
 
 def draw_named(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds: float) -> list[Planned]:
@@ -67,19 +67,19 @@ def draw_named(rng: random.Random, layout: Layout, kinds: Sequence[str], seconds
     plan: list[Planned] = []
     next_cut_at = 0.0
     cut_ends_at = 0.0
-    for one in draw(rng, layout, kinds, seconds):
-        if one.fault != "lost_replies":
-            plan.append(one)
-        elif one.at_seconds >= next_cut_at:
-            lasts = min(_cut_seconds(rng, min(seconds, ROUND_SECONDS), CUT_SHARE), seconds - one.at_seconds)
-            plan.append(_cut_on_all_nodes(rng, layout, one.fault, one.at_seconds, lasts))
-            next_cut_at = one.at_seconds + ROUND_SECONDS
-            cut_ends_at = one.at_seconds + lasts
+    for planned in draw(rng, layout, kinds, seconds):
+        if planned.fault != "lost_replies":
+            plan.append(planned)
+        elif planned.at_seconds >= next_cut_at:
+            lasts = min(_cut_seconds(rng, min(seconds, ROUND_SECONDS), CUT_SHARE), seconds - planned.at_seconds)
+            plan.append(_cut_on_all_nodes(rng, layout, planned.fault, planned.at_seconds, lasts))
+            next_cut_at = planned.at_seconds + ROUND_SECONDS
+            cut_ends_at = planned.at_seconds + lasts
         # A further `lost_replies` stays short. It is dropped if it begins before clients recover from the long cut.
-        elif one.at_seconds >= cut_ends_at + RECONNECT_SECONDS:
-            plan.append(one)
+        elif planned.at_seconds >= cut_ends_at + RECONNECT_SECONDS:
+            plan.append(planned)
     # A fault that may destroy data is not aimed: it must stay on its planned node, so that a majority stays intact.
-    return [replace(one, aimed=FAULTS[one.fault].spares_disks) for one in plan]
+    return [replace(planned, aimed=FAULTS[planned.fault].spares_disks) for planned in plan]
 
 
 class _Round:

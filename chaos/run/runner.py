@@ -63,7 +63,7 @@ LOOK_SECONDS = 0.1
 class Orders:
     """A run's options. `replay` is a schedule to use instead of a random one; `network` is one of setup.NETWORKS.
 
-    `command` is the user's application, and `spare_stdout` sends its output to standard error. With `in_turn`, the
+    `command` is the user's application, and `stdout_to_stderr` sends its output to standard error. With `in_turn`, the
     faults are the default ones around a command. `workers` has the program and arguments of each `--worker`.
     """
 
@@ -76,7 +76,7 @@ class Orders:
     replay: Path | None = None
     network: str = "proxy"
     command: tuple[str, ...] = ()
-    spare_stdout: bool = False
+    stdout_to_stderr: bool = False
     in_turn: bool = False
     workers: tuple[tuple[str, ...], ...] = ()
 
@@ -99,7 +99,7 @@ class Run:
         self._rate = sum(workload.rate for workload in self._workloads)
         self._replicas = min(REPLICAS_MAX, orders.nodes)
         self._gave_up: list[str] = []
-        self._application = Application(orders.command, orders.workers, say, spare_stdout=orders.spare_stdout)
+        self._application = Application(orders.command, orders.workers, say, stdout_to_stderr=orders.stdout_to_stderr)
         self._contact: Contact | None = None
         """What the user's program uses, once it runs."""
         if orders.replay is not None:

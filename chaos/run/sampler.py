@@ -1,6 +1,9 @@
 """Records each second what the nodes report of the user's application: records written, lags and leaders.
 
 The run's own workloads record each operation, but a user's application does not. The report uses these samples instead.
+Faults use them too, to find the nodes that the application depends on, and to tell whether its workers are at work.
+
+A node's *number* is its position in the run, from 1. Its id differs from that once a fault has replaced the node.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from quorumlog.aio.cluster import Cluster
 from quorumlog.chaos.cluster.supervisor import place_of
 from quorumlog.chaos.faults.fault import Scene
 from quorumlog.chaos.history.writer import Recorder
-from quorumlog.diagnosis.consumers import ask_coordinator
+from quorumlog.diagnosis.consumers import GroupProgress, ask_coordinator
 from quorumlog.diagnosis.examine import Examination
 from quorumlog.diagnosis.queues import stats_by_queue
 from quorumlog.diagnosis.sample import Sample, sample_of
@@ -37,25 +40,25 @@ class Sampler:
         self._recorder = Recorder(folder, "samples")
         addresses = [node.client_address for node in scene.supervisor.nodes]
         self._cluster = Cluster(addresses, client_id="chaos", rng=random.Random(0))
-        self.ours: set[str] = set()
+        self.workload_topics: set[str] = set()
         """The topics of the run's own workloads: those that existed before sampling began. They are not sampled."""
-        self.leaders: set[int] = set()
-        """The nodes that led a partition with records of the application, at the last sample."""
-        self._ends: dict[tuple[str, int], int] = {}
-        """The highest offset seen, by topic and Raft group. A node that has just started may report a lower one."""
-        self._offsets: dict[str, int] = {}
+        self.leading_nodes: set[int] = set()
+        """The numbers of the nodes that led a partition with records of the application, at the last sample."""
+        self._end_offsets: dict[tuple[str, int], int] = {}
+        """The highest offset seen, by topic and Raft group id. A node that has just started may report a lower one."""
+        self._committed_sums: dict[str, int] = {}
         """The sum of the committed offsets, for each of the application's consumer groups that has had a member."""
         self._sampled_at = 0.0
         """When the last sample was taken, in seconds of the monotonic clock."""
-        self._committed_after = 0.0
-        """A lower bound for the time of any group's latest commit: the time of the last sample that did not show it."""
+        self._last_commit_not_before = 0.0
+        """The time of the sample before the last one that showed a new commit. That commit came between the two."""
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         statuses = await self._scene.sight.statuses()
         topics = {replica.topic for status in statuses.values() for replica in status.replicas}
-        self.ours = {topic for topic in topics if not is_internal(topic)}
+        self.workload_topics = {topic for topic in topics if not is_internal(topic)}
         self._task = asyncio.create_task(self._run())
         return self
 
@@ -68,16 +71,20 @@ class Sampler:
             self._recorder.close()
             await self._cluster.close()
 
-    def groups_stand_still(self, since: float) -> bool:
-        """Whether the application has consumer groups, and none is known to have committed since then."""
-        return bool(self._offsets) and self._committed_after < since
+    def are_groups_stalled(self, since: float) -> bool:
+        """Whether the application has consumer groups, and none is known to have committed since then.
+
+        A fault waits for this to be false before it kills a worker, so that the kill interrupts real work.
+        """
+        return bool(self._committed_sums) and self._last_commit_not_before < since
 
     async def _run(self) -> None:
         while True:
-            is_last = self._stopping.is_set()
+            is_last = self._stopping.is_set()  # one more sample is taken after the stop
             sample = await self._take()
-            self._record(sample)
+            self._note_partitions(sample)
             self._note_commits(sample)
+            self._record(sample)
             if is_last:
                 return
             with contextlib.suppress(TimeoutError):
@@ -86,67 +93,75 @@ class Sampler:
     async def _take(self) -> Sample:
         """Ask all nodes at once for their status, and for the consumer groups that each coordinates."""
         at = monotonic()
-        found = Examination()
+        examination = Examination()  # collects the answers, as for `quorumlog doctor`
 
-        async def ask(number: int, address: str) -> None:
-            if (status := await self._scene.sight.status(number, PERIOD_SECONDS)) is not None:
-                found.answers[address] = status
-                await ask_coordinator(self._cluster, address, found.coordinated)
+        async def ask(node_number: int, address: str) -> None:
+            status = await self._scene.sight.status(node_number, PERIOD_SECONDS)
+            if status is not None:
+                examination.answers[address] = status
+                await ask_coordinator(self._cluster, address, examination.coordinated)
 
         await asyncio.gather(*(ask(node.number, node.client_address) for node in self._scene.supervisor.nodes))
-        return sample_of(found, at)
+        return sample_of(examination, at)
 
     def _is_user_topic(self, topic: str) -> bool:
-        return topic not in self.ours and not is_internal(topic)
+        return topic not in self.workload_topics and not is_internal(topic)
 
-    def _record(self, sample: Sample) -> None:
-        """Update `leaders`, and write the sample to the run's history. `silent` lists nodes that did not answer."""
-        leader_by_partition = {}
-        self.leaders = set()
-        for group_id, partition in sample.partitions.items():
-            log = partition.latest
-            if self._is_user_topic(log.topic):
-                self._ends[log.topic, group_id] = max(self._ends.get((log.topic, group_id), 0), log.high_watermark)
-                if partition.leader is not None:
-                    leader_by_partition[f"{log.topic}/{log.partition}"] = partition.leader
-                    if self._ends[log.topic, group_id]:
-                        self.leaders.add(place_of(partition.leader))  # from the node's id to its number in the run
-        written = Counter[str]()
-        for (topic, _), end in self._ends.items():
-            written[topic] += end
-        silent = [one.number for one in self._scene.supervisor.nodes if one.client_address not in sample.found.answers]
-        self._recorder.tell(
-            "sample",
-            at=int(sample.at * 1e9),
-            written=written,
-            lags=self._lags(sample),
-            leaders=leader_by_partition,
-            silent=silent,
-        )
+    def _reads_user_topic(self, group: GroupProgress) -> bool:
+        return any(self._is_user_topic(partition.topic) for partition in group.lags)
+
+    def _note_partitions(self, sample: Sample) -> None:
+        """Update the end offsets of the application's partitions, and `leading_nodes`."""
+        self.leading_nodes = set()
+        for raft_group_id, partition in sample.partitions.items():
+            replica = partition.latest  # the status of its most up-to-date replica
+            if not self._is_user_topic(replica.topic):
+                continue
+            key = (replica.topic, raft_group_id)
+            self._end_offsets[key] = max(self._end_offsets.get(key, 0), replica.high_watermark)
+            if partition.leader is not None and self._end_offsets[key] > 0:
+                self.leading_nodes.add(place_of(partition.leader))  # from the node's id to its number
 
     def _note_commits(self, sample: Sample) -> None:
         """Notice whether one of the application's consumer groups has committed since the previous sample."""
         for name, group in sample.groups.items():
-            if group.members and any(self._is_user_topic(place.topic) for place in group.lags):
-                offsets = sum(group.offsets.values())
-                if offsets > self._offsets.get(name, 0):
-                    self._committed_after = self._sampled_at
-                self._offsets[name] = offsets
+            if group.members and self._reads_user_topic(group):
+                committed_sum = sum(group.offsets.values())
+                if committed_sum > self._committed_sums.get(name, 0):
+                    self._last_commit_not_before = self._sampled_at
+                self._committed_sums[name] = committed_sum
         self._sampled_at = sample.at
+
+    def _record(self, sample: Sample) -> None:
+        """Write the sample to the run's history."""
+        records_by_topic = Counter[str]()
+        for (topic, _), end_offset in self._end_offsets.items():
+            records_by_topic[topic] += end_offset
+        leader_ids = {
+            f"{partition.latest.topic}/{partition.latest.partition}": partition.leader
+            for partition in sample.partitions.values()
+            if self._is_user_topic(partition.latest.topic) and partition.leader is not None
+        }
+        statuses = sample.found.answers  # by the address of each node that has answered
+        silent_nodes = [node.number for node in self._scene.supervisor.nodes if node.client_address not in statuses]
+        self._recorder.tell(
+            "sample",
+            at=int(sample.at * 1e9),
+            written=records_by_topic,
+            lags=self._lags(sample),
+            leaders=leader_ids,
+            silent=silent_nodes,
+        )
 
     def _lags(self, sample: Sample) -> dict[str, int]:
         """Return the waiting messages by consumer group and queue.
 
         A queue is left out if one of its partitions has no leader to report it, because its lag would seem too low.
         """
-        lags = {
-            f"group {name}": group.lag
-            for name, group in sample.groups.items()
-            if any(self._is_user_topic(place.topic) for place in group.lags)
-        }
-        partitions = Counter(one.latest.topic for one in sample.partitions.values())
-        for name, stats in stats_by_queue(sample.found.answers.values()).items():
-            if self._is_user_topic(name) and len(stats) >= partitions[name]:
-                shown_name = stats[0].own_name or name  # only an AMQP queue has an `own_name`
-                lags[f"queue {shown_name}"] = sum(one.ready + one.leased for one in stats)
+        lags = {f"group {name}": group.lag for name, group in sample.groups.items() if self._reads_user_topic(group)}
+        partition_counts = Counter(partition.latest.topic for partition in sample.partitions.values())
+        for name, reports in stats_by_queue(sample.found.answers.values()).items():  # one report for each partition
+            if self._is_user_topic(name) and len(reports) >= partition_counts[name]:
+                shown_name = reports[0].own_name or name  # only an AMQP queue has an `own_name`
+                lags[f"queue {shown_name}"] = sum(report.ready + report.leased for report in reports)
         return lags

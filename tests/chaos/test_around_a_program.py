@@ -113,7 +113,7 @@ def test_a_fault_meets_the_program_on_its_connections_and_leaders(talks_to_node_
     fault = FAULTS[kind](None, parameters)
     fault.targets = targets
     assert not talks_to_node_2.was_met(fault, 0.0, {3}), "it has had no effect"
-    fault.bit = {"seen": True}
+    fault.effect = {"seen": True}
     assert talks_to_node_2.was_met(fault, 0.0, {3}) == expected
     assert not talks_to_node_2.was_met(fault, monotonic() + 60, {3}), "the program has long been silent"
 

@@ -158,7 +158,7 @@ def test_a_fault_can_be_ended_before_it_began_and_twice(tmp_path: Path, library:
     async def play(scene: Scene) -> None:
         fault = made(scene, kind)
         await fault.stop()
-        assert fault.bit == {}
+        assert fault.effect == {}
         await fault.start()
         await fault.stop()
         await fault.stop()
@@ -173,10 +173,10 @@ def test_what_is_killed_shows_its_exit_code(tmp_path: Path, kind: str) -> None:
     async def play(scene: Scene) -> None:
         fault = made(scene, kind)
         await fault.start()
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
         await fault.stop()
-        assert -9 in flat(fault.bit.values())
+        assert -9 in flat(fault.effect.values())
 
     on_stage(tmp_path, play)
 
@@ -186,8 +186,8 @@ def test_a_paused_node_shows_its_state_and_goes_on(tmp_path: Path) -> None:
         fault = made(scene, "pause", node=2)
         await fault.start()
         assert fault.targets
-        assert fault.bit["state"] == "T"
-        pid = fault.bit["pid"]
+        assert fault.effect["state"] == "T"
+        pid = fault.effect["pid"]
         await fault.stop()
         while process_state(pid) == "T":  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
@@ -215,9 +215,9 @@ def test_a_node_that_takes_no_connection_lacks_descriptors(tmp_path: Path) -> No
         fault = made(scene, "descriptors", node=2)
         pid = await until_up(scene.supervisor.node(2))
         await fault.start()
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
-        assert fault.bit == {"pid": pid, "limit": 3}
+        assert fault.effect == {"pid": pid, "limit": 3}
         await fault.stop()
 
     on_stage(tmp_path, play)
@@ -246,10 +246,10 @@ def test_a_node_that_ends_without_memory_is_not_blamed(tmp_path: Path) -> None:
         with node.log.open("a") as log:
             log.write("Traceback (most recent call last)\n")
         os.kill(pid, signal.SIGSEGV)
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
         await fault.stop()
-        assert fault.bit["exit_code"] == -signal.SIGSEGV
+        assert fault.effect["exit_code"] == -signal.SIGSEGV
         assert node.exits[0].expected
         assert node.bugs() == []
         with node.log.open("a") as log:
@@ -266,10 +266,10 @@ def test_a_limit_has_not_bitten_a_node_that_another_fault_kills_and_goes_on_to_t
         pid = await until_up(node)
         await fault.start()
         node.end()
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
         await fault.stop()
-        assert fault.bit["pid"] != pid
+        assert fault.effect["pid"] != pid
 
     on_stage(tmp_path, play)
 
@@ -282,7 +282,7 @@ def test_a_client_that_is_killed_starts_at_once_in_another_life(tmp_path: Path) 
         await fault.start()
         await fault.stop()
         assert fault.targets == ["client log"]
-        assert fault.bit == {"killed": first, "started": client.pid}
+        assert fault.effect == {"killed": first, "started": client.pid}
         client.check()
         while not (words := words_of(client.pid)):  # noqa: ASYNC110 - nothing else tells that it has them
             await asyncio.sleep(0.01)
@@ -313,9 +313,9 @@ def test_the_identities_that_a_twin_says_it_took_are_kept(tmp_path: Path) -> Non
         await fault.start()
         with (tmp_path / "log-twin-1.log").open("a") as file:
             file.write("a warning\nit takes itself for producer 7\n")
-        assert fault.has_bitten
+        assert fault.has_taken_effect
         await fault.stop()
-        assert fault.bit == {"identities": ["it takes itself for producer 7"]}
+        assert fault.effect == {"identities": ["it takes itself for producer 7"]}
         scene.clients["log"].check()
 
     on_stage(tmp_path, play)
@@ -329,9 +329,9 @@ def test_a_client_stands_still_for_longer_than_its_session(tmp_path: Path, monke
         assert client.pid is not None
         fault = made(scene, "client_pause")
         await fault.start()
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
-        assert fault.bit == {"pid": client.pid, "still_seconds": 0.2}
+        assert fault.effect == {"pid": client.pid, "still_seconds": 0.2}
         assert process_state(client.pid) == "T"
         await fault.stop()
         while process_state(client.pid) == "T":  # noqa: ASYNC110 - nothing else tells it
@@ -355,11 +355,11 @@ def test_a_rolling_restart_has_bitten_when_it_has_come_to_every_node(
         await fault.start()
         while not scene.supervisor.node(1).exits:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
-        assert fault.bit == {}
+        assert fault.effect == {}
         serving.extend([1, 2])
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
-        assert [number for number, *_ in fault.bit["exits"]] == [3, 1, 2]
+        assert [number for number, *_ in fault.effect["exits"]] == [3, 1, 2]
         await fault.stop()
 
     on_stage(tmp_path, play)
@@ -373,7 +373,7 @@ def test_a_node_that_is_down_is_not_killed_again_but_another_one(tmp_path: Path)
         await second.start()
         assert first.targets == ["node 1"]
         assert second.targets in (["node 2"], ["node 3"])
-        assert second.bit["exit_code"] == -9
+        assert second.effect["exit_code"] == -9
         await first.stop()
         await second.stop()
 
@@ -391,7 +391,7 @@ def test_a_kill_while_all_are_down_waits_for_one_that_is_up(tmp_path: Path, libr
         await before.stop()
         await killing
         await fault.stop()
-        assert -9 in flat(fault.bit.values())
+        assert -9 in flat(fault.effect.values())
 
     on_stage(tmp_path, play, library)
 
@@ -460,7 +460,7 @@ def test_a_node_that_is_not_empty_when_its_fault_ends_is_taken_back(
         assert admin.draining == set()
         await fault.stop()
         assert admin.members == {1, 2, 3}
-        assert fault.bit == {}
+        assert fault.effect == {}
 
     on_stage(tmp_path, play)
 
@@ -475,10 +475,10 @@ def test_a_node_that_is_replaced_is_stopped_for_good_and_a_fresh_one_has_its_pla
         former, pid = node.data, node.pid
         fault = made(scene, "replace", node=2)
         await fault.start()
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
         await fault.stop()
-        assert fault.bit == {"removed": 2, "added": 12}
+        assert fault.effect == {"removed": 2, "added": 12}
         assert admin.members == {1, 3, 12}
         assert admin.draining == set()
         assert [one.pid for one in node.exits] == [pid]
@@ -516,7 +516,7 @@ def test_what_another_partition_holds_already_is_held_by_the_second_as_well(tmp_
         assert not chunk.done()
         await one.stop()
         await chunk
-        assert one.bit == two.bit == {"chunks_held": 1}
+        assert one.effect == two.effect == {"chunks_held": 1}
 
     on_stage(tmp_path, play)
 
@@ -526,10 +526,10 @@ def test_a_partition_has_bitten_when_something_was_held(tmp_path: Path, kind: st
     async def play(scene: Scene) -> None:
         fault = made(scene, kind, ways=[[1, 2]], cut_seconds=WAIT_SECONDS, healed_seconds=0.0)
         await fault.start()
-        before = fault.has_bitten
+        before = fault.has_taken_effect
         chunk = asyncio.create_task(scene.network.way(1, 2).until_open())
         await asyncio.sleep(0)
-        assert (before, fault.has_bitten) == (False, True)
+        assert (before, fault.has_taken_effect) == (False, True)
         await fault.stop()
         await chunk
 
@@ -557,12 +557,12 @@ def test_a_request_reaches_the_node_and_the_reply_is_lost_with_the_connection(tm
         assert fault.targets == ["2>clients"]
         writer.write(b"ask")
         await heard.wait()
-        while not fault.has_bitten:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.has_taken_effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
         await fault.stop()
         with pytest.raises(ConnectionResetError):
             await reader.read()
-        assert fault.bit == {"chunks_held": 1, "resets": 1}
+        assert fault.effect == {"chunks_held": 1, "resets": 1}
         await stop_listening(server)
 
     on_stage(tmp_path, play)
@@ -579,7 +579,7 @@ def test_a_disk_that_was_just_emptied_is_troubled_when_there_is_something_on_it(
         data.mkdir()
         (data / "CURRENT").write_text("MANIFEST-000001")
         await flipping
-        assert [one["file"] for one in flip.bit["harm"]] == ["CURRENT", "CURRENT"]
+        assert [one["file"] for one in flip.effect["harm"]] == ["CURRENT", "CURRENT"]
         await flip.stop()
 
     on_stage(tmp_path, play)
@@ -595,7 +595,7 @@ def test_a_folder_goes_back_to_what_it_was(tmp_path: Path) -> None:
         (node.data / "votes").write_text("with one more")
         await starting
         assert (node.data / "votes").read_text() == "as it was"
-        assert fault.bit == {"harm": [{"folder": "data", "age_seconds": 0.0}]}
+        assert fault.effect == {"harm": [{"folder": "data", "age_seconds": 0.0}]}
         await fault.stop()
 
     on_stage(tmp_path, play)
@@ -612,7 +612,7 @@ def test_a_folder_does_not_go_back_to_that_of_a_former_member(tmp_path: Path, mo
         (node.data / "votes").write_text("of the present one")
         await starting
         assert (node.data / "votes").read_text() == "of the present one"
-        assert fault.bit
+        assert fault.effect
         await fault.stop()
 
     on_stage(tmp_path, play)
@@ -647,7 +647,7 @@ def test_what_is_done_to_a_disk_is_told_exactly_and_is_drawn_from_its_seed(tmp_p
         left = {
             str(path.relative_to(node.data)): path.stat().st_size for path in node.data.rglob("*") if path.is_file()
         }
-        harms.append((fault.bit["harm"], left))
+        harms.append((fault.effect["harm"], left))
         await fault.stop()
 
     on_stage(tmp_path / "1", play)
@@ -662,7 +662,7 @@ def test_flipped_bits_are_those_that_are_told(tmp_path: Path) -> None:
         await fault.start()
         content = (scene.supervisor.node(2).data / "db/000007.sst").read_bytes()
         flipped = {(at, bit) for at, byte in enumerate(content) for bit in range(8) if byte >> bit & 1}
-        assert flipped == {(one["at"], one["bit"]) for one in fault.bit["harm"]}
+        assert flipped == {(one["at"], one["bit"]) for one in fault.effect["harm"]}
         await fault.stop()
 
     on_stage(tmp_path, play)
@@ -672,7 +672,7 @@ def test_a_class_of_files_that_is_not_there_gives_way_to_the_next(tmp_path: Path
     async def play(scene: Scene) -> None:
         fault = made(scene, "delete", files="manifest")
         await fault.start()
-        assert [one["file"] for one in fault.bit["harm"]] == ["db/000007.sst"]
+        assert [one["file"] for one in fault.effect["harm"]] == ["db/000007.sst"]
         await fault.stop()
 
     on_stage(tmp_path, play)
@@ -687,7 +687,7 @@ def test_what_the_kernel_answers_shows_and_is_as_before_when_it_is_over(
         fault = made(scene, kind, **aim)
         await fault.start()
         assert fault.targets == (["node 1", "node 2", "node 3"] if aim["all_nodes"] else ["node 2"])
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
         await fault.stop()
         for node in scene.supervisor.nodes:
@@ -705,9 +705,9 @@ def test_a_victim_that_is_down_cannot_read_once_it_starts_and_no_other_node_take
         await kill.start()
         await fault.start()
         assert fault.targets == ["node 2"]
-        assert not fault.bit
+        assert not fault.effect
         await kill.stop()
-        while not fault.bit:  # noqa: ASYNC110 - nothing else tells it
+        while not fault.effect:  # noqa: ASYNC110 - nothing else tells it
             await asyncio.sleep(0.01)
         await fault.stop()
 
@@ -725,8 +725,8 @@ def test_a_power_cut_tells_what_was_lost(tmp_path: Path, library: Path, kind: st
         await fault.start()
         assert fault.targets == [f"node {node.number}" for node in nodes]
         assert not any(node.pid for node in nodes)
-        assert -9 in flat(fault.bit.values())
-        lost = fault.bit["lost"].values() if kind == "power_cut_all" else [fault.bit["lost"]]
+        assert -9 in flat(fault.effect.values())
+        lost = fault.effect["lost"].values() if kind == "power_cut_all" else [fault.effect["lost"]]
         assert all(one["changes"] for one in lost), "the name of the log was never synced"
         await fault.stop()
 
@@ -743,7 +743,7 @@ def test_a_power_cut_that_took_nothing_did_not_bite(
         fault = made(scene, kind, node=2)
         await fault.start()
         await fault.stop()
-        assert not fault.bit
+        assert not fault.effect
 
     on_stage(tmp_path, play, library)
 
@@ -756,10 +756,10 @@ def test_the_power_goes_without_waiting_for_another_sync_where_one_hangs_already
     async def play(scene: Scene) -> None:
         slow = FAULTS["slow_sync"](scene, {"node": 2, "delay_seconds": 1000})
         await slow.start()
-        await wait(WAIT_SECONDS, lambda: slow.has_bitten)
+        await wait(WAIT_SECONDS, lambda: slow.has_taken_effect)
         cut = made(scene, "power_cut", node=2)
         await asyncio.wait_for(cut.start(), WAIT_SECONDS)
-        assert cut.bit["lost"]
+        assert cut.effect["lost"]
         await cut.stop()
         await slow.stop()
 

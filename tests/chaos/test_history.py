@@ -78,7 +78,7 @@ def test_a_fault_has_its_end_and_what_shows_that_it_bit(folder: Path) -> None:
     recorder.invoke("nemesis", kind="kill", targets=["node 1"], params={"node": 1}, seed=1).ok(bit={"exit_code": -9})
     recorder.close()
     (fault,) = read(folder).faults
-    assert (fault.kind, fault.targets, fault.parameters, fault.bit) == (
+    assert (fault.kind, fault.targets, fault.parameters, fault.effect) == (
         "kill", ["node 1"], {"node": 1}, {"exit_code": -9},
     )  # fmt: skip
 

@@ -98,7 +98,7 @@ def test_a_fault_goes_on_until_it_has_bitten_and_clients_got_on(play: Play) -> N
         going = asyncio.create_task(play.nemesis.inflict_all([play.planned(0.0, "node 1")], monotonic()))
         await play.until("node 1 hit")
         play.events.append("it bites")
-        Shy.current.bit = {"seen": True}
+        Shy.current.effect = {"seen": True}
         await play.until("it bites")
         play.serve()
         await play.until("node 1 left alone")
@@ -115,7 +115,7 @@ def test_the_next_fault_comes_when_clients_get_on_again(play: Play) -> None:
     async def run() -> None:
         going = asyncio.create_task(play.nemesis.inflict_all(plan, monotonic()))
         await play.until("node 1 hit")
-        Shy.current.bit = {"seen": True}
+        Shy.current.effect = {"seen": True}
         await play.until("node 1 left alone")
         play.serve()
         await play.until("node 3 hit")
@@ -138,7 +138,7 @@ def test_when_the_time_is_up_only_kinds_of_faults_come_that_have_not_come_yet(
         going = asyncio.create_task(play.nemesis.inflict_all([first, again, other], monotonic() - 120.0, 60.0))
         for node in (1, 3):
             await play.until(f"node {node} hit")
-            Shy.current.bit = {"seen": True}
+            Shy.current.effect = {"seen": True}
             play.serve()
             await play.until(f"node {node} left alone")
             play.serve()

@@ -71,7 +71,7 @@ def test_a_record_that_is_gone_from_every_replica_convicts(folder: Path, tmp_pat
 def test_the_fault_bit_and_the_killed_node_came_back(folder: Path) -> None:
     history = read(folder)
     assert {fault.kind for fault in history.faults} == {"kill"}
-    assert all(fault.bit["exit_code"] == -signal.SIGKILL for fault in history.faults)
+    assert all(fault.effect["exit_code"] == -signal.SIGKILL for fault in history.faults)
     starts = history.run["starts"]
     assert sum(starts.values()) == 3 + len(history.faults) + 1
 

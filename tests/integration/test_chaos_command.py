@@ -184,7 +184,7 @@ def test_a_killed_worker_has_lost_no_line_and_its_lines_are_plain_text(tmp_path,
     # Like Ruby and C, sed holds back what it prints to a pipe.
     script = r"(printf '\033[31mred\033[0m \033[2J\377\r\n'; sleep 999) | sed ''"
     printed = []
-    with contextlib.closing(Output(tmp_path, 60, spare_stdout=False)) as output:
+    with contextlib.closing(Output(tmp_path, 60, stdout_to_stderr=False)) as output:
         worker = Worker("worker 1", ["sh", "-c", script], {}, output, lambda since: False)
         worker.supervise()
         try:

@@ -66,7 +66,7 @@ class _Listener:
 class _Client:
     """The client's end of a stream."""
 
-    first: mp.ConsumeRequest
+    opening: mp.ConsumeRequest
     """The request that opened the stream, with its options."""
     heard_at: float
     """The time of the latest response."""
@@ -74,8 +74,7 @@ class _Client:
     """The deliveries that it has not settled yet."""
     acked: list[tuple[int, int]] = field(default_factory=list)
     """The partition and offset of each message that it has acked."""
-    stops: bool = False
-    """It has sent `stop`."""
+    has_sent_stop: bool = False
     has_ended: bool = False
     """It has got the stream's status."""
 
@@ -92,17 +91,17 @@ class MessagingLoad(Workload):
     def __init__(self, world: World, metadata: CommittedMetadata, replicas: int) -> None:
         super().__init__(world, metadata)
         create_topic(world, TOPIC, PARTITIONS, replicas=replicas)
-        self._previous: dict[bytes, bytes | None] = {}
+        self._predecessors: dict[bytes, bytes | None] = {}
         """For each value that was sent, the one before it with its key."""
-        self._latest: dict[bytes, bytes] = {}
+        self._last_by_key: dict[bytes, bytes] = {}
         """By key, the value that was sent last."""
-        self._places: dict[bytes, set[tuple[int, int]]] = {}
+        self._copies: dict[bytes, set[tuple[int, int]]] = {}
         """By value, the partition and offset of each copy that was delivered."""
         self._sent_at: dict[bytes, float] = {}
         """By value, when it was first sent. The entry is removed if its request succeeds within REPEAT_SECONDS."""
         self._acked: set[bytes] = set()
         """The values that a consumer has acked."""
-        self._committed: set[tuple[int, int]] = set()
+        self._confirmed_acks: set[tuple[int, int]] = set()
         """The partition and offset of each message that was acked on a stream that has ended with OK."""
         self._is_drained = False
         """Whether the cluster has reported that the group has no unsettled message."""
@@ -115,14 +114,14 @@ class MessagingLoad(Workload):
 
     async def _publish(self, publisher: bytes) -> None:
         """Send one request of a few messages, and repeat it with the same request id until it succeeds."""
-        request = mp.PublishRequest(topic=TOPIC, request_id=str(len(self._previous)))
+        request = mp.PublishRequest(topic=TOPIC, request_id=str(len(self._predecessors)))
         began = self.world.clock.now()
         for _ in range(self.rng.randint(1, 3)):
             key = b"%b%d" % (publisher, self.rng.randrange(4))
-            value = b"payment %d" % len(self._previous)
+            value = b"payment %d" % len(self._predecessors)
             request.messages.add(key=key, value=value)
-            self._previous[value] = self._latest.get(key)
-            self._latest[key] = value
+            self._predecessors[value] = self._last_by_key.get(key)
+            self._last_by_key[key] = value
             self._sent_at[value] = began
 
         def send(api: ClientApi, reply: Callable[[pb.Error], None]) -> None:
@@ -151,27 +150,27 @@ class MessagingLoad(Workload):
     async def _consume(self) -> None:
         """Consume on one stream until it ends, or until the client crashes."""
         node = self.any_node()
-        if node.broker is None:
+        if node.broker is None:  # the node is down
             return
-        first = mp.ConsumeRequest(topic=TOPIC, group=GROUP, max_unacked=self.rng.choice((1, 3, 32)))
+        opening = mp.ConsumeRequest(topic=TOPIC, group=GROUP, max_unacked=self.rng.choice((1, 3, 32)))
         # With `lists`, a response has several deliveries. With `use_lease`, the node ends a stream that falls silent.
-        first.lists = self.rng.random() < 0.5
-        first.use_lease = self.rng.random() < 0.5
-        client = _Client(first, self.world.clock.now())
+        opening.lists = self.rng.random() < 0.5
+        opening.use_lease = self.rng.random() < 0.5
+        client = _Client(opening, self.world.clock.now())
         listen = partial(_Listener, self.world, node)
         on_response = partial(self._on_response, client)
         stream = Stream(self.world, node, serve=listen, on_message=on_response, on_end=lambda: None, loss_factor=0.2)
-        stream.write(first)
+        stream.write(opening)
         while self._is_alive(client, stream):
             if client.inbox and self._crashes_on(client.inbox[0]):
                 break
-            if client.inbox and first.use_lease and self.misbehaves(0.02):
+            if client.inbox and opening.use_lease and self.misbehaves(0.02):
                 self.world.count("stream_silences")
                 while self._is_alive(client, stream):  # the run cannot end unless the node takes the messages away
                     await self.sleep(0.25)
                 break
-            if not client.stops and self.misbehaves(0.02):
-                client.stops = True
+            if not client.has_sent_stop and self.misbehaves(0.02):
+                client.has_sent_stop = True
                 stream.write(mp.ConsumeRequest(stop=True))
             if client.inbox:
                 self._settle(client, stream)
@@ -203,39 +202,41 @@ class MessagingLoad(Workload):
             if response.code:
                 self.require(response.retriable, f"Consume is refused: {response.message}")
             else:
-                self.require(client.stops and not client.inbox, "a stream ends with OK before it has drained")
-                self._committed.update(client.acked)
+                self.require(client.has_sent_stop and not client.inbox, "a stream ends with OK before it has drained")
+                self._confirmed_acks.update(client.acked)
                 self.world.count("stream_stops")
             return
         # A stream with `lists` must get only `deliveries`. Any other gets one delivery, in the response's own fields.
-        wrong_form = response.ack_id if client.first.lists else response.deliveries
-        self.require(not wrong_form, "a response is misshapen")
+        has_wrong_form = bool(response.ack_id if client.opening.lists else response.deliveries)
+        self.require(not has_wrong_form, "a response is misshapen")
         # A single delivery has the same field numbers as one in a list.
         deliveries = [mp.Delivery.FromString(response.SerializeToString())] if response.ack_id else response.deliveries
         for delivery in deliveries:
             self._check(delivery)
             client.inbox.append(delivery)
-        self.require(len(client.inbox) <= client.first.max_unacked, "a stream exceeds max_unacked")
+        self.require(len(client.inbox) <= client.opening.max_unacked, "a stream exceeds max_unacked")
 
     def _check(self, delivery: mp.Delivery) -> None:
-        place = delivery.partition, delivery.offset
-        self.require(place not in self._committed, f"{place} comes again after its stream has ended with OK")
+        position = delivery.partition, delivery.offset
+        self.require(position not in self._confirmed_acks, f"{position} comes again after its stream has ended with OK")
         value = delivery.message.value
-        self.require(value in self._previous, f"{value!r} is delivered, but was never published")
-        previous = self._previous[value]
+        self.require(value in self._predecessors, f"{value!r} is delivered, but was never published")
+        previous = self._predecessors[value]
         self.require(
             previous is None or previous in self._acked, f"{value!r} is delivered before {previous!r} is acked"
         )
-        places = self._places.setdefault(value, set())
-        places.add(place)
+        copies = self._copies.setdefault(value, set())
+        copies.add(position)
         # A second copy is allowed only if its request went on for longer than REPEAT_SECONDS.
-        is_late = self.world.clock.now() > self._sent_at.get(value, self.world.clock.now()) + REPEAT_SECONDS
-        self.require(len(places) == 1 or is_late, f"{value!r} is stored twice: {sorted(places)}")
+        sent_at = self._sent_at.get(value)
+        is_late = sent_at is not None and self.world.clock.now() > sent_at + REPEAT_SECONDS
+        self.require(len(copies) == 1 or is_late, f"{value!r} is stored twice: {sorted(copies)}")
 
     def _settle(self, client: _Client, stream: Stream) -> None:
         """Ack or retry one message. A client that asked for `lists` settles its whole inbox in one request."""
         request = mp.ConsumeRequest()
-        for _ in range(len(client.inbox) if client.first.lists else 1):
+        for _ in range(len(client.inbox) if client.opening.lists else 1):
+            # The caller has checked the first message. Before a later one that is fatal, send what is settled so far.
             if (request.ack or request.retry) and self._crashes_on(client.inbox[0]):
                 break
             delivery = client.inbox.popleft()
@@ -251,7 +252,7 @@ class MessagingLoad(Workload):
     async def _finish(self) -> None:
         """Wait until all that was published is acked, and then until the cluster reports the same."""
         # `writers` counts the running tasks other than consumers, including this one.
-        while self.active or self.writers > 1 or len(self._acked) < len(self._previous):
+        while self.active or self.writers > 1 or len(self._acked) < len(self._predecessors):
             await self.sleep(0.25)
         await self.repeat(self._read_lag, lambda: self._is_drained)
 
@@ -261,4 +262,4 @@ class MessagingLoad(Workload):
         described = await self.ask(self.any_node(), lambda api, reply: api.describe_group(CALLER, request, reply))
         backlogs = [] if described is None else described.backlogs
         # A partition's `offset` is -1 if its leader did not answer.
-        self._is_drained = sum(one.offset >= 0 and not one.unsettled for one in backlogs) == PARTITIONS
+        self._is_drained = sum(backlog.offset >= 0 and not backlog.unsettled for backlog in backlogs) == PARTITIONS
