@@ -43,7 +43,7 @@ class Reader:
             for delivery in deliveries if self._handler_seconds is not None else ():
                 self._busy_until = max(self._busy_until, self.world.clock.now()) + self._handler_seconds
                 self.world.at(self._busy_until, lambda one=delivery: self.handle(one))
-        assert not list(broken_invariants(self.node.broker))
+        assert not list(broken_invariants(self.node.broker, self.node.connections))
 
     def handle(self, delivery):
         self.send(ack=[delivery.ack_id])

@@ -39,6 +39,15 @@ def test_a_subscriber_that_owes_a_message_twice_is_caught(fleet):
     expect_violation(fleet.world, "MQTT subscriber")
 
 
+def test_a_shared_subscriptions_window_that_holds_too_much_is_caught(fleet):
+    reader = fleet.client(0, acks=False).connect().subscribe("$share/g/a")
+    fleet.client(1).connect().publish("a", b"unacknowledged")
+    fleet.world.run(1)
+    (member,) = reader.connection._session.deliverer.members.values()
+    member._window.size = 0
+    expect_violation(fleet.world, "a window holds more")
+
+
 def test_an_mqtt_connection_that_releases_its_session_while_open_is_caught(fleet):
     client = fleet.client(0).connect()
     client.connection._is_releasing = True

@@ -10,15 +10,17 @@ An *inbox* has the messages that have arrived, and that the client has not been 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from quorumlog.node.broker.amqp.streams.cursor import StreamCursor
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.consuming.window import Window
+from quorumlog.node.listeners.mqtt.connection import MqttConnection
+from quorumlog.node.net.link import StreamHandler
 
 
-def broken_invariants(broker: Broker) -> Iterator[str]:
+def broken_invariants(broker: Broker, connections: Iterable[StreamHandler]) -> Iterator[str]:
     """Describe each invariant that a node's consumers break. Call it between two iterations of its event loop."""
     subscriptions = broker.parts.subscriptions
     for reader in subscriptions.readers:
@@ -26,8 +28,17 @@ def broken_invariants(broker: Broker) -> Iterator[str]:
             yield from _of_subscription(reader)
         elif isinstance(reader, StreamCursor):
             yield from _of_stream_cursor(reader)
-    for window in subscriptions.stream_windows:
+    for window in (*subscriptions.stream_windows, *_mqtt_windows(connections)):
         yield from _of_window(window)
+
+
+def _mqtt_windows(connections: Iterable[StreamHandler]) -> Iterator[Window]:
+    """The windows of MQTT's shared subscriptions. Only their connections know them: a stopping node awaits none."""
+    for connection in connections:
+        session = connection._session if isinstance(connection, MqttConnection) else None
+        if session is not None and session.deliverer is not None:
+            for member in session.deliverer.members.values():
+                yield member._window
 
 
 def _of_subscription(one: Subscription) -> Iterator[str]:

@@ -30,7 +30,7 @@ class ServingRules(Watcher):
         if node.broker is None or self._iterations[node.node_id] % CHECK_INTERVAL:
             return
         broken = [
-            *consumers.broken_invariants(node.broker),
+            *consumers.broken_invariants(node.broker, node.connections),
             *work_queues.broken_invariants(node.broker),
             *connections.broken_invariants(node.connections),
             *self._mqtt.broken_invariants(node.broker),
