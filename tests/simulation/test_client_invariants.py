@@ -65,7 +65,7 @@ def test_a_stream_cursor_that_skips_ahead_of_its_fetch_is_caught():
     client.consume(prefetch=1)
     world.run(0.5)
     (cursor,) = client.broker.parts.subscriptions.readers
-    cursor._buffer.offset += 1
+    cursor._buffer.next_offset += 1
     expect_violation(world, "stream cursor")
 
 

@@ -108,7 +108,7 @@ def test_many_messages_are_settled_in_steps_and_no_faster_than_they_commit(monke
 
     def counted(one, request):
         write(one, request)
-        in_flight.append(sum(len(some) for _, some in one._uncommitted))
+        in_flight.append(sum(len(some) for _, some in one._uncommitted_requests))
 
     monkeypatch.setattr(Subscription, "_write_settlements", counted)
     monkeypatch.setattr(Subscription, "settle", lambda *all_: times.append(reader.broker.clock.now()) or settle(*all_))

@@ -1,9 +1,12 @@
 """The simulator's check of the invariants of a node's consumers, through their private fields.
 
 - A `Subscription` receives a queue's messages from the leader of one partition. A delivery is *held* until the client
-  *settles* it, as with an ack. The settlement is then *unsent*, and then *uncommitted* until the leader confirms it.
-- A `Window` limits how many messages one client holds, over the subscriptions of all partitions.
-- A `StreamCursor` is one consumer of an AMQP stream. Cursors at the same position can share one fetch.
+  *settles* it, as with an ack. The settlement is then *unsent*, and then part of an *uncommitted* request, until the
+  leader confirms that.
+- A `Window` limits how many messages one client holds, over the subscriptions of all partitions. It numbers its
+  deliveries from 1, and gives the partitions *credit*: how many messages they may get from their leaders.
+- A `StreamCursor` is one consumer of an AMQP stream. It decodes fetched batches from its *buffer*. A cursor may *offer*
+  its fetch to the others at the same position, which then *join* it.
 
 An *inbox* has the messages that have arrived, and that the client has not been given yet.
 """
@@ -41,58 +44,73 @@ def _mqtt_windows(connections: Iterable[StreamHandler]) -> Iterator[Window]:
                 yield member._window
 
 
-def _of_subscription(one: Subscription) -> Iterator[str]:
-    sent = [delivery for request in one._uncommitted for delivery, _ in request.settlements]
-    settling = sent + [delivery for delivery, _ in one._unsent]
-    if len({*one._held, *settling}) != len(one._held) + len(settling):
+def _of_subscription(subscription: Subscription) -> Iterator[str]:
+    held = subscription._held
+    requests = subscription._uncommitted_requests
+    sent = [delivery for request in requests for delivery, _ in request.settlements]
+    unsent = [delivery for delivery, _ in subscription._unsent]
+    if _has_duplicates([*held, *sent, *unsent]):
         yield "a subscription has a delivery in two places"
-    if any(delivery not in one._held for delivery, _ in one.inbox):
+    if any(delivery not in held for delivery, _ in subscription.inbox):
         yield "a subscription has a settled delivery in its inbox"
-    if one._cancelled and one.inbox:
+    if subscription._cancelled and subscription.inbox:
         yield "a cancelled subscription keeps messages in its inbox"
-    if one._settlements != one._committed_settlements + len(settling):
+    if subscription._settlement_count != subscription._committed_count + len(sent) + len(unsent):
         yield "a subscription has lost count of its settlements"
-    sequences = [one._committed, *(request.sequence for request in one._uncommitted)]
-    if sequences != sorted(set(sequences)) or sequences[-1] > one._sequence:
+    sequences = [subscription._committed_sequence, *(request.sequence for request in requests)]
+    if not _is_rising(sequences) or sequences[-1] > subscription._sent_sequence:
         yield "a subscription's requests are out of order"
-    # Settlements are numbered. A return is any settlement but an ack, and a release is one kind of return.
-    if not one._last_release <= one._last_return <= one._settlements:
+    # Settlements are numbered from 1. A *return* is any settlement but an ack. `give_back` makes one for each message
+    # in the inbox, so the latest of those cannot be newer than the latest return.
+    if not subscription._last_give_back <= subscription._last_return <= subscription._settlement_count:
         yield "a subscription waits for a settlement that it has not made"
 
 
-def _of_window(one: Window) -> Iterator[str]:
-    if len(one.unsettled) + len(one._settled) > one.size:
+def _of_window(window: Window) -> Iterator[str]:
+    # `_settled` has the settlements that wait for `_gather_timer` to pass them to the partitions. They still count.
+    if len(window.unsettled) + len(window._settled) > window.size:
         yield "a window holds more than its size"
-    numbers = list(one.unsettled)
-    if numbers != sorted(numbers) or max(numbers, default=0) > one.taken:
-        yield "a window's deliveries are out of order"
-    # `_isolated` is the number of a delivery that the client must hold alone, or 0.
-    if one._isolated and one._isolated not in one.unsettled:
-        yield "a window isolates a settled delivery"
-    # A partition waits for credit in `_line`, then for messages in `_turns`, and is in `_ready` once it has some.
-    if len({*one._line, *one._turns, *one._ready}) != len(one._line) + len(one._turns) + len(one._ready):
-        yield "a window has a partition in two places"
-    if any(partition.inbox and partition not in one._ready for partition in one.partitions):
-        yield "a window overlooks a partition's messages"
-    # `_gathering` is the timer that passes the settlements in `_settled` on to the partitions.
-    if (one._gathering is not None) != bool(one._settled):
+    if (window._gather_timer is not None) != bool(window._settled):
         yield "a window's settlements and their timer disagree"
+    numbers = list(window.unsettled)
+    if not _is_rising(numbers) or max(numbers, default=0) > window.last_number:
+        yield "a window's deliveries are out of order"
+    # A delivery is *isolated* if the client gets no other until it has settled this one. 0 means that none is.
+    if window._isolated_number and window._isolated_number not in window.unsettled:
+        yield "a window isolates a settled delivery"
+    if _has_duplicates([*window._awaiting_credit, *window._awaiting_messages, *window._ready]):
+        yield "a window has a partition in two places"
+    if any(partition.inbox and partition not in window._ready for partition in window.partitions):
+        yield "a window overlooks a partition's messages"
 
 
-def _of_stream_cursor(one: StreamCursor) -> Iterator[str]:
-    offsets = [*(delivery.offset for delivery, _ in one.inbox), one._buffer.offset]
-    if offsets != sorted(set(offsets)):
+def _of_stream_cursor(cursor: StreamCursor) -> Iterator[str]:
+    inbox_offsets = [delivery.offset for delivery, _ in cursor.inbox]
+    if not _is_rising([*inbox_offsets, cursor._buffer.next_offset]):
         yield "a stream cursor's messages are out of order"
-    has_messages = bool(one.inbox or one._buffer)
-    if has_messages and not one._started:
+    has_messages = bool(cursor.inbox or cursor._buffer)
+    if has_messages and not cursor._started:
         yield "a stream cursor has messages before it knows its start"
-    # A cursor that is asking the leader may offer its fetch to others. Only one that is not may join another's.
-    if (one._joined if one._asking else one._offered) is not None:
-        yield "a stream cursor's shared fetch and its own request disagree"
-    fetch = one._offered or one._joined
-    if fetch is not None and (has_messages or one._fetches.get(one._position) is not fetch):
+    # `_asking` says that a request of its own waits for the leader's response.
+    if cursor._offered is not None and not cursor._asking:
+        yield "a stream cursor offers a fetch that is not under way"
+    if cursor._joined is not None and cursor._asking:
+        yield "a stream cursor has joined a fetch while its own request is under way"
+    fetch = cursor._offered or cursor._joined
+    # `_shared_fetches` has the fetches that the node's cursors offer, by the position from which they read.
+    fetch_at_its_position = cursor._shared_fetches.get(cursor._read_position)
+    if fetch is not None and (has_messages or fetch is not fetch_at_its_position):
         yield "a stream cursor has moved away from the fetch that it shares"
-    if one._held_bytes < one._buffer.size_bytes and one._failure is None:
+    if cursor._held_bytes < cursor._buffer.size_bytes:
         yield "a stream cursor holds batches whose memory is not counted"
-    if one.ended and (one._held_bytes or one._link.session is not None):
+    if cursor.ended and (cursor._held_bytes or cursor._link.session is not None):
         yield "an ended stream cursor keeps its memory or its link"
+
+
+def _has_duplicates(items: list[object]) -> bool:
+    return len(set(items)) < len(items)
+
+
+def _is_rising(numbers: list[int]) -> bool:
+    """Whether each number is above the one before it."""
+    return numbers == sorted(set(numbers))

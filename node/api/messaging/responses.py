@@ -12,6 +12,7 @@ from quorumlog.node.broker.consuming.window import Taken
 from quorumlog.proto import messaging_pb2 as mp
 
 _NUMBER_DIGITS_MAX: Final = 19
+"""Enough for any number below 2**63. A longer one is refused before it is parsed."""
 
 
 def response_for(stream_tag: str, taken: list[Taken], *, as_list: bool) -> mp.ConsumeResponse:

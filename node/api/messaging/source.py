@@ -25,6 +25,7 @@ from quorumlog.proto import messaging_pb2 as mp
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import NameInvalid, check_group_name, check_name
 
+# The default and the limit of `max_unacked`: how many unsettled messages a stream's client may hold.
 UNACKED_DEFAULT: Final = 32
 UNACKED_MAX: Final = 10_000
 _FIRST_ONLY: Final = ("topic", "group", "max_unacked", "start", "lists", "use_lease", "temporary")

@@ -27,7 +27,7 @@ from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import Action, Subscription
 from quorumlog.node.broker.consuming.window import UnsettledMessage, Window
 from quorumlog.node.broker.core.resources.request_memory import no_room
-from quorumlog.node.broker.share_groups.stream_members import HEARTBEAT_SECONDS as MEMBER_SECONDS
+from quorumlog.node.broker.share_groups.stream_members import HEARTBEAT_SECONDS as MEMBER_HEARTBEAT_SECONDS
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import no_queue
@@ -46,6 +46,7 @@ HEARTBEAT_SECONDS: Final = 10.0
 TICK_SECONDS: Final = 0.5
 """How often an open stream checks its queue, its timeouts and its heartbeat."""
 QUOTA_POLL_SECONDS: Final = 0.1
+"""A stream whose user is over the fetch quota tries again after this long at the latest."""
 LEAVE_SECONDS: Final = 2.0
 """How long a closing stream tries to tell its group's coordinator."""
 SUBSCRIPTION_BYTES: Final = 8 << 10
@@ -72,6 +73,7 @@ class ConsumeStream:
     def __init__(self, api: ClientApi, context: RequestContext, client_name: str, wake: Callable[[], None]) -> None:
         api.require_level(context, "consume", FeatureLevel.CONSUME, "Consume")
         self.ended = False
+        """The listener must end the call. This is final."""
         self.error: pb.Error | None = None
         """Why it has ended; None if the client has finished, and all its settlements are committed."""
         self._api = api
@@ -111,6 +113,7 @@ class ConsumeStream:
         self._throttled = False
         """Its user is over the fetch quota, and a timer will wake it."""
         self._heartbeat_due = False
+        """`take` must return an empty response if it has no delivery."""
         self._heartbeat_at = 0.0
         """When a heartbeat is due unless something else is sent, in seconds of the monotonic clock."""
         self._unwritten_bytes = 0
@@ -154,6 +157,7 @@ class ConsumeStream:
         return make_error(pb.SHUTTING_DOWN, f"node {self._locator.node_id} is stopping")
 
     def _check_contact(self) -> None:
+        """Raise Refused if this node is cut off from the cluster."""
         contact = self._broker.context.contact
         if contact.is_cut_off:
             raise Refused(make_error(pb.NO_LEADER, contact.explain(), hint="connect to another node"))
@@ -199,10 +203,10 @@ class ConsumeStream:
         )
 
     async def _send_member_heartbeats(self, member: StreamMember) -> None:
-        await self._tasks.sleep(MEMBER_SECONDS)
+        await self._tasks.sleep(MEMBER_HEARTBEAT_SECONDS)
         while not self._closing:
-            await self._broker.parts.share_groups.stream_members.tell(member, timeout=MEMBER_SECONDS)
-            await self._tasks.sleep(MEMBER_SECONDS)
+            await self._broker.parts.share_groups.stream_members.tell(member, timeout=MEMBER_HEARTBEAT_SECONDS)
+            await self._tasks.sleep(MEMBER_HEARTBEAT_SECONDS)
 
     def _tick(self) -> None:
         """End the stream if it cannot go on. Otherwise subscribe to new partitions, and see if a heartbeat is due."""
@@ -258,6 +262,7 @@ class ConsumeStream:
         raise Refused(make_error(pb.NOT_YET_AVAILABLE, f"queue {self._stored.name!r} was deleted or replaced"))
 
     def _check_partitions(self) -> None:
+        """Raise Refused if a partition's leader has refused the stream, or has long been out of reach."""
         for partition in self._window.partitions:
             if partition.refusal is not None:
                 raise Refused(make_error(pb.NOT_YET_AVAILABLE, "an exclusive AMQP consumer has the queue"))

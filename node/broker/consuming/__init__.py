@@ -1,1 +1,13 @@
-"""Both ends of consuming a queue from any node, through the relay. AMQP, `Consume` and MQTT build on it."""
+"""Both ends of consuming a queue from any node, for AMQP, `Consume` and MQTT's shared subscriptions.
+
+The client's node has a `Subscription` for each partition. For `Consume` and MQTT, a `Window` limits what they deliver.
+Their requests go over the relay to the leader's `ConsumerServer`, which has a `ServedConsumer` for each.
+
+All protocols can read the same queue, and must then obey the same rules, such as an exclusive consumer. AMQP has the
+most of those, so three of its parts serve them all:
+
+- `amqp.routing.Queue` describes every queue. One that AMQP has not declared appears in the default virtual host.
+- A failure is an `AmqpError`, whose reply code only AMQP passes on. `Consume` and MQTT report errors of their own.
+- `AmqpService`, which every node has, creates the `ConsumerServer`. That needs the service's transient queues, and the
+  service's `AmqpServer` needs it in turn, to describe, purge and delete queues.
+"""

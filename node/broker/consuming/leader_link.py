@@ -7,6 +7,7 @@ from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocato
 from quorumlog.node.broker.core.peers.leader_calls import retry_seconds
 from quorumlog.node.broker.core.peers.relay import OnResponse, RelaySession
 from quorumlog.proto.relay_pb2 import Request
+from quorumlog.raft import NO_NODE
 
 
 class LeaderLink:
@@ -14,12 +15,16 @@ class LeaderLink:
 
     def __init__(self, locator: QueueLocator, queue: Queue, partition: int) -> None:
         self.session: RelaySession | None = None
+        """The relay's stream to the chosen node; None while the link is closed."""
         self.request_id = 0
+        """The id that all requests and responses carry since the last `open`. It tells links on one session apart."""
         self.failures = 0
+        """How many attempts in a row have failed. The delay and the node of the next one depend on it."""
         self._locator = locator
         self._queue = queue
         self._partition = partition
         self._failing_since = 0.0
+        """When the first of those `failures` happened, in seconds of the monotonic clock."""
 
     def open(self, first: Request, on_response: OnResponse) -> RelaySession:
         """Choose a node, and name the partition in the first request to it."""
@@ -37,7 +42,7 @@ class LeaderLink:
             self._locator.relay.send(session, last)
 
     def count_failure(self) -> float:
-        """Returns the seconds to wait before the next attempt."""
+        """Note a failed attempt, and return the seconds to wait before the next one."""
         if not self.failures:
             self._failing_since = self._locator.clock.now()
         self.failures += 1
@@ -53,4 +58,5 @@ class LeaderLink:
         """Whether its node is silent and another one leads. A node that has died or is cut off cannot say so."""
         if self.session is None or self._locator.is_alive(self.session.peer):
             return False
-        return self._locator.leader_of(self._queue, self._partition) not in (0, self.session.peer)
+        leader_id = self._locator.leader_of(self._queue, self._partition)
+        return leader_id not in (NO_NODE, self.session.peer)

@@ -18,7 +18,7 @@ TIMEOUT_SECONDS: Final = 30.0
 
 
 def unavailable(what: str) -> AmqpError:
-    """The error after TIMEOUT_SECONDS. It closes the connection, so that the client can try another node."""
+    """The error after TIMEOUT_SECONDS. It closes an AMQP connection, so that the client can try another node."""
     return AmqpError(ReplyCode.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
 
 

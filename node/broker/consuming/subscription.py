@@ -1,6 +1,9 @@
 """Consumes one partition of a queue from any node.
 
-After a change of leader it attaches again, claims what the client still holds, and repeats uncommitted settlements.
+The partition's leader *leases* each message to the subscription, until the client *settles* it: with an ack, or by
+retrying, rejecting or releasing it. A *release* returns a message to the queue without counting an attempt.
+
+After a change of leader it attaches again, claims the leases that it still holds, and repeats uncommitted settlements.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from quorumlog.proto.relay_pb2 import Consume, Request, Response
 CREDIT_MAX: Final = 1024
 """The most messages in flight to one consumer."""
 SETTLEMENTS_MAX: Final = 4096
-"""The most settlements in one request; more wait for its commit. A closing channel may return hundreds of thousands."""
+"""The most settlements in one request; more wait for its commit. A leaving client may return hundreds of thousands."""
 CLAIMS_STEP_MAX: Final = 8192
 """Leases that are listed before yielding to the event loop."""
 CLAIMS_STEP_SECONDS: Final = 0.001
@@ -56,7 +59,7 @@ class QueueDelivery:
     redelivered: bool
     """A client may have seen the message."""
     abandoned: bool = False
-    """Its channel closed before the client settled it."""
+    """The client did not settle it: its AMQP channel, `Consume` stream or MQTT subscription ended first."""
     alone: bool = False
     """It may have crashed earlier clients, so this one should get nothing more until it has settled it."""
 
@@ -81,25 +84,28 @@ class _ResponseWaiter(NamedTuple):
 
 
 class Subscription:
-    """A consumer, or without `consuming` the source of basic.get.
+    """One client's reader of one partition: for an AMQP consumer, a `Consume` stream or an MQTT shared subscription.
+
+    Without `consuming`, it gets messages only through `get`, as for AMQP's basic.get.
 
     A delivery arrives in `inbox`, is taken from there for the client, and is then settled. Its settlement waits in
-    `_unsent`, and then in `_uncommitted`, until the leader has committed it.
+    `_unsent`, and then in `_uncommitted_requests`, until the leader has committed it.
 
     Invariants, until it has ended (the simulator checks them):
 
-    - A delivery whose settlement is not committed is in exactly one of `_held`, `_unsent` and `_uncommitted`.
-      All of these are claimed from the next leader.
+    - A delivery whose settlement is not committed is in exactly one of `_held`, `_unsent` and
+      `_uncommitted_requests`. All of these are claimed from the next leader.
     - Every delivery in `inbox` is in `_held`. After `cancel`, the inbox is empty.
-    - `_settlements` is `_committed_settlements` plus the settlements in `_unsent` and `_uncommitted`.
-    - The sequence numbers in `_uncommitted` rise. They are above `_committed`, and at most `_sequence`.
-    - `_last_release <= _last_return <= _settlements`.
+    - `_settlement_count` is `_committed_count` plus the settlements in `_unsent` and `_uncommitted_requests`.
+    - The sequence numbers in `_uncommitted_requests` rise. They are above `_committed_sequence`, and at most
+      `_sent_sequence`.
+    - `_last_give_back <= _last_return <= _settlement_count`.
 
     Args:
         notify: called when the inbox or the queue's number of partitions has grown, or the subscription has failed
             or ended. It must not call back.
         backs_off: the client is a `Consume` stream. A message that it returns waits for the queue's backoff, whereas
-            AMQP requeues it at once.
+            AMQP and MQTT requeue it at once.
     """
 
     def __init__(
@@ -123,7 +129,9 @@ class Subscription:
         self.holder_name = ""
         """How operators see the client when they peek at a message that it holds."""
         self.ended = False
-        """It is closed or was refused, or its queue was deleted. This is final."""
+        """It has finished after `cancel`, was refused, has lost its queue, has waited TIMEOUT_SECONDS for a leader, or
+        was stopped with `end`. This is final.
+        """
         self.refusal: AmqpError | None = None
         """Why it has ended, if it lacks a permission or an exclusive consumer has the queue."""
         self.crashed = False
@@ -169,19 +177,19 @@ class Subscription:
         """The deliveries that are not settled: those in the inbox, and those that the client has."""
         self._unsent: list[tuple[QueueDelivery, Action]] = []
         """Settlements that the current leader has not been sent, oldest first."""
-        self._uncommitted: deque[_SentRequest] = deque()
+        self._uncommitted_requests: deque[_SentRequest] = deque()
         """Requests that the current leader has been sent and has not confirmed, oldest first."""
-        self._sequence = 0
+        self._sent_sequence = 0
         """The sequence number of the latest request that asked for a commit."""
-        self._committed = 0
+        self._committed_sequence = 0
         """The sequence number of the latest request that is committed."""
         self._full_sequence = 0
-        """The sequence number of an uncommitted request that had no room for more settlements, or 0."""
-        self._settlements = 0
-        """The number of the latest settlement."""
-        self._committed_settlements = 0
-        """The number of the latest settlement that is committed."""
-        self._last_release = 0
+        """The sequence number of an uncommitted request that has SETTLEMENTS_MAX settlements, or 0."""
+        self._settlement_count = 0
+        """How many settlements were made, and so the number of the latest."""
+        self._committed_count = 0
+        """How many of them are committed. They are committed in their order."""
+        self._last_give_back = 0
         """The number of the latest settlement by `give_back`, or 0 once that is committed. Until then, what arrives
         would overtake those messages.
         """
@@ -229,17 +237,17 @@ class Subscription:
     @property
     def is_flushed(self) -> bool:
         """Whether all its requests and settlements are committed."""
-        return self.ended or not (self._needs_commit or self._unsent or self._uncommitted)
+        return self.ended or not (self._needs_commit or self._unsent or self._uncommitted_requests)
 
     @property
     def is_settling(self) -> bool:
         """Whether one of its settlements is not committed yet."""
-        return not self.ended and self._committed_settlements < self._settlements
+        return not self.ended and self._committed_count < self._settlement_count
 
     @property
     def is_returning(self) -> bool:
         """Whether a message that it has requeued or rejected may not be in its queue yet."""
-        return not self.ended and self._committed_settlements < self._last_return
+        return not self.ended and self._committed_count < self._last_return
 
     def want(self, count: int) -> None:
         """Say how many messages the client can take now, counting those in the inbox."""
@@ -263,7 +271,7 @@ class Subscription:
         return self._inbox_bytes < REPORT_BYTES and self._locator.relay.memory.share < PREFETCH_SHARE
 
     def _next_limit(self) -> int:
-        if self._cancelled or self._full_sequence or self._committed_settlements < self._last_release:
+        if self._cancelled or self._full_sequence or self._committed_count < self._last_give_back:
             return self._received
         return self._received + max(0, min(self._wanted, CREDIT_MAX) - len(self.inbox))
 
@@ -271,13 +279,13 @@ class Subscription:
         return max(0, self._wanted - CREDIT_MAX)
 
     def settle(self, delivery: QueueDelivery, action: Action) -> None:
-        """Acknowledge, requeue or reject a message."""
+        """Ack, retry, reject or release a message."""
         if not self.ended:
             del self._held[delivery]
             self._unsent.append((delivery, action))
-            self._settlements += 1
+            self._settlement_count += 1
             if action != pb.Settlement.ACK:
-                self._last_return = self._settlements
+                self._last_return = self._settlement_count
             self._send_soon()
 
     def cancel(self) -> None:
@@ -291,18 +299,19 @@ class Subscription:
     def give_back(self) -> None:
         """Return the inbox to the queue, without counting an attempt."""
         while self.inbox:
-            self._last_release = self._settlements + 1
-            self.settle(self.inbox.popleft()[0], pb.Settlement.RELEASE)
+            self._last_give_back = self._settlement_count + 1
+            delivery, _ = self.inbox.popleft()
+            self.settle(delivery, pb.Settlement.RELEASE)
 
     async def flush(self) -> None:
         """Wait until its requests and settlements so far are committed. Raises AmqpError."""
-        settlements = self._settlements
-        if self._unsent or (self._uncommitted and self._lingers):
+        awaited_count = self._settlement_count
+        if self._unsent or (self._uncommitted_requests and self._lingers):
             self._needs_commit = True
             self._send_soon()
-        await self._until_committed(self._sequence + bool(self._needs_commit or self._unsent))
-        while self._committed_settlements < settlements and not self.ended:
-            await self._until_committed(self._committed + 1)
+        await self._until_committed(self._sent_sequence + bool(self._needs_commit or self._unsent))
+        while self._committed_count < awaited_count and not self.ended:
+            await self._until_committed(self._committed_sequence + 1)
         if self.refusal:
             raise self.refusal
 
@@ -315,7 +324,7 @@ class Subscription:
         return self.inbox.popleft() if self.inbox else None
 
     async def _until_committed(self, sequence: int) -> None:
-        await self._until(lambda: self._committed >= sequence)
+        await self._until(lambda: self._committed_sequence >= sequence)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         if self.ended or condition():
@@ -336,9 +345,10 @@ class Subscription:
         if self._report is not None:
             self._report.cancel()
             self._report = None
+        is_opening = self._link.session is None and not self._committed_sequence
         if self._link.session is None and self._locator.routes.current(self.queue.definition) is None:
             self.end()
-        elif not self._committed and self._permit and self._link.session is None and (lost := self._permit.refusal()):
+        elif is_opening and self._permit and (lost := self._permit.refusal()):
             # Even without deliveries, a consumer would lock others out, and make an auto-delete queue go.
             self.refusal = from_rejection(lost)
             self.end()
@@ -375,6 +385,7 @@ class Subscription:
         self._locator.relay.send(session, request)
 
     def _hold(self, size_bytes: int) -> None:
+        """Count memory of the inbox; negative to free it."""
         self._inbox_bytes += size_bytes
         self._memory.hold(size_bytes)
         self._memory.mark_undelivered(size_bytes)
@@ -385,9 +396,9 @@ class Subscription:
         ack = pb.Settlement.ACK
         tells_unseen = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT
         tells_place = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_DETAILS
-        some = self._unsent[:SETTLEMENTS_MAX]
+        settlements = self._unsent[:SETTLEMENTS_MAX]
         self._unsent = self._unsent[SETTLEMENTS_MAX:]
-        for delivery, action in some:
+        for delivery, action in settlements:
             if action == ack and delivery.stream_id == self._link.request_id:
                 acks.append(delivery.offset)
             elif action == pb.Settlement.NACK and self._backs_off and not delivery.abandoned:
@@ -402,29 +413,29 @@ class Subscription:
                     consume.suspects.append(delivery.offset)
         work.acks.extend(acks)
         awaited = self._needs_commit or self._cancelled or (self._waiters and not self._getting)
-        self._lingers = len(acks) == len(some) < SETTLEMENTS_MAX and not awaited
+        self._lingers = len(acks) == len(settlements) < SETTLEMENTS_MAX and not awaited
         work.linger = self._lingers
-        self._sequence += 1
-        work.sequence = self._sequence
-        self._uncommitted.append(_SentRequest(self._sequence, some))
+        self._sent_sequence += 1
+        work.sequence = self._sent_sequence
+        self._uncommitted_requests.append(_SentRequest(self._sent_sequence, settlements))
         self._needs_commit = False
-        if len(some) == SETTLEMENTS_MAX:
-            self._full_sequence = self._sequence
+        if len(settlements) == SETTLEMENTS_MAX:
+            self._full_sequence = self._sent_sequence
 
     def _list_claims(self) -> bool:
         """Add the next leases to `_opening`. False if there are more."""
         if self._opening is None:
             self._opening = pb.WorkOpen(worker_id=self._worker_id)
-            sent = (one for request in self._uncommitted for one, _ in request.settlements)
-            self._to_claim = [*self._held, *sent, *(one for one, _ in self._unsent)]
+            sent = (delivery for request in self._uncommitted_requests for delivery, _ in request.settlements)
+            self._to_claim = [*self._held, *sent, *(delivery for delivery, _ in self._unsent)]
         listed = self._opening.held
         listed.extend(one.lease() for one in self._to_claim[len(listed) : len(listed) + CLAIMS_STEP_MAX])
         return len(listed) == len(self._to_claim)
 
     def _attach(self, request: Request) -> RelaySession:
         assert self._opening is not None
-        self._unsent[:0] = [one for sent in self._uncommitted for one in sent.settlements]
-        self._uncommitted.clear()
+        self._unsent[:0] = [one for sent in self._uncommitted_requests for one in sent.settlements]
+        self._uncommitted_requests.clear()
         self._full_sequence = 0
         self._received = 0
         self._unwritten = 0
@@ -454,15 +465,15 @@ class Subscription:
         if response.got:
             self._getting = False
             self.messages_left = response.messages
-        while self._uncommitted and self._uncommitted[0].sequence <= work.committed:
-            sent = self._uncommitted.popleft()
-            self._committed = sent.sequence
-            self._committed_settlements += len(sent.settlements)
-        if 0 < self._full_sequence <= self._committed:
+        while self._uncommitted_requests and self._uncommitted_requests[0].sequence <= work.committed:
+            sent = self._uncommitted_requests.popleft()
+            self._committed_sequence = sent.sequence
+            self._committed_count += len(sent.settlements)
+        if 0 < self._full_sequence <= self._committed_sequence:
             self._full_sequence = 0
             self._send_soon()
-        if 0 < self._last_release <= self._committed_settlements:
-            self._last_release = 0
+        if 0 < self._last_give_back <= self._committed_count:
+            self._last_give_back = 0
             self.want(self._wanted)
         for waiter in [waiter for waiter in self._waiters if waiter.is_ready()]:
             self._waiters.remove(waiter)
@@ -493,7 +504,7 @@ class Subscription:
         self._unwritten += 1
         self._hold(size_bytes)
         self._was_active = True
-        if self._cancelled or self._committed_settlements < self._last_release:
+        if self._cancelled or self._committed_count < self._last_give_back:
             self.give_back()
         self._notify(self)
 
@@ -516,7 +527,7 @@ class Subscription:
             self._send_soon()
 
     def end(self, *, orderly: bool = True) -> None:
-        """Stop at once. The leader requeues what is still held."""
+        """Stop at once. The leader requeues what is still held. Unless `orderly`, waiting calls raise a timeout."""
         if self.ended:
             return
         self.ended = True

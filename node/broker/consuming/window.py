@@ -5,10 +5,10 @@ how many messages its leader may send. They wait in the subscription's `inbox` u
 To *settle* a message is to ack, retry, reject or release it.
 
 Nobody knows which partition will have the next message, so an idle one keeps its credit even while the window is full.
-What then arrives goes back to the queue after HOLD_SECONDS. A partition that has delivered lines up for new credit,
-so that the one with the nearest leader does not always win.
+What then arrives goes back to the queue after HOLD_SECONDS. A partition that has delivered waits behind the others
+for new credit, so that the one with the nearest leader does not always win.
 
-A request to a leader costs far more than a message, so settlements are gathered, and free their room together.
+A request to a leader costs far more than a message, so settlements are gathered, and free capacity together.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from quorumlog.proto import client_pb2 as pb
 
 HOLD_SECONDS: Final = 0.2
 """How long a message may wait for a busy client."""
-TURN_SECONDS: Final = 0.1
-"""A partition that delivers nothing for this long after its turn has come no longer holds up the line."""
+IDLE_SECONDS: Final = 0.1
+"""A partition that delivers nothing for this long after getting credit counts as idle. Others no longer wait for it."""
 GATHER_SECONDS: Final = 0.1
 """How long a settlement may wait to be sent together with later ones. All go at once when the client has settled as
 many messages as it still holds.
 """
 OVERTAKEN_SECONDS: Final = 0.005
 """Replaces GATHER_SECONDS when the client settles a message while it still holds an older one. Such a client runs
-several handlers, and one of them is idle until the settlement has made room.
+several handlers, and one of them is idle until the settlement has freed capacity.
 """
 
 
@@ -56,16 +56,17 @@ Taken: TypeAlias = tuple[UnsettledMessage, pb.Record]
 class Window:
     """The messages that one client holds, and the credit that its partitions get.
 
-    A partition goes round: it waits in `_line`, gets credit and moves to `_turns`, delivers and moves to `_ready`, and
-    lines up again once its inbox is empty. One that stays idle drops out of `_turns`, and keeps its credit.
+    A partition goes from `_awaiting_credit` to `_awaiting_messages` to `_ready`, and starts again once its inbox is
+    empty. One that stays idle drops out of `_awaiting_messages`, and keeps its credit.
     Times are seconds of the monotonic clock.
 
     Invariants, until it is closed (the simulator checks them):
 
     - `len(unsettled) + len(_settled) <= size`.
-    - The numbers in `unsettled` rise, and are at most `taken`. `_isolated` is 0 or one of them.
-    - A partition is in at most one of `_line`, `_turns` and `_ready`. If its inbox has messages, it is in `_ready`.
-    - `_gathering` is set exactly while `_settled` is not empty.
+    - The numbers in `unsettled` rise, and are at most `last_number`. `_isolated_number` is 0 or one of them.
+    - A partition is in at most one of `_awaiting_credit`, `_awaiting_messages` and `_ready`. If its inbox has messages,
+      it is in `_ready`.
+    - `_gather_timer` is set exactly while `_settled` is not empty.
 
     Args:
         wake: called when `take` is worth calling again. It must not call back.
@@ -78,7 +79,7 @@ class Window:
         """A subscription for each partition, in the order in which they were added."""
         self.unsettled: OrderedDict[int, UnsettledMessage] = OrderedDict()
         """The messages that the client holds, by the number of the delivery, oldest first."""
-        self.taken = 0
+        self.last_number = 0
         """The number of the latest delivery."""
         self.is_draining = False
         """The client gets no more messages, but may still settle those that it holds. This is final."""
@@ -86,26 +87,26 @@ class Window:
         self._wake = wake
         self._ready: OrderedDict[Subscription, float] = OrderedDict()
         """The partitions with messages in their inbox, in round-robin order, and since when."""
-        self._line: OrderedDict[Subscription, None] = OrderedDict()
+        self._awaiting_credit: OrderedDict[Subscription, None] = OrderedDict()
         """The partitions that wait for credit, the next one first."""
-        self._turns: OrderedDict[Subscription, float] = OrderedDict()
+        self._awaiting_messages: OrderedDict[Subscription, float] = OrderedDict()
         """The partitions that have got credit and not yet delivered, and since when. Each counts as one message."""
-        self._skips_line = False
-        """Whether the next `_ask` gives credit to all of `_line`, and not only to as many as there is room for.
+        self._credits_all = False
+        """Whether the next `_give_credit` serves all of `_awaiting_credit`, even if they outnumber the free capacity.
 
-        Set when a partition is added, or delivers nothing in its turn: then many in the line may be empty.
+        Set when a partition is added, or turns out to be idle: then many of those that wait may be empty.
         """
         self._settled: list[tuple[UnsettledMessage, Action]] = []
-        """What the client has settled, and the partitions do not know yet. It still takes room."""
-        self._gathering: Timer | None = None
+        """What the client has settled, and the partitions do not know yet. It still counts toward `size`."""
+        self._gather_timer: Timer | None = None
         """Passes `_settled` on to the partitions."""
         self._gather_until = 0.0
-        """When `_gathering` is due."""
-        self._isolated = 0
+        """When `_gather_timer` is due."""
+        self._isolated_number = 0
         """The number of an unsettled delivery that may have crashed earlier clients, or 0. It must run alone, so
         nothing is taken meanwhile.
         """
-        self._watching = False
+        self._review_scheduled = False
         """A timer will run `_review`."""
         self._taken_at = 0.0
         """The time of the latest delivery."""
@@ -113,48 +114,48 @@ class Window:
     def add(self, partition: Subscription) -> None:
         """Read one more partition. Pass its notifications to `on_change`."""
         self.partitions.append(partition)
-        self._line[partition] = None
-        self._skips_line = True
+        self._awaiting_credit[partition] = None
+        self._credits_all = True
         self._wake()
 
     def on_change(self, partition: Subscription) -> None:
         """A partition may have delivered."""
         if partition.inbox and partition not in self._ready:
             self._ready[partition] = self._locator.clock.now()
-            self._line.pop(partition, None)
-            self._turns.pop(partition, None)
-            self._watch()
+            self._awaiting_credit.pop(partition, None)
+            self._awaiting_messages.pop(partition, None)
+            self._review_later()
             self._wake()
 
     def take(self) -> Taken | None:
-        """The next message, if there is one and room for it."""
+        """The next message, if there is one and it fits the window."""
         taken = self.take_list(count_max=1, size_bytes_max=0)
         return taken[0] if taken else None
 
     def take_list(self, count_max: int, size_bytes_max: int) -> list[Taken]:
-        """The messages that are ready and have room, with an even share for each partition.
+        """The messages that are ready and fit the window, with an even share for each partition.
 
         Only a list of one message may exceed `size_bytes_max`. Partitions get new credit only in this call, so leaders
         send less to a client that reads slowly.
         """
         taken: list[Taken] = []
         sources = []
-        room = min(self._room, count_max)
+        capacity = min(self._free_capacity, count_max)
         left_bytes = size_bytes_max
-        while self._ready and len(taken) < room and left_bytes >= 0:
-            share = ceil((room - len(taken)) / len(self._ready))
+        while self._ready and len(taken) < capacity and left_bytes >= 0:
+            share = ceil((capacity - len(taken)) / len(self._ready))
             source, since = self._ready.popitem(last=False)
             sources.append(source)
             left_bytes = self._take_from(source, share, left_bytes, taken)
             if source.inbox:
                 self._ready[source] = since
             else:
-                self._line[source] = None
-        if self._line and not self._ready:
-            self._ask()
-        # A partition that has just delivered loses the rest of its credit, unless `_ask` has given it a new turn.
+                self._awaiting_credit[source] = None
+        if self._awaiting_credit and not self._ready:
+            self._give_credit()
+        # A partition that has just delivered loses the rest of its credit, unless `_give_credit` has given it more.
         for source in sources:
-            if source not in self._turns:
+            if source not in self._awaiting_messages:
                 source.want(0)
         return taken
 
@@ -170,47 +171,50 @@ class Window:
                 return -1
             inbox.popleft()
             delivery.redelivered = True  # the client may have seen it
-            self.taken += 1
+            self.last_number += 1
             self._taken_at = now
-            one = UnsettledMessage(self.taken, source, delivery, now)
+            one = UnsettledMessage(self.last_number, source, delivery, now)
             self.unsettled[one.number] = one
             taken.append((one, record))
             if delivery.alone:
-                self._isolated = one.number
+                self._isolated_number = one.number
                 return -1
         return left_bytes
 
     @property
-    def _room(self) -> int:
+    def _free_capacity(self) -> int:
         """How many more messages the client may get now."""
-        if self.is_draining or self._isolated:
+        if self.is_draining or self._isolated_number:
             return 0
         return self.size - len(self.unsettled) - len(self._settled)
 
     def limit_isolation(self, seconds: float) -> None:
         """Deliver again once a message has run alone for this long: a client that acks in batches needs more first."""
-        if self._isolated and self._locator.clock.now() >= self.unsettled[self._isolated].since + seconds:
-            self._isolated = 0
+        if self._isolated_number and self._locator.clock.now() >= self.unsettled[self._isolated_number].since + seconds:
+            self._isolated_number = 0
             self._wake()
 
-    def _ask(self) -> None:
-        """Share the free room as credit among the partitions at the front of the line."""
-        if not (room := self._room):
+    def _give_credit(self) -> None:
+        """Share the free capacity as credit among the partitions that have waited longest."""
+        capacity = self._free_capacity
+        if not capacity:
             return
         now = self._locator.clock.now()
-        # End the turns of the partitions that have not delivered in time.
-        while self._turns and now >= next(iter(self._turns.values())) + TURN_SECONDS:
-            self._turns.popitem(last=False)
-            self._skips_line = True  # that partition is empty, and many in the line may be too
-        count = len(self._line) if self._skips_line else min(len(self._line), room - len(self._turns))
+        # Stop waiting for the partitions that have not delivered in time.
+        while self._awaiting_messages and now >= next(iter(self._awaiting_messages.values())) + IDLE_SECONDS:
+            self._awaiting_messages.popitem(last=False)
+            self._credits_all = True
+        count = len(self._awaiting_credit)
+        if not self._credits_all:
+            count = min(count, capacity - len(self._awaiting_messages))
         if count > 0:
-            self._skips_line = False
+            self._credits_all = False
             for _ in range(count):
-                partition, _ = self._line.popitem(last=False)
-                partition.want(ceil(room / count))
-                self._turns[partition] = now
-        if self._line:
-            self._watch()
+                partition, _ = self._awaiting_credit.popitem(last=False)
+                partition.want(ceil(capacity / count))
+                self._awaiting_messages[partition] = now
+        if self._awaiting_credit:
+            self._review_later()
 
     def settle(self, number: int, action: Action) -> None:
         """Settle a delivery, unless that was done before."""
@@ -218,58 +222,58 @@ class Window:
 
     def settle_all(self, numbers: Iterable[int], action: Action) -> None:
         """Settle those of these deliveries that are not settled yet."""
-        newest = 0
+        newest_settled = 0  # deliveries are numbered from 1
         for number in numbers:
             one = self.unsettled.pop(number, None)
             if one is not None:
                 self._settled.append((one, action))
-                newest = max(newest, number)
-        if not newest:
+                newest_settled = max(newest_settled, number)
+        if not newest_settled:
             return
-        ends_isolation = self._isolated and self._isolated not in self.unsettled
+        ends_isolation = self._isolated_number and self._isolated_number not in self.unsettled
         if ends_isolation:
-            self._isolated = 0
+            self._isolated_number = 0
         if ends_isolation or len(self._settled) >= len(self.unsettled):
             self._pass_on()
             return
         oldest_unsettled = next(iter(self.unsettled))
-        seconds = GATHER_SECONDS if newest < oldest_unsettled else OVERTAKEN_SECONDS
+        seconds = GATHER_SECONDS if newest_settled < oldest_unsettled else OVERTAKEN_SECONDS
         until = self._locator.clock.now() + seconds
-        if self._gathering is None or until < self._gather_until:
-            if self._gathering is not None:
-                self._gathering.cancel()
-            self._gathering = self._locator.later(seconds, self._pass_on)
+        if self._gather_timer is None or until < self._gather_until:
+            if self._gather_timer is not None:
+                self._gather_timer.cancel()
+            self._gather_timer = self._locator.later(seconds, self._pass_on)
             self._gather_until = until
 
     def _pass_on(self) -> None:
-        """Send the gathered settlements to their partitions, which frees their room in the window."""
-        if self._gathering is not None:
-            self._gathering.cancel()
-        self._gathering = None
+        """Send the gathered settlements to their partitions, which frees capacity in the window."""
+        if self._gather_timer is not None:
+            self._gather_timer.cancel()
+        self._gather_timer = None
         settled, self._settled = self._settled, []
         for one, action in settled:
             one.source.settle(one.delivery, action)
         self._wake()
 
-    def _watch(self) -> None:
-        if not self._watching:
-            self._watching = True
-            self._locator.later(TURN_SECONDS, self._review)
+    def _review_later(self) -> None:
+        if not self._review_scheduled:
+            self._review_scheduled = True
+            self._locator.later(IDLE_SECONDS, self._review)
 
     def _review(self) -> None:
         """If the client is full or takes nothing, return to the queue what has waited for HOLD_SECONDS."""
-        self._watching = False
+        self._review_scheduled = False
         now = self._locator.clock.now()
         if len(self.unsettled) >= self.size or now >= self._taken_at + HOLD_SECONDS:
             for partition in [one for one, since in self._ready.items() if now >= since + HOLD_SECONDS]:
                 del self._ready[partition]
                 partition.want(0)
                 partition.give_back()
-                self._line[partition] = None
-        if self._line:
+                self._awaiting_credit[partition] = None
+        if self._awaiting_credit:
             self._wake()
         if self._ready:
-            self._watch()
+            self._review_later()
 
     def drain(self) -> None:
         """Give the client nothing more, and return what waits for it. What is still on its way follows in `_review`."""
@@ -285,14 +289,15 @@ class Window:
         return bool(self.unsettled) or any(one.is_settling for one in self.partitions)
 
     def close(self, *, crashed: bool) -> None:
-        """Return all messages; after a crash, those that the client had lose an attempt. Each subscription ends once
-        its settlements are committed.
+        """Return all messages to the queue. If the client has `crashed`, those that it held lose an attempt.
+
+        Each subscription ends once its settlements are committed.
         """
         for one in self.unsettled.values():
             one.delivery.abandoned = True
         self.settle_all(list(self.unsettled), pb.Settlement.NACK if crashed else pb.Settlement.RELEASE)
         self._ready.clear()
-        self._line.clear()
+        self._awaiting_credit.clear()
         for partition in self.partitions:
             partition.crashed = crashed
             partition.cancel()

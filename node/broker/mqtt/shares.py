@@ -79,7 +79,7 @@ class SharedSubscriber:
             text = f"the queue of {self.subscription.name.decode()!r} was deleted, or has an exclusive consumer"
             raise MqttError(Reason.SERVER_UNAVAILABLE, text)
         while (taken := window.take()) is not None:
-            settle = partial(self._settle, window.taken)  # `window.taken` is the number of this delivery
+            settle = partial(self._settle, window.last_number)
             _, record = taken
             if is_topic(record.key):
                 message = MqttMessage(record)
@@ -97,7 +97,7 @@ class SharedSubscriber:
         is_full = len(window.unsettled) >= window.size
         # A full window whose oldest delivery has waited long: the member may be starting to acknowledge a batch.
         if is_full and now >= next(iter(window.unsettled.values())).since + BATCH_WAIT_SECONDS:
-            self._batch_end = window.taken
+            self._batch_end = window.last_number
             self._batch_until = now + BATCH_ACK_SECONDS
         window.settle(number, pb.Settlement.ACK)
         if self._batch_end and next(iter(window.unsettled), inf) > self._batch_end:  # the whole batch is acknowledged

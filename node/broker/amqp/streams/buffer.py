@@ -20,8 +20,8 @@ class ReadBuffer:
     """One batch at a time is inflated, and stays so until its last record is taken."""
 
     def __init__(self) -> None:
-        self.offset = 0
-        """The next offset to take."""
+        self.next_offset = 0
+        """The offset from which `take` continues."""
         self.epoch: int | None = None
         """The leader epoch of the last batch. By it the leader notices that a recovery has replaced records."""
         self._batches: deque[pb.RecordBatch] = deque()
@@ -42,13 +42,13 @@ class ReadBuffer:
         return self._fetched_bytes * bool(self) + (self._open.size_bytes if self._open else 0)
 
     def fill(self, fetched: pb.FetchedPartition) -> None:
-        """Keep the answer to a fetch at `offset`."""
+        """Keep the answer to a fetch at `next_offset`."""
         self._batches = deque(fetched.batches)
         self._fetched_bytes = fetched.ByteSize() + parsed_bytes(fetched)
 
     def seek(self, offset: int, epoch: int | None) -> None:
         """Drop the batches, and continue at this offset."""
-        self.offset = offset
+        self.next_offset = offset
         self.epoch = epoch
         self._open = None
         self._batches.clear()
@@ -59,15 +59,15 @@ class ReadBuffer:
         size_bytes = 0
         while len(records) < count and size_bytes < STEP_BYTES and (rows := self._open or self._open_next()):
             record_bytes = rows.size_bytes // len(rows.offsets) + 1
-            start = bisect_left(rows.offsets, self.offset)
+            start = bisect_left(rows.offsets, self.next_offset)
             stop = min(len(rows.offsets), start + count - len(records), start + STEP_BYTES // record_bytes + 1)
             records += rows.decode(start, stop)
             size_bytes += (stop - start) * record_bytes
             if stop < len(rows.offsets):
-                self.offset = rows.offsets[stop]
+                self.next_offset = rows.offsets[stop]
                 self._open = rows
             else:
-                self.offset = rows.end
+                self.next_offset = rows.end
                 self._open = None
         return records, size_bytes
 
@@ -77,5 +77,5 @@ class ReadBuffer:
             self.epoch = batch.leader_epoch
             if batch.count and not batch.flags & CONTROL:  # the leader sends aborted batches as markers too
                 return BatchRows(batch, OPEN_LIMITS)
-            self.offset = batch.base_offset + batch.last_offset_delta + 1
+            self.next_offset = batch.base_offset + batch.last_offset_delta + 1
         return None

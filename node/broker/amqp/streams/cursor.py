@@ -42,9 +42,9 @@ class StreamCursor:
     - The offsets in `inbox` rise, and are below the buffer's next offset.
     - Until `_started`, the buffer and the inbox are empty.
     - `_offered` is set only while `_asking`, and `_joined` only while not.
-    - While it offers or has joined a fetch, that is listed in `_fetches` under its own position, and the buffer and
-      the inbox are empty.
-    - `_held_bytes` covers the buffer, unless it has failed. Once it has ended, it holds no memory and has no link.
+    - While it offers or has joined a fetch, that is listed in `_shared_fetches` under its own position, and the
+      buffer and the inbox are empty.
+    - `_held_bytes` covers the buffer. Once it has ended, it holds no memory and has no link.
 
     Args:
         fetches: the fetches that this node's cursors may join, by where they read.
@@ -114,7 +114,7 @@ class StreamCursor:
         """
 
         # Shared fetches.
-        self._fetches = fetches
+        self._shared_fetches = fetches
         self._offered: SharedFetch | None = None
         """Its own fetch under way, if other cursors may join that."""
         self._joined: SharedFetch | None = None
@@ -160,7 +160,7 @@ class StreamCursor:
             self._delivered -= len(self.inbox)
             self.inbox.clear()
         else:
-            self._buffer.seek(self._buffer.offset, self._buffer.epoch)
+            self._buffer.seek(self._buffer.next_offset, self._buffer.epoch)
         self.want(self._wanted)
 
     def sweep(self) -> None:
@@ -198,13 +198,13 @@ class StreamCursor:
             self._decode()
 
     @property
-    def _position(self) -> ReadPosition:
-        return ReadPosition(self.queue.definition.queue_id, self._buffer.offset, self._buffer.epoch)
+    def _read_position(self) -> ReadPosition:
+        return ReadPosition(self.queue.definition.queue_id, self._buffer.next_offset, self._buffer.epoch)
 
     def _join(self) -> bool:
         """Wait for another cursor's fetch, if one is under way from the same position."""
         may_join = self.send_direct is not None and self._link.session is not None and not self._fetches_alone
-        if may_join and (fetch := self._fetches.get(self._position)) is not None:
+        if may_join and (fetch := self._shared_fetches.get(self._read_position)) is not None:
             self._joined = fetch
             fetch.waiting[self] = self._cluster.timers.containment.bind(self._on_shared)
         return self._joined is not None
@@ -231,7 +231,7 @@ class StreamCursor:
     def _share(self, fetched: pb.FetchedPartition | None) -> None:
         """Give the result of its own fetch to the cursors that have joined it."""
         if (fetch := self._offered) is not None:
-            self._fetches.pop(fetch.position, None)
+            self._shared_fetches.pop(fetch.position, None)
             fetch.finish(fetched, self.queue.name)
             self._offered = None  # last, so that `end` releases the others after an exception
 
@@ -265,16 +265,18 @@ class StreamCursor:
         if not self._started:
             read.start.CopyFrom(self._options.start)
         elif fetch:
-            read.fetch.CopyFrom(pb.FetchPartition(offset=self._buffer.offset, last_leader_epoch=self._buffer.epoch))
+            read.fetch.CopyFrom(
+                pb.FetchPartition(offset=self._buffer.next_offset, last_leader_epoch=self._buffer.epoch)
+            )
             self._fetches_alone = False
             if (
                 self._cluster.catalogue.feature_level >= FeatureLevel.SHARED_STREAM_READS
-                and self._position not in self._fetches
+                and self._read_position not in self._shared_fetches
             ):
-                self._offered = SharedFetch(self._position)
-                self._fetches[self._offered.position] = self._offered
+                self._offered = SharedFetch(self._read_position)
+                self._shared_fetches[self._offered.position] = self._offered
         elif self._report_due and not opening:
-            read.fetched_to = -1 if self._joined else self._buffer.offset
+            read.fetched_to = -1 if self._joined else self._buffer.next_offset
         self._report_due = False
         self._cluster.relay.send(session, request)
 
@@ -305,7 +307,7 @@ class StreamCursor:
         self._notify(self)
 
     def _fail(self, reason: str) -> None:
-        message = f"stream {self.queue.name!r} cannot be read at offset {self._buffer.offset}: {reason}"
+        message = f"stream {self.queue.name!r} cannot be read at offset {self._buffer.next_offset}: {reason}"
         self._failure = AmqpError(ReplyCode.INTERNAL_ERROR, message)
         self._wake_waiters()
         self._notify(self)

@@ -59,4 +59,4 @@ class SharedFetch:
         messages = [SharedMessage(record) for record in records]
         for one in messages:
             one.message = stream_message(one.record, queue_name)
-        return Shared(messages, ReadPosition(self.position.queue_id, buffer.offset, buffer.epoch))
+        return Shared(messages, ReadPosition(self.position.queue_id, buffer.next_offset, buffer.epoch))
