@@ -228,8 +228,8 @@ def test_a_source_that_is_restored_beside_its_target_loses_no_new_letter():
 
 
 def test_a_target_forgets_a_deleted_source(monkeypatch):
-    monkeypatch.setattr(receipt_expiry, "WINDOW_SECONDS", 2)
-    monkeypatch.setattr(receipt_expiry, "STEP_SECONDS", 1)
+    monkeypatch.setattr(receipt_expiry, "MISSING_QUEUE_SECONDS", 2)
+    monkeypatch.setattr(receipt_expiry, "SAMPLE_SECONDS", 1)
     world = founded()
     call(world, world.nodes[1], "change_queue", pb.CreateQueueRequest(name="parked"))
     acked(world, produce(leader(with_queue(world, ttl_ms=50, dead_letters="parked")), batch([b"a"])))
@@ -241,7 +241,7 @@ def test_a_target_forgets_a_deleted_source(monkeypatch):
 
 
 def test_a_transient_target_forgets_a_deleted_source(monkeypatch):
-    monkeypatch.setattr(receipt_expiry, "WINDOW_SECONDS", 1)
+    monkeypatch.setattr(receipt_expiry, "MISSING_QUEUE_SECONDS", 1)
     client = AmqpClient(world := founded(), node := world.nodes[1]).open()
     client.declare("parked", exclusive=True)
     route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "parked"}

@@ -128,8 +128,8 @@ def test_a_repeat_after_added_partitions_loses_nothing():
 
 
 def test_ids_expire_on_an_idle_partition(monkeypatch):
-    monkeypatch.setattr(receipt_expiry, "WINDOW_SECONDS", 6)
-    monkeypatch.setattr(receipt_expiry, "STEP_SECONDS", 1)
+    monkeypatch.setattr(receipt_expiry, "ID_LIFETIME_SECONDS", 6)
+    monkeypatch.setattr(receipt_expiry, "SAMPLE_SECONDS", 1)
     world, _ = with_topic()
     published(world, world.nodes[1], request_of(b"a"))
     world.run(5)
@@ -158,8 +158,9 @@ def test_the_window_is_bounded_by_count_and_by_memory_at_the_cost_of_the_largest
 
 def test_doctor_warns_while_ids_last_under_a_minute(monkeypatch):
     monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 16 << 20)  # 8 ids
-    monkeypatch.setattr(receipt_expiry, "RETRY_SECONDS", 6)
-    monkeypatch.setattr(receipt_expiry, "STEP_SECONDS", 1)
+    monkeypatch.setattr(receipt_expiry, "CLIENT_RETRY_SECONDS", 6)
+    monkeypatch.setattr(receipt_expiry, "REPORT_SECONDS", 6)
+    monkeypatch.setattr(receipt_expiry, "SAMPLE_SECONDS", 1)
     world, _ = with_topic()
     node = leader(world)
 

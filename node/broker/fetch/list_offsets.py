@@ -176,7 +176,8 @@ class ListOffsetsHandler:
                 if isinstance(result, StorageCorrupt):
                     done(_failed(wanted, why_unread(self._router, found, replica, plan, result)))
                 else:
-                    scan(result[0], max(largest_ms, result[1]))
+                    next_offset, slice_largest_ms = result
+                    scan(next_offset, max(largest_ms, slice_largest_ms))
 
             read = partial(_max_in_slice, plan=plan)
             self._cold.submit(read, on_read, reservation, lambda: done(_failed(wanted, no_room())))
@@ -250,8 +251,8 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
             next_offset = header.next_offset
             if max_timestamp_of(header, entry.data) < timestamp_ms or (batch := entry_to_wire(entry)).flags & CONTROL:
                 continue
-            times_ms = open_headers_apart(batch, OPEN_LIMITS)[0].timestamps_ms
-            for offset, time_ms in zip(offsets_of(batch, OPEN_LIMITS), times_ms, strict=True):
+            records, _ = open_headers_apart(batch, OPEN_LIMITS)
+            for offset, time_ms in zip(offsets_of(batch, OPEN_LIMITS), records.timestamps_ms, strict=True):
                 if time_ms >= timestamp_ms and offset >= plan.offset:
                     return offset, time_ms
     except (StorageCorrupt, BatchInvalid, CodecUnavailable) as error:
@@ -276,7 +277,8 @@ def _max_in_slice(storage: Storage, plan: ReadPlan) -> tuple[int, int] | Storage
             if plan.offset > header.base_offset:
                 with suppress(BatchInvalid, CodecUnavailable):
                     deleted = bisect_left(offsets_of(batch := entry_to_wire(entry), OPEN_LIMITS), plan.offset)
-                    times_ms = open_headers_apart(batch, OPEN_LIMITS)[0].timestamps_ms[deleted:]
+                    records, _ = open_headers_apart(batch, OPEN_LIMITS)
+                    times_ms = records.timestamps_ms[deleted:]
             largest_ms = max([largest_ms, *times_ms])
     except StorageCorrupt as error:
         return error

@@ -74,7 +74,8 @@ def merged_batches(
     start = 0
     if merging != pb.MERGE_NONE and len(entries) >= RUN_BATCHES_MIN:
         for parts in _runs(entries, merging, min(records_max, RUN_RECORDS_MAX)):
-            run = entries[start : start + len(parts[0])]
+            payloads, _, _ = parts
+            run = entries[start : start + len(payloads)]
             start += len(run)
             if len(run) >= RUN_BATCHES_MIN and (batch := _merge(run, parts, checked, make)) is not None:
                 yield batch, run
@@ -170,7 +171,7 @@ def _merge(run: Sequence[Entry], parts: _Parts, checked: bool, make: MakeBatch) 
     count = sum(counts)
     flags = header.flags
     if stamped := bool(flags & APPEND_TIME):
-        times_ms = [position[-1] for position in map(read_position, stored)]
+        times_ms = [appended_ms for _, _, _, _, _, appended_ms in map(read_position, stored)]
         if min(times_ms) != max(times_ms):
             flags &= ~APPEND_TIME  # a batch has only one append time, so the records carry theirs as timestamps
     join = join_records if header.format == pb.KAFKA else join_columns

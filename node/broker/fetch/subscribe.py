@@ -38,7 +38,7 @@ Send = Callable[[client_pb2.FetchResponse], None]
 Key = tuple[bytes, str, int]
 
 
-class _Position:
+class _SubscribedPosition:
     """Where one partition of a subscription stands."""
 
     __slots__ = ("behind_since", "failed", "key", "owner", "size_bytes", "wanted", "watched")
@@ -46,12 +46,17 @@ class _Position:
     def __init__(self, owner: LogSubscription, wanted: client_pb2.FetchPartition) -> None:
         self.owner = owner
         self.watched = key_of(wanted)
+        """The partition's key in `Watchers`."""
         self.key = _key(wanted)
         """The partition, as the subscriber names it."""
         self.wanted = wanted
+        """What to read next. Each read advances it."""
         self.size_bytes = position_bytes(wanted)
+        """The memory that it takes."""
         self.failed = False
+        """The subscriber was sent an error, and gets nothing more from this partition."""
         self.behind_since: float | None = None
+        """Since when reads have failed, as on a lagging replica; None after one has succeeded."""
 
 
 class LogSubscription:
@@ -64,7 +69,7 @@ class LogSubscription:
     def __init__(
         self,
         reader: PartitionReader,
-        watchers: Watchers[_Position],
+        watchers: Watchers[_SubscribedPosition],
         clock: Clock,
         timers: Timers,
         open_: client_pb2.SubscribeOpen,
@@ -85,18 +90,18 @@ class LogSubscription:
         self._unwritten_bytes = 0
         self._unwritten: deque[tuple[int, int]] = deque()
         """Size and reserved bytes of each response. Measuring one again would serialize it."""
-        self._positions: dict[Key, _Position] = {}
-        self._due: OrderedDict[_Position, None] = OrderedDict()
+        self._positions: dict[Key, _SubscribedPosition] = {}
+        self._due: OrderedDict[_SubscribedPosition, None] = OrderedDict()
         """The positions that may have more records, in round-robin order: their last read returned some, or their
         partition has changed since it began.
         """
-        self._due_behind: OrderedDict[_Position, None] = OrderedDict()
+        self._due_behind: OrderedDict[_SubscribedPosition, None] = OrderedDict()
         """The due positions whose replica was lagging. They are rechecked even without credit."""
         self._reading = False
         self._pushing = False
         self._share = 0.0
         """The used fraction of this event-loop iteration's work limit; see `turn_share`."""
-        self._later: dict[float, dict[_Position, None]] = {}
+        self._later: dict[float, dict[_SubscribedPosition, None]] = {}
         """Those to read again, by delay."""
         self._wakeups: dict[float, Timer] = {}
         self.closed = False
@@ -114,7 +119,7 @@ class LogSubscription:
             copy = client_pb2.FetchPartition()
             copy.CopyFrom(wanted)
             self.remove([wanted])
-            position = _Position(self, copy)
+            position = _SubscribedPosition(self, copy)
             self._positions[_key(wanted)] = position
             self._reservation.hold(position.size_bytes)
             self._due[position] = None
@@ -149,13 +154,13 @@ class LogSubscription:
         if waited:
             self.push()
 
-    def mark_due(self, position: _Position) -> None:
+    def mark_due(self, position: _SubscribedPosition) -> None:
         """Have the next `push` read a position."""
         self._due[position] = None
         if position.behind_since is not None:
             self._due_behind[position] = None
 
-    def _forget(self, position: _Position) -> None:
+    def _forget(self, position: _SubscribedPosition) -> None:
         self._watchers.discard(position.watched, position)
         for positions in self._due, self._due_behind, *self._later.values():
             positions.pop(position, None)
@@ -167,7 +172,8 @@ class LogSubscription:
             self._forget(position)
         self._positions.clear()
         while self._wakeups:
-            self._wakeups.popitem()[1].cancel()
+            _, timer = self._wakeups.popitem()
+            timer.cancel()
 
     def push(self) -> None:
         """Read and send as long as reads are answered at once; a read that takes longer goes on from its answer."""
@@ -187,7 +193,7 @@ class LogSubscription:
         waits = self._reading or self._share >= 1 or self._unwritten_bytes >= UNWRITTEN_SIZE_BYTES_MAX
         return not (waits or self.closed)
 
-    def _read(self, position: _Position) -> None:
+    def _read(self, position: _SubscribedPosition) -> None:
         del self._due[position]
         self._due_behind.pop(position, None)
         self._watchers.add(position.watched, position)
@@ -210,7 +216,9 @@ class LogSubscription:
             done=on_read,
         )
 
-    def _on_read(self, position: _Position, result: client_pb2.FetchedPartition, *, with_records: bool) -> None:
+    def _on_read(
+        self, position: _SubscribedPosition, result: client_pb2.FetchedPartition, *, with_records: bool
+    ) -> None:
         if result.error.code == client_pb2.THROTTLED:
             self._push_in(result.error.retry_after_ms / 1000, position)
             return
@@ -238,7 +246,7 @@ class LogSubscription:
         self._unwritten.append((size_bytes, held_bytes))
         self._send(response)
 
-    def _on_error(self, position: _Position, result: client_pb2.FetchedPartition) -> None:
+    def _on_error(self, position: _SubscribedPosition, result: client_pb2.FetchedPartition) -> None:
         # This replica never regains offsets before its log start, so the subscriber must ask another.
         left_behind = position.wanted.offset < result.error.log_start_offset
         now = self._clock.now()
@@ -251,7 +259,7 @@ class LogSubscription:
         else:
             self._push_in(NOT_YET_RETRY_SECONDS, position)
 
-    def _push_in(self, seconds: float, position: _Position | None = None) -> None:
+    def _push_in(self, seconds: float, position: _SubscribedPosition | None = None) -> None:
         if seconds not in self._later:
             self._later[seconds] = {}
             self._wakeups[seconds] = self._timers.at(self._clock.now() + seconds, partial(self._on_timer, seconds))
@@ -272,7 +280,7 @@ class SubscribeHandler(Service):
         self._reader = PartitionReader(context)
         self._clock = context.clock
         self._timers = context.timers
-        self._watchers = Watchers[_Position]()
+        self._watchers = Watchers[_SubscribedPosition]()
 
     def open(
         self, request: client_pb2.SubscribeRequest, send: Send, reservation: Reservation = UNLIMITED

@@ -77,7 +77,8 @@ class Appender:
 
     def limits(self, topic: Topic) -> BatchLimits:
         """What `prepare` accepts."""
-        return _settings(self._limits, *topic.configs.items())[0]
+        limits, _ = _settings(self._limits, *topic.configs.items())
+        return limits
 
     def prepare(
         self,
@@ -90,7 +91,7 @@ class Appender:
     ) -> Prepared:
         """Check and stamp a batch, in place. Raises BatchInvalid or CodecUnavailable."""
         data = records_of(request)
-        (limits, config) = _settings(self._limits, *topic.configs.items())
+        limits, config = _settings(self._limits, *topic.configs.items())
         if any_size:
             limits = OPEN_LIMITS._replace(keys_required=limits.keys_required)
         match data.WhichOneof("data"):
@@ -111,7 +112,7 @@ class Appender:
 
     def refuse_timestamps(self, topic: Topic, prepared: Prepared) -> pb.Error | None:
         """Apply the topic's bounds to a client's batch. Only a bound on the past needs the records decoded."""
-        config = _settings(self._limits, *topic.configs.items())[1]
+        _, config = _settings(self._limits, *topic.configs.items())
         latest_ms = prepared.header.max_timestamp_ms
         if config.append_time or latest_ms == NO_TIMESTAMP:
             return None

@@ -83,8 +83,9 @@ class DiskReserve:
 
     def use(self, replica: Replica, size_bytes: int) -> None:
         """Count the batch that is appended next, until it is trimmed."""
-        self._batches.append((replica.group_id, replica.log_end_offset, size_bytes + ENTRY_OVERHEAD_BYTES))
-        self._used_bytes += self._batches[-1][2]
+        entry_bytes = size_bytes + ENTRY_OVERHEAD_BYTES
+        self._batches.append((replica.group_id, replica.log_end_offset, entry_bytes))
+        self._used_bytes += entry_bytes
 
     def reset_if_freed(self) -> None:
         """Start anew once no disk is full."""

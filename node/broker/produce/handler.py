@@ -97,7 +97,7 @@ class ProduceHandler:
         arrived_at = self._clock.now()
         with_headers = []
         for position, batch in enumerate(request.batches[:]):  # a slice is faster than protobuf's iterator
-            answer = _Answer(request.correlation_id, position, reply, arrived_at, options)
+            answer = _BatchReply(request.correlation_id, position, reply, arrived_at, options)
             produce_to = partial(self._produce_to, batch, answer)
             self._router.look_up(batch.topic_id, batch.topic, batch.partition, produce_to)
             if not answer.given:
@@ -133,7 +133,9 @@ class ProduceHandler:
             )
         return None
 
-    def _produce_to(self, request: client_pb2.PartitionBatch, answer: _Answer, found: Found | client_pb2.Error) -> None:
+    def _produce_to(
+        self, request: client_pb2.PartitionBatch, answer: _BatchReply, found: Found | client_pb2.Error
+    ) -> None:
         if answer.given:
             return None  # it timed out while the metadata was catching up
         if isinstance(found, client_pb2.Error):
@@ -230,13 +232,13 @@ class ProduceHandler:
             stored.add(group_id, len(batch.payload))
         return refusal
 
-    def _if_refused(self, error: client_pb2.Error | None, found: Found, answer: _Answer) -> None:
+    def _if_refused(self, error: client_pb2.Error | None, found: Found, answer: _BatchReply) -> None:
         if error is not None and error.code == client_pb2.NOT_LEADER:
             self._send_on(found, answer)
         elif error is not None:
             answer.fail(error)
 
-    def _send_on(self, found: Found, answer: _Answer) -> None:
+    def _send_on(self, found: Found, answer: _BatchReply) -> None:
         """Refuse a batch, and redirect its producer to the leader."""
 
         def refuse() -> None:
@@ -256,7 +258,7 @@ class ProduceHandler:
         header: BatchHeader,
         judgement: Judgement,
         attempt: int,
-        answer: _Answer,
+        answer: _BatchReply,
     ) -> None:
         replica = leader.replica
         earlier = judgement.batch
@@ -272,7 +274,7 @@ class ProduceHandler:
             return self._send_on(found, answer)
         return _refuse(leader, _sequence_error(header, judgement, attempt), answer)
 
-    def _refuse_conflict(self, found: Found, leader: LeaderTerm, expected_offset: int, answer: _Answer) -> None:
+    def _refuse_conflict(self, found: Found, leader: LeaderTerm, expected_offset: int, answer: _BatchReply) -> None:
         """Wait until the records in the way are committed: the producer will want to read them."""
         replica = leader.replica
         end = leader.replica.log_end_offset
@@ -298,7 +300,7 @@ def _only_tombstones(found: Found, batch: client_pb2.RecordBatch) -> bool:
         return False
 
 
-def _answer_repeats(leader: LeaderTerm, receipt: Receipt, answer: _Answer) -> bool:
+def _answer_repeats(leader: LeaderTerm, receipt: Receipt, answer: _BatchReply) -> bool:
     """Tell the sender what the log has already, once that is committed. False if it has nothing."""
     assert leader.replica.partition is not None
     receipts = leader.replica.partition.receipts
@@ -311,12 +313,12 @@ def _answer_repeats(leader: LeaderTerm, receipt: Receipt, answer: _Answer) -> bo
     return True
 
 
-def _refuse(leader: LeaderTerm, refusal: client_pb2.Error, answer: _Answer) -> None:
+def _refuse(leader: LeaderTerm, refusal: client_pb2.Error, answer: _BatchReply) -> None:
     """Confirm leadership first: a deposed leader lacks later batches, and producers draw conclusions from a gap."""
     leader.confirm(lambda leads: answer.fail(refusal if leads else leader.not_leader()))
 
 
-def _on_result(replica: Replica, answer: _Answer, result: CommittedEntry | client_pb2.Error) -> None:
+def _on_result(replica: Replica, answer: _BatchReply, result: CommittedEntry | client_pb2.Error) -> None:
     if not isinstance(result, CommittedEntry):
         return answer.fail(result)
     header = result.header
@@ -324,7 +326,7 @@ def _on_result(replica: Replica, answer: _Answer, result: CommittedEntry | clien
     return answer.give(base, header.term, header.append_time_ms, replica.log_start_offset)
 
 
-def _on_duplicate(replica: Replica, earlier: ProducedBatch, answer: _Answer, result: object = None) -> None:
+def _on_duplicate(replica: Replica, earlier: ProducedBatch, answer: _BatchReply, result: object = None) -> None:
     if isinstance(result, client_pb2.Error):
         return answer.fail(result)
     start = replica.log_start_offset
@@ -370,8 +372,8 @@ def _sequence_error(header: BatchHeader, judgement: Judgement, attempt: int) -> 
             )
 
 
-class _Answer:
-    """Answers one batch exactly once."""
+class _BatchReply:
+    """Answers one batch of a produce request exactly once."""
 
     __slots__ = (
         "_batch", "_correlation_id", "_reply", "arrived_at", "given", "may_have_headers", "options", "refuse",
@@ -381,13 +383,17 @@ class _Answer:
     def __init__(self, correlation_id: int, batch: int, reply: Reply, arrived_at: float, options: _Options) -> None:
         self._correlation_id = correlation_id
         self._batch = batch
+        """The batch's position in its request."""
         self._reply = reply
         self.arrived_at = arrived_at
         self.given = False
+        """Whether the result was sent."""
         self.options = options
         self.tells_time = False
+        """Whether the result has the append time, because the records get that as their timestamp."""
         self.may_have_headers = True
         self.timer: Timer | None = None
+        """Calls `time_out`."""
         self.refuse: Callable[[], None] | None = None
         """Set once it is certain that the batch is not appended: a timeout must not put that in doubt."""
 

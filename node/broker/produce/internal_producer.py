@@ -51,6 +51,8 @@ EPOCHS: Final = 1 << 15
 
 @dataclass(slots=True, eq=False)
 class _Identity:
+    """A producer id, and the epoch of its next batch. With `epoch == EPOCHS`, it needs a new id."""
+
     producer_id: int = 0
     epoch: int = EPOCHS
     initializing: bool = False
@@ -58,12 +60,14 @@ class _Identity:
 
 @dataclass(slots=True, eq=False)
 class _Sender:
+    """The writes of one identity to one partition, which go out one batch at a time."""
+
     topic_id: bytes
     partition: int
     identity: _Identity
     waiting: deque[Write] = field(default_factory=deque)
     records_max: int = BATCH_RECORDS
-    flight: _Flight | None = None
+    flight: _BatchInFlight | None = None
 
     @property
     def key(self) -> tuple[bytes, int, _Identity]:
@@ -71,11 +75,11 @@ class _Sender:
 
 
 @dataclass(eq=False)
-class _Flight(Owner):
+class _BatchInFlight(Owner):
     """One batch of a sender, from the choice of its writes to their answer. An exception fails only these."""
 
     sender: _Sender
-    abort: Callable[[_Flight, Exception], None]
+    abort: Callable[[_BatchInFlight, Exception], None]
     writes: list[Write] = field(default_factory=list)
     is_sent: bool = False
     correlation_id: int = 0
@@ -86,16 +90,18 @@ class _Flight(Owner):
 
 
 @dataclass(slots=True)
-class _Batch:
+class _SealedBatch:
+    """An encoded batch, which all partitions that get the same records share."""
+
     request: pb.ProduceRequest
     resend_seconds: tuple[float, ...]
     first_attempts: dict[int, list[Copy]] | None = None
     """By node: the first attempts that are being collected into one request."""
 
 
-_Round = dict[tuple[object, ...], tuple[_Batch, list[_Flight]]]
+_Round = dict[tuple[object, ...], tuple[_SealedBatch, list[_BatchInFlight]]]
 """The new batches of one event-loop iteration, by what they hold."""
-_Answer = pb.Error | Receipt | None
+_BatchOutcome = pb.Error | Receipt | None
 """A receipt names the writes that were stored before. The others of the batch were not appended."""
 
 
@@ -199,7 +205,7 @@ class InternalProducer:
         batches: _Round = {}
         for sender in due:
             if sender.flight is None and self._senders.get(sender.key) is sender:
-                flight = _Flight(sender, self._abort)
+                flight = _BatchInFlight(sender, self._abort)
                 sender.flight = flight
                 run(flight, self._run, flight, batches)
         for batch, flights in batches.values():
@@ -212,7 +218,7 @@ class InternalProducer:
             for node_id, copies in by_node.items():
                 self._part.run(self._transmit, node_id, batch, copies)  # if it raises, each call sends again
 
-    def _abort(self, flight: _Flight, bug: Exception) -> None:
+    def _abort(self, flight: _BatchInFlight, bug: Exception) -> None:
         """Fail the batch, or else the first waiting write, since that may be the cause."""
         self._part.fail(bug)
         if (sender := flight.sender).flight is not flight:
@@ -231,7 +237,7 @@ class InternalProducer:
         self._senders.pop(sender.key, None)
         self._in_doubt.discard(sender)
 
-    def _run(self, flight: _Flight, batches: _Round) -> None:
+    def _run(self, flight: _BatchInFlight, batches: _Round) -> None:
         sender = flight.sender
         if not sender.waiting:
             self._retire(sender)
@@ -254,9 +260,11 @@ class InternalProducer:
         """Dead letters that waited here for a lost majority would hold up those for other targets."""
         router = self._context.router
         found = router.find(sender.topic_id, "", sender.partition)
-        if isinstance(found, pb.Error) or router.live_leader(group_id := found.partition.group_id)[0]:
+        if isinstance(found, pb.Error):
             return None
-        if 2 * len(router.live_replicas(group_id)) > len(found.partition.replicas):
+        group_id = found.partition.group_id
+        leader_id, _ = router.live_leader(group_id)
+        if leader_id or 2 * len(router.live_replicas(group_id)) > len(found.partition.replicas):
             return None
         return make_error(pb.NO_LEADER, f"partition {sender.partition} of topic {found.topic.name!r} has no leader")
 
@@ -308,7 +316,7 @@ class InternalProducer:
             taken.append(sender.waiting.popleft())
         return bool(taken)
 
-    def _add_batch(self, flight: _Flight, batches: _Round) -> None:
+    def _add_batch(self, flight: _BatchInFlight, batches: _Round) -> None:
         first = flight.writes[0]
         key = (flight,) if first.delay_ms else (first.exempt, *[one.content_id for one in flight.writes])
         if key not in batches:
@@ -317,9 +325,10 @@ class InternalProducer:
             except BatchInvalid as invalid:
                 self._finish(flight, error_of(invalid))
                 return
-        batches[key][1].append(flight)
+        _, flights = batches[key]
+        flights.append(flight)
 
-    def _seal(self, identity: _Identity, writes: list[Write]) -> _Batch:
+    def _seal(self, identity: _Identity, writes: list[Write]) -> _SealedBatch:
         """Raises BatchInvalid."""
         if writes[0].write_id is None:
             request = request_for(writes, self._clock.wall_ms(), identity.producer_id, identity.epoch)
@@ -327,9 +336,9 @@ class InternalProducer:
         else:
             request = request_for(writes, self._clock.wall_ms(), 0, 0)
         extra_seconds = len(records_of(request.batches[0]).batch.payload) / RESEND_BYTES_PER_SECOND
-        return _Batch(request, tuple([seconds + extra_seconds for seconds in RESEND_SECONDS]))
+        return _SealedBatch(request, tuple([seconds + extra_seconds for seconds in RESEND_SECONDS]))
 
-    def _send_batch(self, flight: _Flight, batch: _Batch) -> None:
+    def _send_batch(self, flight: _BatchInFlight, batch: _SealedBatch) -> None:
         def refusal() -> pb.Error | None:
             if sender.flight is not flight:  # it was aborted, and must not arrive after later writes
                 return make_error(pb.NOT_AUTHORIZED, "the write was given up")
@@ -353,17 +362,17 @@ class InternalProducer:
         call = partial(self._context.calls.call, group_id, send, resend_seconds=batch.resend_seconds, refusal=refusal)
         self._call(flight, call, flight.writes[0].deadline)
 
-    def _transmit(self, node_id: int, batch: _Batch, copies: list[Copy]) -> None:
+    def _transmit(self, node_id: int, batch: _SealedBatch, copies: list[Copy]) -> None:
         encoded = encode_copies(batch.request, copies)
         if node_id == self._context.node_id:  # encoded too, because the handler may change the batch
             self._produce(encoded, self._on_result)
         else:
             self._context.outbox.produce_request(node_id, encoded)
 
-    def _call(self, flight: _Flight, call: Callable[..., None], deadline: float, in_doubt: bool = False) -> None:
+    def _call(self, flight: _BatchInFlight, call: Callable[..., None], deadline: float, in_doubt: bool = False) -> None:
         """Dead letters outwait a slow leader: one without an id would be sent again, in a batch that counts as new."""
 
-        def on_answer(answer: _Answer) -> None:
+        def on_answer(answer: _BatchOutcome) -> None:
             sender = flight.sender
             late = isinstance(answer, pb.Error) and answer.code == pb.TIMED_OUT
             late = late and (in_doubt or (isinstance(answer, pb.Error) and answer.outcome != pb.NOT_APPENDED))
@@ -379,7 +388,7 @@ class InternalProducer:
         repeats = Receipt.FromString(result.repeats) if result.repeats else None
         self._context.calls.on_answer(result.correlation_id, result.error if result.HasField("error") else repeats)
 
-    def _finish(self, flight: _Flight, answer: _Answer) -> None:
+    def _finish(self, flight: _BatchInFlight, answer: _BatchOutcome) -> None:
         sender = flight.sender
         writes = flight.writes
         error = answer if isinstance(answer, pb.Error) else None

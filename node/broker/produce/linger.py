@@ -15,8 +15,9 @@ from quorumlog.node.timers import Timer
 CONCURRENT_MIN: Final = 2
 """Fewer requests at a time than this are not delayed."""
 GAP_SECONDS: Final = 0.003
-"""The requests go on once no other has come for this long, plus twice the lag of the event loop."""
+"""The requests go on once no other has come for one *gap*: this long, plus twice the lag of the event loop."""
 LAG_SECONDS_MAX: Final = 0.025
+"""The most that the lag adds to a gap."""
 GAPS_MAX: Final = 12
 """No request is held for longer than this many gaps."""
 RECORDS_MAX: Final = 4096

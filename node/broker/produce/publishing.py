@@ -53,7 +53,7 @@ class PublishHandler:
         self._producer = producer
         self._linger = PublishLinger(context)
         """Holds concurrent requests back for a moment, so that they share a commit."""
-        self._open_calls: set[_PublishCall] = set()
+        self._unanswered: set[_PendingPublish] = set()
         """The requests that are not answered yet."""
 
     def publish(
@@ -62,27 +62,29 @@ class PublishHandler:
         """Store a request's messages, and call `done` within `seconds`. Returns a function that cancels the request."""
 
         def start(topic: Topic | pb.Error) -> None:
-            if call.is_over:
+            if pending.is_over:
                 return
             if isinstance(topic, pb.Error):
-                call.end(topic)
+                pending.end(topic)
                 return
             chunks = self._make_chunks(request, topic, publisher)
             if isinstance(chunks, pb.Error):
-                call.end(chunks)
+                pending.end(chunks)
             else:
-                store = partial(call.store, topic.topic_id, chunks)
-                self._linger.add(store, records=len(request.messages), open_requests=len(self._open_calls))
+                store = partial(pending.store, topic.topic_id, chunks)
+                self._linger.add(store, records=len(request.messages), open_requests=len(self._unanswered))
 
         async def look_again() -> Topic | pb.Error:
             await self._context.metadata.current()
             return self._find_topic(request)
 
-        call = _PublishCall(self._context, self._producer, self._open_calls, min(seconds, TIMEOUT_SECONDS), done)
+        pending = _PendingPublish(self._context, self._producer, self._unanswered, min(seconds, TIMEOUT_SECONDS), done)
         if not request.topic:
-            call.end(_invalid("the request names no topic", "set its field `topic`"))
+            pending.end(_invalid("the request names no topic", "set its field `topic`"))
         elif len(request.request_id.encode()) > REQUEST_ID_BYTES_MAX:
-            call.end(_invalid(f"request_id has more than {REQUEST_ID_BYTES_MAX} bytes", "use a UUID, or an event's id"))
+            pending.end(
+                _invalid(f"request_id has more than {REQUEST_ID_BYTES_MAX} bytes", "use a UUID, or an event's id")
+            )
         else:
             topic = self._find_topic(request)
             if isinstance(topic, Topic):
@@ -90,7 +92,7 @@ class PublishHandler:
             else:  # this node's metadata may lack a new topic, or a raised feature level
                 # `start` gets the result of `look_again`, or the error if that was refused.
                 self._context.tasks.answer(lambda error: error, look_again(), start)
-        return call.close
+        return pending.close
 
     def _find_topic(self, request: PublishRequest) -> Topic | pb.Error:
         catalogue = self._context.catalogue
@@ -122,7 +124,7 @@ class PublishHandler:
         return chunks
 
 
-class _PublishCall:
+class _PendingPublish:
     """One request that is being stored.
 
     A partition gets its next chunk only once the previous one is stored, so that a failure leaves no gap.
@@ -132,26 +134,28 @@ class _PublishCall:
         self,
         context: BrokerContext,
         producer: InternalProducer,
-        open_calls: set[_PublishCall],
+        unanswered: set[_PendingPublish],
         seconds: float,
         done: Done,
     ) -> None:
-        self._open_calls = open_calls
+        self._unanswered = unanswered
+        """The handler's set, which has this request until it is answered or cancelled."""
         self._context = context
         self._producer = producer
         self._done = done
         self._deadline = context.clock.now() + seconds
+        """When it times out, in seconds of the monotonic clock."""
         self._topic_id = b""
         self._chunks: dict[int, deque[Chunk]] = {}
         """By partition: the chunks that are not sent yet."""
         self._writes: dict[int, Write] = {}
         """By partition: the write that is under way."""
         self._timer = self._check_later()
-        open_calls.add(self)
+        unanswered.add(self)
 
     @property
     def is_over(self) -> bool:
-        return self not in self._open_calls
+        return self not in self._unanswered
 
     def store(self, topic_id: bytes, chunks: dict[int, deque[Chunk]]) -> None:
         if self.is_over:
@@ -183,6 +187,7 @@ class _PublishCall:
         return self._context.timers.at(min(self._context.clock.now() + CONTACT_SECONDS, self._deadline), self._check)
 
     def _check(self) -> None:
+        """Fail the request if its deadline has passed, or this node is cut off from the cluster."""
         contact = self._context.contact
         if self._context.clock.now() >= self._deadline:
             self.end(self._timeout())
@@ -205,7 +210,7 @@ class _PublishCall:
 
     def close(self) -> None:
         """Stop without an answer. Unsent writes are withdrawn, because their memory is no longer accounted for."""
-        self._open_calls.discard(self)
+        self._unanswered.discard(self)
         self._timer.cancel()
         for partition, write in self._writes.items():
             self._producer.withdraw(self._topic_id, partition, write)

@@ -28,16 +28,22 @@ from quorumlog.raft import EntryKind
 
 log = logging.getLogger(__name__)
 
-WINDOW_SECONDS: Final = 120.0
-"""How long a request id is remembered if memory allows, and how long a queue must be unknown to count as deleted."""
-STEP_SECONDS: Final = 10.0
-"""Ids expire by age only this often, because each expiry is an entry in the log."""
-CHECK_SECONDS: Final = 1.0
-WARN_SECONDS: Final = 600.0
-RETRY_SECONDS: Final = 60.0
-"""How long a client with the documented retry policy repeats a request. If ids are forgotten sooner, a warning stands
-for this long.
+ID_LIFETIME_SECONDS: Final = 120.0
+"""How long a request id is remembered if memory allows."""
+MISSING_QUEUE_SECONDS: Final = 120.0
+"""How long a queue must be missing from this node's metadata to count as deleted. A new one may not be there yet."""
+SAMPLE_SECONDS: Final = 10.0
+"""How often each partition's number of ids is noted. Ids have no time of their own, so their ages come from these
+samples. They expire by age no more often than this, which also limits the entries that expiry adds to the log.
 """
+CHECK_SECONDS: Final = 1.0
+"""How often a leader looks for receipts to drop."""
+WARN_SECONDS: Final = 600.0
+"""The least time between two warnings in the node's log."""
+CLIENT_RETRY_SECONDS: Final = 60.0
+"""How long a client with the documented retry policy repeats a request. Forgetting ids sooner causes a finding."""
+REPORT_SECONDS: Final = 60.0
+"""How long the metric and the finding still show a short lifetime, after a partition last had too many ids."""
 REQUEST_MEMORY_BYTES: Final = 128
 """What a remembered request id takes."""
 
@@ -48,10 +54,7 @@ def live_queue_ids(catalogue: CatalogueState) -> set[int]:
 
 
 class DeletedSources:
-    """Finds the deleted queues among those that have moved messages to one target.
-
-    A queue must be missing for WINDOW_SECONDS, because a new one may just not be in this node's metadata yet.
-    """
+    """Finds the deleted queues among those that have moved messages to one target."""
 
     def __init__(self) -> None:
         self._missing_since: dict[int, float] = {}
@@ -59,16 +62,18 @@ class DeletedSources:
 
     def watch(self, moves: MoveReceipts, live: set[int], now: float) -> None:
         """Note which sources are not among the `live` queues."""
+        # A queue can be several sources: one for each of its partitions, and each way that its messages have taken.
+        source_queue_ids = {queue_id for queue_id, _partition_id, _via in moves.by_source}
         # NO_QUEUE stands for a source that is not a queue, and so is never deleted.
-        missing = sorted({queue_id for queue_id, _, _ in moves.by_source} - live - {NO_QUEUE})
+        missing = sorted(source_queue_ids - live - {NO_QUEUE})
         self._missing_since = {queue_id: self._missing_since.get(queue_id, now) for queue_id in missing}
 
     def take_due(self, now: float) -> list[int]:
-        """The ids of the queues to forget."""
-        due = [queue_id for queue_id, since in self._missing_since.items() if now >= since + WINDOW_SECONDS]
-        for queue_id in due:
+        """The ids of the queues that now count as deleted. It stops watching them."""
+        deleted = [queue_id for queue_id, since in self._missing_since.items() if now >= since + MISSING_QUEUE_SECONDS]
+        for queue_id in deleted:
             del self._missing_since[queue_id]
-        return due
+        return deleted
 
 
 class _RequestCount(NamedTuple):
@@ -83,10 +88,10 @@ class _Ages:
     """What this node has seen of one partition's receipts. Followers watch too, since they may lead next."""
 
     samples: deque[_RequestCount] = field(default_factory=deque)
-    """One sample for each STEP_SECONDS of the last WINDOW_SECONDS, oldest first. They tell the ids' ages."""
+    """One sample for each SAMPLE_SECONDS of the last ID_LIFETIME_SECONDS, oldest first. They tell the ids' ages."""
     expired_below: int = 0
-    """Ids are numbered in the order of their arrival. Those below this number are older than WINDOW_SECONDS."""
-    lifetime_seconds: float = WINDOW_SECONDS
+    """Ids are numbered in the order of their arrival. Those below this number are older than ID_LIFETIME_SECONDS."""
+    lifetime_seconds: float = ID_LIFETIME_SECONDS
     """The age of the oldest id that was kept, when the partition last had too many."""
     full_at: float = -inf
     """When this node, as the leader, last found that the partition had too many ids."""
@@ -106,7 +111,7 @@ class ReceiptExpiry(Service):
         """By Raft group id, for the partitions that have receipts."""
         # When the next check, sample and log warning are due.
         self._check_at = -inf
-        self._step_at = -inf
+        self._sample_at = -inf
         self._warn_at = -inf
 
     def tick(self, now: float) -> None:
@@ -116,8 +121,8 @@ class ReceiptExpiry(Service):
             return
         self._check_at = now + CHECK_SECONDS
         by_group = self._find_receipts()
-        if now >= self._step_at and by_group:
-            self._step_at = now + STEP_SECONDS
+        if now >= self._sample_at and by_group:
+            self._sample_at = now + SAMPLE_SECONDS
             queue_ids = live_queue_ids(self._context.catalogue)
             for group_id, receipts in by_group.items():
                 _update_ages(self._ages[group_id], receipts, queue_ids, now)
@@ -133,13 +138,14 @@ class ReceiptExpiry(Service):
     @property
     def id_lifetime_seconds(self) -> float:
         """The shortest time for which a partition that this node leads has lately remembered a request id."""
-        since = self._context.clock.now() - RETRY_SECONDS
-        return min((one.lifetime_seconds for one in self._ages.values() if one.full_at > since), default=WINDOW_SECONDS)
+        since = self._context.clock.now() - REPORT_SECONDS
+        lifetimes = (ages.lifetime_seconds for ages in self._ages.values() if ages.full_at > since)
+        return min(lifetimes, default=ID_LIFETIME_SECONDS)
 
     def findings(self) -> Iterable[pb.Finding]:
         """Warn if request ids are forgotten while clients may still repeat their requests."""
         seconds = self.id_lifetime_seconds
-        if seconds < RETRY_SECONDS:
+        if seconds < CLIENT_RETRY_SECONDS:
             message = f"the request ids of Publish last only {seconds:.0f} s, so a later repeat is stored twice"
             fix = (
                 "send more messages in each request, or raise memory_bytes; "
@@ -174,7 +180,10 @@ class ReceiptExpiry(Service):
             ages.full_at = now
         deleted = ages.sources.take_due(now)
         oldest_kept = added - receipts.request_count
-        if deleted or oldest_kept < below <= added:  # there are queues or ids to forget
+        # An unsafe recovery can set the partition back. Until the next sample, `below` may then be past all its ids.
+        was_set_back = below > added
+        has_ids_to_forget = oldest_kept < below and not was_set_back
+        if deleted or has_ids_to_forget:
             control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
             # Nobody waits for the result. With `wall_ms=0`, the entry takes the time of the one before it.
             leader.propose(EntryKind.CONTROL, control.SerializeToString(), lambda _: None, wall_ms=0)
@@ -187,19 +196,19 @@ def _update_ages(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: floa
         ages.samples.clear()
         ages.expired_below = 0
     ages.samples.append(_RequestCount(now, receipts.requests_added))
-    while ages.samples and ages.samples[0].time + WINDOW_SECONDS <= now:
+    while ages.samples and ages.samples[0].time + ID_LIFETIME_SECONDS <= now:
         ages.expired_below = ages.samples.popleft().requests_added
     ages.sources.watch(receipts.moves, queue_ids, now)
 
 
 def _age_seconds(samples: list[_RequestCount], number: int) -> float:
-    """Interpolate the age of the id `number` at the last sample. WINDOW_SECONDS if it is older than all samples."""
+    """Interpolate the age of the id `number` at the last sample. ID_LIFETIME_SECONDS if it predates all samples."""
     for before, after in pairwise(samples):
         if before.requests_added <= number < after.requests_added:
             fraction = (number - before.requests_added) / (after.requests_added - before.requests_added)
             added_at = before.time + fraction * (after.time - before.time)
-            return min(samples[-1].time - added_at, WINDOW_SECONDS)
-    return WINDOW_SECONDS
+            return min(samples[-1].time - added_at, ID_LIFETIME_SECONDS)
+    return ID_LIFETIME_SECONDS
 
 
 def fair_share(counts: Iterable[int], total_max: int) -> int:

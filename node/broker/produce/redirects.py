@@ -34,7 +34,8 @@ class Redirects(Service):
         if replica is None or not _changes_hands(replica):
             refuse()
         else:
-            self._held.setdefault(replica, (self._clock.now() + HOLD_SECONDS, []))[1].append(self._bind(refuse))
+            _, refusals = self._held.setdefault(replica, (self._clock.now() + HOLD_SECONDS, []))
+            refusals.append(self._bind(refuse))
 
     def flush(self) -> None:
         """Send the refusals whose transfer has ended or whose deadline has passed. Call it after any change."""

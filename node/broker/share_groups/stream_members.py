@@ -22,9 +22,11 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import StreamMember, StreamMemberAnswer
 
 HEARTBEAT_SECONDS: Final = 4.0
+"""The pause between a stream's heartbeats."""
 SESSION_MS: Final = 15_000
 """The streams of a dead node count as members for this long."""
 CALL_SECONDS: Final = 10.0
+"""How long `tell` tries to reach the coordinator, by default."""
 RESEND_SECONDS: Final = (0.5, 1.0)
 """How long to wait for an answer before sending a heartbeat again: the first time, and each later time."""
 

@@ -25,7 +25,7 @@ cancels the call just afterwards.
 """
 
 
-class ConsumeCall(ClientService):
+class ConsumeServicer(ClientService):
     """The `Consume` half of `MessagingService`."""
 
     async def Consume(self, request_iterator: object, context: Context) -> None:  # noqa: N802 # the contract's name

@@ -16,9 +16,10 @@ from quorumlog.proto.messaging_pb2 import PublishRequest, PublishResponse
 MARGIN_SHARE: Final = 0.1
 """The node gives up early by this fraction of the call's time, so that the client gets UNAVAILABLE and its cause."""
 MARGIN_SECONDS_MAX: Final = 0.5
+"""It never gives up earlier than by this much."""
 
 
-class PublishCall(ClientService):
+class PublishServicer(ClientService):
     """The `Publish` half of `MessagingService`."""
 
     async def Publish(self, request: PublishRequest, context: Context) -> PublishResponse:  # noqa: N802 # the contract's name

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from quorumlog.node.listeners.grpc.messaging.consume import ConsumeCall
-from quorumlog.node.listeners.grpc.messaging.publish import PublishCall
+from quorumlog.node.listeners.grpc.messaging.consume import ConsumeServicer
+from quorumlog.node.listeners.grpc.messaging.publish import PublishServicer
 
 
-class MessagingService(PublishCall, ConsumeCall):
+class MessagingService(PublishServicer, ConsumeServicer):
     """Combines the handlers of `Publish` and `Consume` into the one servicer that gRPC needs."""

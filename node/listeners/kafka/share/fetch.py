@@ -52,7 +52,7 @@ def _handle(call: Call, *, fetches: bool) -> None:
     except ItemFailed as failure:
         call.reply(failure.result)
     else:
-        call.run(_Exchange(call, session, fetches).begin(named))
+        call.run(_ShareRequest(call, session, fetches).begin(named))
 
 
 def _check(call: Call, named: _Acks, *, fetches: bool) -> None:
@@ -99,7 +99,7 @@ def _update(call: Call, session: ShareSession, named: _Acks) -> None:
         raise ItemFailed(Code.INVALID_REQUEST, f"the session has more than {limit} partitions (request_items_max)")
 
 
-class _Exchange:
+class _ShareRequest:
     """One request. Its acks are being committed while it waits for records, and the response follows both.
 
     Whenever it pauses, a request on another connection may use the session, interrupt the fetch or close the session.
