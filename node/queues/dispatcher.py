@@ -81,7 +81,7 @@ class Dispatcher:
     Invariants, from `ready` until it is closed (the simulator checks them):
 
     - The table's counts agree with its open messages, and BLOCKED also counts the packed ones.
-    - A message has a holder exactly while it is LEASED, and that holder lists it.
+    - Only a LEASED message has a holder, which lists it. Each has one, unless a redrive is moving it.
     - Of the messages of one key, only the first is ready, delayed or leased.
     - `table.releasing` counts the settled messages that still hold their key.
     - It is never behind the replicated state: `_committed_taken <= backlogs.taken`.

@@ -4,6 +4,8 @@ import pytest
 
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.node.listeners.amqp.codec import Method
+from quorumlog.node.queues.replicated.message import Status
 from tests.simulation.helpers.amqp import with_queue
 from tests.simulation.scenes import with_topic
 
@@ -58,6 +60,27 @@ def test_an_amqp_connection_that_reads_past_its_buffer_is_caught():
     world, client, _ = with_queue()
     client.connection._position += 1
     expect_violation(world, "AMQP connection")
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("broken", ["dispatcher's counts", "queue's moves"])
+def test_a_transient_queue_that_miscounts_is_caught(broken, is_deleted):
+    world, client, _ = with_queue()
+    client.declare("mine", exclusive=True)
+    client.publish(b"waits", key=b"mine")
+    world.run(1)
+    transient = client.broker.parts.amqp._transient
+    ((dispatcher, log),) = transient._queues.values()
+    if is_deleted:
+        dispatcher.drain = lambda: 1  # as while a dead letter waits for its target
+        client.call(Method.QUEUE_DELETE, "mine", False, False, False)
+        world.run(1)
+        assert not transient._queues
+    if broken == "queue's moves":
+        log.state.moves[0] = log.state.next_move
+    else:
+        dispatcher.table.counts[Status.DELAYED] += 1
+    expect_violation(world, broken)
 
 
 def test_a_stream_cursor_that_skips_ahead_of_its_fetch_is_caught():

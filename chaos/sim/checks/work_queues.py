@@ -6,6 +6,7 @@
   lets retention delete its messages, and also keeps a count for each block, the `tallies`.
 - The `Dispatcher` runs on the leader, and hands messages out. Its *table* has the *open* messages: those that have left
   their backlog, and are not settled.
+- A *transient* AMQP queue has one of each, on the node that declared it, with a log in that node's memory.
 """
 
 from __future__ import annotations
@@ -17,13 +18,13 @@ from itertools import chain, pairwise
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated import packing
-from quorumlog.node.queues.replicated.message import Status
+from quorumlog.node.queues.replicated.message import REDRIVE_SERIAL, QueueMessage, Status
 from quorumlog.node.queues.replicated.state import BLOCK_OFFSETS, QueueState
 from quorumlog.node.queues.table import MessageTable
 
 
 def broken_invariants(broker: Broker) -> Iterator[str]:
-    """Describe each invariant that a node's replicated queues break. Call it between event-loop iterations."""
+    """Describe each invariant that a node's queues break. Call it between event-loop iterations."""
     for replica in broker.multi.replicas.values():
         if replica.partition is not None:
             for state in replica.partition.queues.by_id.values():
@@ -31,6 +32,11 @@ def broken_invariants(broker: Broker) -> Iterator[str]:
     for led in broker.parts.queues._led.values():
         for dispatcher in led.dispatchers.values():
             yield from broken_by_dispatcher(dispatcher)
+    transient = broker.parts.amqp._transient
+    draining = [(dispatcher, log) for dispatcher, log, _ in transient._deleted]  # they still move their dead letters
+    for dispatcher, log in (*transient._queues.values(), *draining):
+        yield from broken_by_state(log.state)
+        yield from broken_by_dispatcher(dispatcher)
 
 
 def broken_by_state(state: QueueState) -> Iterator[str]:
@@ -76,9 +82,7 @@ def _broken_by_table(table: MessageTable) -> Iterator[str]:
     if any(table.counts[status] != counts[status] for status in Status if status is not Status.SETTLED):
         yield "a dispatcher's counts disagree with its open messages"
     for message in messages:
-        is_held = message.holder is not None and message.holder.held.get(message.offset) is message
-        if is_held != (message.status is Status.LEASED):
-            yield "a message is leased without a holder, or held without a lease"
+        yield from _broken_by_holder(message)
         may_run = message.status in (Status.READY, Status.DELAYED, Status.LEASED)
         if message.key_hash and may_run and table._keys.first.get(message.key_hash) is not message:
             yield "a message may overtake an earlier one of its key"
@@ -86,6 +90,25 @@ def _broken_by_table(table: MessageTable) -> Iterator[str]:
     holding_keys = chain.from_iterable(map(table._keys.messages, table._keys.first))
     if table.releasing != sum(message.status is Status.SETTLED for message in holding_keys):
         yield "a dispatcher has lost count of the keys that a commit will free"
+
+
+def _broken_by_holder(message: QueueMessage) -> Iterator[str]:
+    is_leased = message.status is Status.LEASED
+    if message.holder is None:
+        if is_leased and not _is_redriven(message):
+            yield "a message is leased without a holder"
+    elif not is_leased:
+        yield "a message has a holder without a lease"
+    elif message.holder.held.get(message.offset) is not message:
+        yield "a message's holder does not list it"
+
+
+def _is_redriven(message: QueueMessage) -> bool:
+    """Whether its lease is that of a redrive, which has no holder, and only keeps workers off while it is moved."""
+    if message.token is None:
+        return False
+    _, serial = message.token
+    return serial == REDRIVE_SERIAL
 
 
 def _ascends(numbers: list[int]) -> bool:

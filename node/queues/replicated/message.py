@@ -14,6 +14,8 @@ INTERRUPTED_MAX: Final = 1024
 LAST_ERROR_BYTES: Final = 200
 NO_TTL: Final = -1
 UNRANKED: Final = 1 << 62
+REDRIVE_SERIAL: Final = 0
+"""The serial in the token of a message that a redrive is moving. The leases of workers count from 1."""
 REASONS: Final = ("", "rejected", "max_attempts", "expired", "overflow")
 """Why a message is dead-lettered. The position is stored."""
 

@@ -11,7 +11,7 @@ from quorumlog.node.queues.dead_letters import IN_FLIGHT_BYTES_MAX
 from quorumlog.node.queues.dispatcher import STEP_MAX, Dispatcher
 from quorumlog.node.queues.log import NO_RECORD
 from quorumlog.node.queues.moves import MoveId
-from quorumlog.node.queues.replicated.message import QueueMessage, Status
+from quorumlog.node.queues.replicated.message import REDRIVE_SERIAL, QueueMessage, Status
 from quorumlog.node.queues.requests.calls import DispatcherCall
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.util.drops import Drop
@@ -159,7 +159,7 @@ class RedriveStep:
             wanted = message.offset >= start and (self._single or self._origin in record.headers)
             if message.status is Status.READY and wanted and record is not NO_RECORD:
                 table.move(message, Status.LEASED)
-                message.token = dispatcher.log.term, 0  # no worker's lease
+                message.token = dispatcher.log.term, REDRIVE_SERIAL
                 self._chosen.append((record, message))
                 self._size_bytes += record.ByteSize()
             self._examined += 1

@@ -2,10 +2,12 @@
 
 import pytest
 
+from quorumlog.chaos.sim.checks.work_queues import broken_by_dispatcher
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.queues import create_queue
 from quorumlog.node.queues import capacity
 from quorumlog.node.queues.requests import calls
+from quorumlog.node.queues.requests.redrive import RedriveStep
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from tests.node.queues.rig import Queue
@@ -137,3 +139,31 @@ def test_a_cluster_below_the_feature_level_refuses_queues():
     catalogue = Catalogue()
     catalogue.founding = internal_pb2.Founding()
     assert "cluster upgrade" in create_queue(catalogue, pb.CreateQueueRequest(name="q"), None).hint
+
+
+@pytest.mark.parametrize("fault", ["stale holder", "no holder", "not listed"])
+def test_the_simulator_catches_a_message_that_disagrees_with_its_holder(fault):
+    queue = Queue()
+    queue.send(b"leased", b"delayed")
+    queue.receive()
+    queue.settle(b"delayed", "NACK")
+    leased, delayed = queue.dispatcher.table.open.values()
+    assert not list(broken_by_dispatcher(queue.dispatcher))
+    if fault == "stale holder":
+        delayed.holder = leased.holder
+    elif fault == "no holder":
+        leased.holder = None
+    else:
+        leased.holder.held.clear()
+    (broken,) = broken_by_dispatcher(queue.dispatcher)
+    assert "holder" in broken
+
+
+def test_the_simulator_allows_a_redrive_to_lease_without_a_holder():
+    queue = Queue()
+    queue.send(b"letter")
+    moving = []
+    RedriveStep(queue.dispatcher, pb.RedriveQueueRequest(single=True), moving.extend, lambda _: None).start()
+    queue.run()
+    assert len(moving) == queue.dispatcher.stats().leased == 1
+    assert not list(broken_by_dispatcher(queue.dispatcher))
