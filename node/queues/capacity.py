@@ -28,6 +28,8 @@ BLOCKED_MAX: Final = 10_000
 """The most blocked messages of a partition, below the feature level PACKED_MESSAGES, which stores them compactly."""
 BLOCKED_PACKED_MAX: Final = 3_000_000
 """The same limit from that level on, whatever the memory: a backup reads a partition's state in one response."""
+FULL_RETRY_SECONDS: Final = 1.0
+"""How often a queue with a full table looks again: nothing tells it when another queue frees memory."""
 
 
 class NodeUsage:
@@ -78,14 +80,17 @@ class TableCapacity:
         return min(OPEN_MAX, max(usage.open_reserved, usage.open_max - open_elsewhere))
 
     @property
-    def blocked_room(self) -> int:
+    def blocked_left(self) -> int:
         """How many more messages may wait for their key."""
         blocked = self._table.counts[Status.BLOCKED]
-        # With nothing blocked, the lower limit is reported at any feature level.
-        packs = blocked and self._log.feature_level >= FeatureLevel.PACKED_MESSAGES
+        if not blocked:
+            # The usual case, so it saves looking up the feature level. Even the lower limit is more than a dispatcher
+            # blocks before it asks again.
+            return BLOCKED_MAX
+        packs = self._log.feature_level >= FeatureLevel.PACKED_MESSAGES
         return (BLOCKED_PACKED_MAX if packs else BLOCKED_MAX) - blocked
 
     @property
     def is_full(self) -> bool:
         """Whether no further message may be opened."""
-        return len(self._table.open) >= self.open_max or self.blocked_room <= 0
+        return len(self._table.open) >= self.open_max or self.blocked_left <= 0

@@ -21,20 +21,21 @@ from typing import Final, TypeVar, TypeVarTuple
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
-from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
-from quorumlog.node.queues.capacity import NodeUsage, TableCapacity
+from quorumlog.node.queues.backlog import Backlogs
+from quorumlog.node.queues.capacity import FULL_RETRY_SECONDS, NodeUsage, TableCapacity
+from quorumlog.node.queues.chooser import Chooser, Stop
 from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
 from quorumlog.node.queues.eviction import Eviction
 from quorumlog.node.queues.key_scan import KeyMatches
 from quorumlog.node.queues.leases import Leases
 from quorumlog.node.queues.limits import LengthLimits, is_bounded, rejects_when_full
 from quorumlog.node.queues.linger import AckLinger
-from quorumlog.node.queues.log import NO_RECORD, NotLoaded, QueueLog
+from quorumlog.node.queues.log import NotLoaded, QueueLog
 from quorumlog.node.queues.moves import Moves
 from quorumlog.node.queues.removals import Removals
-from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Status
+from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.replicated.state import QueueState
-from quorumlog.node.queues.runs import Chosen, Room, Runs
+from quorumlog.node.queues.runs import Chosen
 from quorumlog.node.queues.scanner import Scanner
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.throttle import UNLIMITED, Throttle
@@ -46,15 +47,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
 
-FULL_RETRY_SECONDS: Final = 1.0
 STEP_MAX: Final = 2048
 """Messages that one step handles before yielding to the event loop."""
-BUSY_STRETCH: Final = 64
-"""With fewer messages of busy keys in a row, or fewer keys about to be freed, passing costs less than waiting."""
-SEARCH_PAUSE_SECONDS: Final = 0.02
-"""If no more keys are freed for this long, the search for a message with a free key goes on."""
-IDLE_CREDIT_SHARE_MAX: Final = 1 / 8
-"""The most credit that may stay unused while that search pauses, as a share of the credit in use."""
 WINDOW_MIN: Final = 32
 WINDOW_MAX: Final = 8192
 RECONNECT_SECONDS: Final = 2.0
@@ -129,10 +123,20 @@ class Dispatcher:
         )
         self.workers = Workers(state.workers, self.table, self.leases, self._watch, clock, self.wake)
         self.mover = DeadLetterMover(self.table, state.recent_dead, log, clock, self.wake)
-        self._runs = Runs(self.table, self.backlogs, self.workers, log)
         self._limits = LengthLimits(self.table, self.backlogs)
         self._eviction = Eviction(
             self.table, self.backlogs, log, self._limits, self.wake, drops_next=amqp and queue.policy.max_priority > 0
+        )
+        self.chooser = Chooser(
+            self.table,
+            self.backlogs,
+            self.workers,
+            self.capacity,
+            self._eviction,
+            log,
+            clock,
+            self.wake,
+            ordered_by_key=queue.policy.ordered_by_key,
         )
         self._throttle = Throttle(clock, state.delivered_ms)
         self._linger = AckLinger(ack_linger_seconds, self.table, self._limits, self._throttle)
@@ -149,8 +153,6 @@ class Dispatcher:
         """Starts the next run; None if no run is scheduled."""
         self.calls: dict[Callable[[pb.Error], None], Callable[[], None] | None] = {}
         """Unanswered calls: how to fail each, and its next step if it waits for records."""
-        self.reserved: set[int] = set()
-        """The offsets that a redrive or purge is taking out. Deliveries wait when they reach one."""
         self._seen_end = log.end
         """Messages below this offset have had a chance to be delivered, so they may expire."""
         self._reported_available = 0
@@ -177,10 +179,6 @@ class Dispatcher:
         """Below this offset, a leader that crashed may have given any message to a share consumer."""
         self._awaited_until = inf
         """When to stop waiting for the previous leader's workers."""
-
-        # Order by key.
-        self._search_at = -inf
-        """Until this time, the search for a message with a free key may pause; see `_awaits_keys`."""
 
         # Leaving.
         self._resigning = False
@@ -439,7 +437,18 @@ class Dispatcher:
         chosen: Chosen = defaultdict(Allotment)
         taken = self.backlogs.taken
         try:
-            return self._choose(chosen, now_ms, allowed) and not (self.workers.waiting and self._scanner.is_behind)
+            stop = self.chooser.choose(
+                chosen,
+                now_ms,
+                allowed=allowed,
+                handled_max=STEP_MAX,
+                taken_max=self._committed_taken + self._window,
+                seen_end=self._seen_end,
+                resigned=self._resigned,
+            )
+            if stop is Stop.WINDOW_FULL and not self._resigning:
+                self._commit_at = -inf
+            return stop is Stop.DONE and not (self.workers.waiting and self._scanner.is_behind)
         finally:
             if chosen:
                 if self._throttle.active:
@@ -456,109 +465,6 @@ class Dispatcher:
         for worker, allotment in chosen.items():
             for message in allotment.messages if worker.reclaims else ():
                 message.redelivered |= message.offset < self._shared_end
-
-    def _choose(self, chosen: Chosen, now_ms: int, allowed: int) -> bool:
-        """Lease up to `allowed` messages to waiting workers, and add them to `chosen`. Returns as `_deliver` does."""
-        table = self.table
-        capacity = self.capacity
-        waiting = self.workers.waiting
-        steps = 0
-        # This loop runs for every message, so what cannot change in it is looked up once.
-        open_max = capacity.open_max if capacity.blocked_room > 0 else 0
-        taken_max = self._committed_taken + self._window
-        leased = Status.LEASED
-        has_ttl = self._eviction.ttl_ms != inf
-        reserved = self.reserved
-        takes_turns = self.backlogs.takes_turns
-        runs = self._runs
-        for backlog in table.in_delivery_order():
-            while waiting and allowed and (message := table.front(backlog)) is not None:
-                if message is backlog.head and len(table.open) >= open_max:
-                    self.wake(FULL_RETRY_SECONDS)  # another queue may make room
-                    if (message := table.first_returned(backlog)) is None:
-                        break
-                if reserved and message.offset in reserved:
-                    return False
-                steps += 1
-                if steps > STEP_MAX:
-                    self.wake()
-                    return False
-                if message.key_hash and message is backlog.head and table.must_pass(message):
-                    if table.update_full:
-                        return False
-                    if self._awaits_keys(backlog):
-                        return True  # under load every run may end here, so expiry and overflow cannot wait
-                    steps += table.pass_heads(backlog, min(STEP_MAX, open_max - len(table.open), capacity.blocked_room))
-                    open_max = open_max if capacity.blocked_room > 0 else 0
-                    continue
-                # A message that has just arrived has not waited, so even a TTL of 0 lets it reach an idle worker.
-                overdue = (has_ttl or message.ttl_ms != NO_TTL) and self._eviction.expires_ms(message) <= now_ms
-                if overdue and (message.offset < self._seen_end or message.redelivered):
-                    table.take(message)
-                    table.kill(message, "expired")
-                    if message.requeue_rank < UNRANKED:
-                        break  # the next requeued one may have the other priority
-                    continue
-                if (worker := self.workers.next_for(message)) is None:
-                    return True
-                if self.backlogs.taken >= taken_max and (worker.needs_window or self._resigned):
-                    if not self._resigning:
-                        self._commit_at = -inf
-                    return False
-                record, _ = self.log.read(message.offset)
-                table.take(message)
-                if record is NO_RECORD:
-                    table.miss(message)
-                    continue
-                table.move(message, leased)
-                allotment = chosen[worker]
-                allotment.messages.append(message)
-                allotment.records.append(record)
-                self.workers.on_chosen(worker, message, record.ByteSize())
-                allowed -= 1
-                if takes_turns and self.backlogs.ends_turn(message):
-                    break
-                if runs.pause:
-                    runs.pause -= 1
-                # Each message of the high priority may end its turn.
-                elif (backlog.count or backlog.returned) and not (reserved or (takes_turns and backlog.priority)):
-                    taken = self.backlogs.taken
-                    opened = open_max - len(table.open)
-                    if self.queue.policy.ordered_by_key:
-                        opened = min(opened, capacity.blocked_room, table.update_room)
-                    deliveries = min(STEP_MAX - steps, allowed)
-                    expired_ms = now_ms - self._eviction.ttl_ms
-                    room = Room(deliveries, opened, taken_max - taken, now_ms, expired_ms)
-                    added = runs.add(chosen, worker, backlog, room, resigned=self._resigned)
-                    steps += max(added, self.backlogs.taken - taken)
-                    allowed -= added
-                    open_max = open_max if capacity.blocked_room > 0 else 0
-            if not (waiting and allowed):
-                break
-        return True
-
-    def _awaits_keys(self, backlog: PriorityBacklog) -> bool:
-        """Whether to wait for the commit that frees keys, instead of looking further for a message with a free key.
-
-        An ack returns its credit at once, and its key only with the commit. In between all keys may be busy, and the
-        search would move the whole backlog into the table for nothing. So it pauses while many keys are being freed,
-        and those use nearly all credit. Raises NotLoaded.
-        """
-        table = self.table
-        now = self.clock.now()
-        if table.releasing >= BUSY_STRETCH:
-            self._search_at = now + SEARCH_PAUSE_SECONDS
-        if now >= self._search_at or backlog.count < BUSY_STRETCH:
-            return False
-        if self.workers.has_waiting_poll:
-            return False  # it may be answered as empty only after a full search
-        idle_credit = sum(worker.credit for worker in self.workers.waiting) - table.releasing
-        if idle_credit > IDLE_CREDIT_SHARE_MAX * (table.counts[Status.LEASED] + table.releasing):
-            return False
-        if not all(table.must_pass(message) for message, _ in self.backlogs.upcoming(backlog, BUSY_STRETCH)):
-            return False
-        self.wake(self._search_at - now)
-        return True
 
     @property
     def _window_full(self) -> bool:

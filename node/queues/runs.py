@@ -1,7 +1,7 @@
-"""A fast path for a queue's dispatcher: assigns a *run* of messages to workers in one go.
+"""A fast path for a queue's `Chooser`: assigns a *run* of messages to workers in one go.
 
 That costs far less than one message at a time, and has the same result. A run stops before anything that needs a
-decision, such as a worker out of credit or memory, or an expired message. The dispatcher handles that message itself.
+decision, such as a worker out of credit or memory, or an expired message. The chooser handles that message itself.
 
 A *backlog* has the messages of one priority that were never taken. Taking one *opens* it: it enters the table of
 unsettled messages. A *returned* message is open, and ready for delivery (again). A worker's *credit* is how many more
@@ -24,15 +24,15 @@ from quorumlog.proto import client_pb2 as pb
 
 RUN_MIN: Final = 4
 """A shorter run costs more than it saves."""
-PAUSE: Final = 16
+PAUSE_MESSAGES: Final = 16
 """After a run that was too short, this many messages go one at a time before the next try."""
 
 Chosen = defaultdict[Worker, Allotment]
 """For each worker: the messages that it will be sent, and their records."""
 
 
-class Room(NamedTuple):
-    """What the dispatcher's limits leave for a run."""
+class RunLimits(NamedTuple):
+    """How much a run may take, and the times by which it judges expiry."""
 
     deliveries: int
     """How many messages may be delivered."""
@@ -43,6 +43,7 @@ class Room(NamedTuple):
     have been delivered. It applies only to workers for which that matters (`needs_window`).
     """
     now_ms: int
+    """The wall-clock time, against which a message's own time to live is checked."""
     expired_ms: float
     """Messages that were appended up to this time have outlived the queue's time to live."""
 
@@ -59,8 +60,8 @@ class Runs:
     """Takes runs from one queue, and deals them to its waiting workers."""
 
     def __init__(self, table: MessageTable, backlogs: Backlogs, workers: Workers, log: QueueLog) -> None:
-        self.pause = 0
-        """The dispatcher counts this down before it asks for the next run."""
+        self.pause_messages = 0
+        """How many messages the chooser still hands out singly before it asks for the next run. It counts them down."""
         self._table = table
         self._backlogs = backlogs
         self._workers = workers
@@ -68,16 +69,16 @@ class Runs:
         self._length_max = next_reach(0)
         """The longest next run. It is about twice the last run's length, so that little is read in vain."""
 
-    def add(self, chosen: Chosen, last: Worker, backlog: PriorityBacklog, room: Room, *, resigned: bool) -> int:
+    def add(self, chosen: Chosen, last: Worker, backlog: PriorityBacklog, limits: RunLimits, *, resigned: bool) -> int:
         """Add a run to `chosen`, and return its length. Raises NotLoaded.
 
-        The dispatcher calls it after giving one message of `backlog` to the worker `last`. With `resigned`,
-        `room.window` applies to all workers: this leader has announced that it hands the partition over.
+        The chooser calls it after giving one message of `backlog` to the worker `last`. With `resigned`,
+        `limits.window` applies to all workers: this leader has announced that it hands the partition over.
         """
         # Choose the workers. A run has either returned messages, which go first, or new ones.
         has_returned = self._table.first_returned(backlog) is not None
-        available = len(backlog.returned) if has_returned else min(backlog.count, room.opened)
-        count = min(room.deliveries, available)
+        available = len(backlog.returned) if has_returned else min(backlog.count, limits.opened)
+        count = min(limits.deliveries, available)
         if self._backlogs.in_runs:  # as in a Kafka share group, the whole run goes to one worker
             workers = [last] if last.wants_more and not has_returned else []
         else:
@@ -89,27 +90,27 @@ class Runs:
         taken_before = self._backlogs.taken
         if workers and all(worker.has_memory_for_run for worker in workers):
             if resigned or any(worker.needs_window for worker in workers):
-                count = min(count, room.window)
+                count = min(count, limits.window)
             count = min(count, len(workers) * min(worker.credit for worker in workers))
             bytes_max = min(RUN_BYTES, *(worker.unwritten_bytes_max - worker.unwritten_bytes for worker in workers))
             take = self._take_returned if has_returned else self._take_new
-            take(run, backlog, count, bytes_max, room)
+            take(run, backlog, count, bytes_max, limits)
             self._deal(run, workers, chosen)
 
         # Plan the next run. `backlogs.taken` also counts the messages that were set aside.
         self._length_max = next_reach(max(len(run.messages), self._backlogs.taken - taken_before))
         if len(run.messages) < max(RUN_MIN, len(workers)) and not self._backlogs.in_runs:
-            self.pause = PAUSE
+            self.pause_messages = PAUSE_MESSAGES
         return len(run.messages)
 
-    def _take_new(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, room: Room) -> None:
+    def _take_new(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, limits: RunLimits) -> None:
         """Fill `run` with up to `count` messages from the backlog. Those whose key is busy are set aside."""
         table = self._table
         taken = []
         undeliverable = []
         keys = set[int]()
         messages, records, sizes = run
-        expired_ms = room.expired_ms
+        expired_ms = limits.expired_ms
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
             key_hash = message.key_hash
             if key_hash:
@@ -124,7 +125,7 @@ class Runs:
             left_bytes -= size
             if left_bytes <= 0 or message.appended_ms <= expired_ms:
                 break
-            if message.ttl_ms != NO_TTL and message.appended_ms + message.ttl_ms <= room.now_ms:
+            if message.ttl_ms != NO_TTL and message.appended_ms + message.ttl_ms <= limits.now_ms:
                 break
             messages.append(message)
             records.append(record)
@@ -134,7 +135,9 @@ class Runs:
         table.open_leased(messages)
         table.block_or_coalesce(undeliverable)
 
-    def _take_returned(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, room: Room) -> None:
+    def _take_returned(
+        self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, limits: RunLimits
+    ) -> None:
         """Fill `run` with up to `count` messages that are open already, and ready to be delivered (again)."""
         messages, records, sizes = run
         with suppress(NotLoaded):  # end the run here; the dispatcher will wait for that record
@@ -142,8 +145,8 @@ class Runs:
                 if messages and message is messages[-1]:  # a second heap entry for the same message
                     heappop(backlog.returned)
                     continue
-                may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= room.expired_ms
-                # Leave to the dispatcher a message that may have expired, may have crashed a worker, or was requeued to
+                may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= limits.expired_ms
+                # Leave to the chooser a message that may have expired, may have crashed a worker, or was requeued to
                 # a special place in the order.
                 if may_expire or message.suspect or message.requeue_rank != UNRANKED:
                     break
@@ -161,12 +164,13 @@ class Runs:
     def _deal(self, run: _Run, workers: list[Worker], chosen: Chosen) -> None:
         """Distribute a run round-robin, and charge each worker for its part."""
         count = len(run.messages)
-        step = len(workers)
-        for place, worker in enumerate(workers[:count]):
+        stride = len(workers)
+        for first, worker in enumerate(workers[:count]):
             allotment = chosen[worker]
-            allotment.messages += run.messages[place::step]
-            allotment.records += run.records[place::step]
+            allotment.messages += run.messages[first::stride]
+            allotment.records += run.records[first::stride]
         # Visit each worker's last message. So they rejoin the waiting line in the same order as without a run.
-        for position in range(max(0, count - step), count):
-            sizes = run.sizes[position % step :: step]
-            self._workers.on_chosen(workers[position % step], run.messages[position], sum(sizes), len(sizes))
+        for last in range(max(0, count - stride), count):
+            first = last % stride
+            sizes = run.sizes[first::stride]
+            self._workers.on_chosen(workers[first], run.messages[last], sum(sizes), len(sizes))

@@ -571,7 +571,7 @@ class MessageTable:
         return bool(changes or (self._repacked and self.update_full))
 
     @property
-    def update_room(self) -> int:
+    def update_capacity(self) -> int:
         """How many messages may be put behind their keys before `update_full`. Each changes up to two rows."""
         return (REPACKED_MAX - len(self._repacked)) // 2
 

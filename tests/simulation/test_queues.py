@@ -7,7 +7,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.broker.produce import internal_producer
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.queues import dispatcher, scanner, table
+from quorumlog.node.queues import chooser, dispatcher, scanner, table
 from quorumlog.node.queues.replicated import state
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -203,7 +203,7 @@ def test_every_message_ends_acked_or_dead_across_failovers(seed, monkeypatch):
         monkeypatch.setattr(scanner, "SCAN_AT_ONCE", 1)
         monkeypatch.setattr(scanner, "SMALL_BACKLOG", 0)
     if seed % 8 < 4:
-        monkeypatch.setattr(dispatcher, "BUSY_STRETCH", 1)
+        monkeypatch.setattr(chooser, "BUSY_STRETCH", 1)
     rng, ordered = random.Random(seed), bool(seed % 2)
     policy = {"ordered_by_key": True} if ordered else {"max_priority": 5}
     world = with_queue(founded(seed), max_attempts=3, backoff_min_ms=30, **policy)

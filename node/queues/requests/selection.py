@@ -115,7 +115,7 @@ class SelectionStep:
             self._finish()
             return
         self._call.repeat(None)
-        dispatcher.reserved.update(one.offset for one in chosen)
+        dispatcher.chooser.reserved.update(one.offset for one in chosen)
         if self._discard:
             self._send(chosen)
         else:
@@ -167,6 +167,6 @@ class SelectionStep:
         self._finish()
 
     def _finish(self) -> None:
-        self._dispatcher.reserved.clear()
+        self._dispatcher.chooser.reserved.clear()
         self._dispatcher.table.moves.let_go()
         self._call.after_commit(self._call.answer)

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.checks.work_queues import broken_by_dispatcher, broken_by_state
 from quorumlog.node.config.fields import MESSAGE_SIZE_BYTES_MAX
-from quorumlog.node.queues import capacity, dispatcher, table
+from quorumlog.node.queues import capacity, chooser, dispatcher, table
 from quorumlog.node.queues.replicated import packing
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.replicated.state import PartitionQueues
@@ -181,7 +181,7 @@ class Stream:
         first_of_key = {key: offset for offset, key in reversed(self.unacked.items())}
         assert {record.offset for record in self.held} <= set(first_of_key.values())
         if not self.queue.log.held:
-            self.queue.run(dispatcher.SEARCH_PAUSE_SECONDS)
+            self.queue.run(chooser.SEARCH_PAUSE_SECONDS)
         if not self.queue.log.held:
             assert len(self.held) == min(self.credit, len(first_of_key)), "a free key is held up"
 
@@ -190,8 +190,8 @@ class Stream:
 @pytest.mark.parametrize("seed", range(30))
 def test_waiting_for_the_commit_of_acks_keeps_the_order_and_holds_up_no_free_key(seed, monkeypatch):
     rng = random.Random(seed)
-    monkeypatch.setattr(dispatcher, "BUSY_STRETCH", rng.choice((1, 3)))
-    monkeypatch.setattr(dispatcher, "IDLE_CREDIT_SHARE_MAX", rng.choice((0, 1)))
+    monkeypatch.setattr(chooser, "BUSY_STRETCH", rng.choice((1, 3)))
+    monkeypatch.setattr(chooser, "IDLE_CREDIT_SHARE_MAX", rng.choice((0, 1)))
     names = [b"%d" % number for number in range(8)]
     stretches = [rng.sample(names, rng.randint(1, 8)) * rng.randint(1, 6) for _ in range(6)]
     stream = Stream([key for stretch in stretches for key in stretch], credit=rng.randint(1, 8))
@@ -222,7 +222,7 @@ def test_only_a_little_idle_credit_waits_and_only_while_keys_are_being_freed(idl
     while queue.log.held:
         stream.commit()
     assert len(stream.held) == (100 if pauses else 101)
-    queue.run(dispatcher.SEARCH_PAUSE_SECONDS)
+    queue.run(chooser.SEARCH_PAUSE_SECONDS)
     while queue.log.held:
         stream.commit()
     assert stream.held[-1].key == b"free"

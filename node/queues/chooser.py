@@ -1,0 +1,205 @@
+"""Chooses which of a queue's messages go to which of its waiting workers. The `Dispatcher` then sends them.
+
+A *backlog* has the messages of one priority that were never taken, and its *head* is the next of those. Taking one
+*opens* it: it enters the table of unsettled messages. A *returned* message is open, and ready for delivery (again).
+A worker's *credit* is how many more messages it may be sent. `runs.py` is the fast path for many messages in a row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum, auto
+from math import inf
+from typing import Final
+
+from quorumlog.node.clock import ClusterClock
+from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
+from quorumlog.node.queues.capacity import FULL_RETRY_SECONDS, TableCapacity
+from quorumlog.node.queues.eviction import Eviction
+from quorumlog.node.queues.log import NO_RECORD, QueueLog
+from quorumlog.node.queues.replicated.message import NO_TTL, UNRANKED, Status
+from quorumlog.node.queues.runs import Chosen, RunLimits, Runs
+from quorumlog.node.queues.table import MessageTable
+from quorumlog.node.queues.workers import Workers
+
+BUSY_STRETCH: Final = 64
+"""With fewer messages of busy keys in a row, or fewer keys about to be freed, passing costs less than waiting."""
+SEARCH_PAUSE_SECONDS: Final = 0.02
+"""If no more keys are freed for this long, the search for a message with a free key goes on."""
+IDLE_CREDIT_SHARE_MAX: Final = 1 / 8
+"""The most credit that may stay unused while that search pauses, as a share of the credit in use."""
+
+
+class Stop(Enum):
+    """Why `Chooser.choose` has stopped."""
+
+    DONE = auto()
+    """There is no more to hand out for now."""
+    MORE_SOON = auto()
+    """A worker waits for a message that will be available shortly."""
+    WINDOW_FULL = auto()
+    """A worker waits for a message that may be delivered only after the next commit."""
+
+
+class Chooser:
+    """Chooses for one dispatcher; `wake(seconds)` schedules its next run."""
+
+    def __init__(
+        self,
+        table: MessageTable,
+        backlogs: Backlogs,
+        workers: Workers,
+        capacity: TableCapacity,
+        eviction: Eviction,
+        log: QueueLog,
+        clock: ClusterClock,
+        wake: Callable[[float], None],
+        *,
+        ordered_by_key: bool,
+    ) -> None:
+        self.reserved: set[int] = set()
+        """The offsets that a redrive or purge is taking out. Deliveries wait when they reach one."""
+        self._table = table
+        self._backlogs = backlogs
+        self._workers = workers
+        self._capacity = capacity
+        self._eviction = eviction
+        self._log = log
+        self._clock = clock
+        self._wake = wake
+        self._ordered_by_key = ordered_by_key
+        self._runs = Runs(table, backlogs, workers, log)
+        self._search_at = -inf
+        """Until this time of `clock.now`, the search for a message with a free key may pause; see `_awaits_keys`."""
+
+    def choose(
+        self,
+        chosen: Chosen,
+        now_ms: int,
+        *,
+        allowed: int,
+        handled_max: int,
+        taken_max: int,
+        seen_end: int,
+        resigned: bool,
+    ) -> Stop:
+        """Lease up to `allowed` messages to waiting workers, and add them to `chosen`, even if it raises NotLoaded.
+
+        - After `handled_max` messages, delivered or not, it yields to the event loop.
+        - The queue's window is full once `backlogs.taken` reaches `taken_max`. That stops the workers that need a
+          window; if the leader has `resigned`, it stops all.
+        - Messages below the offset `seen_end` have had a chance to be delivered, so they may expire.
+        """
+        table = self._table
+        backlogs = self._backlogs
+        capacity = self._capacity
+        waiting = self._workers.waiting
+        handled = 0
+        # This loop runs for every message, so what cannot change in it is looked up once.
+        open_max = capacity.open_max if capacity.blocked_left > 0 else 0  # any further message might be blocked too
+        leased = Status.LEASED
+        has_ttl = self._eviction.ttl_ms != inf
+        reserved = self.reserved
+        takes_turns = backlogs.takes_turns  # as in a quorum queue, the two priorities alternate
+        runs = self._runs
+        for backlog in table.in_delivery_order():
+            while waiting and allowed and (message := table.front(backlog)) is not None:
+                # With a full table, only returned messages can go.
+                if message is backlog.head and len(table.open) >= open_max:
+                    self._wake(FULL_RETRY_SECONDS)
+                    if (message := table.first_returned(backlog)) is None:
+                        break
+                if reserved and message.offset in reserved:
+                    return Stop.MORE_SOON
+                handled += 1
+                if handled > handled_max:
+                    self._wake(0)
+                    return Stop.MORE_SOON
+
+                # Pass the messages whose key is busy, to reach one whose key is free.
+                if message.key_hash and message is backlog.head and table.must_pass(message):
+                    if table.update_full:
+                        return Stop.MORE_SOON
+                    if self._awaits_keys(backlog):
+                        return Stop.DONE  # under load every call may end here, so expiry and overflow cannot wait
+                    passed_max = min(handled_max, open_max - len(table.open), capacity.blocked_left)
+                    handled += table.pass_heads(backlog, passed_max)
+                    open_max = open_max if capacity.blocked_left > 0 else 0
+                    continue
+
+                # A message that has just arrived has not waited, so even a TTL of 0 lets it reach an idle worker.
+                overdue = (has_ttl or message.ttl_ms != NO_TTL) and self._eviction.expires_ms(message) <= now_ms
+                if overdue and (message.offset < seen_end or message.redelivered):
+                    table.take(message)
+                    table.kill(message, "expired")
+                    if message.requeue_rank < UNRANKED:  # it was requeued to the front
+                        break  # the next requeued one may have the other priority
+                    continue
+
+                # Give the message to a worker.
+                if (worker := self._workers.next_for(message)) is None:
+                    return Stop.DONE
+                if backlogs.taken >= taken_max and (worker.needs_window or resigned):
+                    return Stop.WINDOW_FULL
+                record, _ = self._log.read(message.offset)
+                table.take(message)
+                if record is NO_RECORD:
+                    table.miss(message)
+                    continue
+                table.move(message, leased)
+                allotment = chosen[worker]
+                allotment.messages.append(message)
+                allotment.records.append(record)
+                self._workers.on_chosen(worker, message, record.ByteSize())
+                allowed -= 1
+                if takes_turns and backlogs.ends_turn(message):
+                    break
+
+                # Try to hand out the following messages as a run.
+                if runs.pause_messages:
+                    runs.pause_messages -= 1
+                    continue
+                # Any next message may be reserved, or may end the turn of the high priority.
+                must_go_singly = reserved or (takes_turns and backlog.priority)
+                if (backlog.count or backlog.returned) and not must_go_singly:
+                    taken_before = backlogs.taken
+                    opened = open_max - len(table.open)
+                    if self._ordered_by_key:
+                        opened = min(opened, capacity.blocked_left, table.update_capacity)
+                    limits = RunLimits(
+                        deliveries=min(handled_max - handled, allowed),
+                        opened=opened,
+                        window=taken_max - taken_before,
+                        now_ms=now_ms,
+                        expired_ms=now_ms - self._eviction.ttl_ms,
+                    )
+                    added = runs.add(chosen, worker, backlog, limits, resigned=resigned)
+                    handled += max(added, backlogs.taken - taken_before)
+                    allowed -= added
+                    open_max = open_max if capacity.blocked_left > 0 else 0
+            if not (waiting and allowed):
+                break
+        return Stop.DONE
+
+    def _awaits_keys(self, backlog: PriorityBacklog) -> bool:
+        """Whether to wait for the commit that frees keys, instead of looking further for a message with a free key.
+
+        An ack returns its credit at once, and its key only with the commit. In between all keys may be busy, and the
+        search would move the whole backlog into the table for nothing. So it pauses while many keys are being freed,
+        and those use nearly all credit. Raises NotLoaded.
+        """
+        table = self._table
+        now = self._clock.now()
+        if table.releasing >= BUSY_STRETCH:
+            self._search_at = now + SEARCH_PAUSE_SECONDS
+        if now >= self._search_at or backlog.count < BUSY_STRETCH:
+            return False
+        if self._workers.has_waiting_poll:
+            return False  # it may be answered as empty only after a full search
+        idle_credit = sum(worker.credit for worker in self._workers.waiting) - table.releasing
+        if idle_credit > IDLE_CREDIT_SHARE_MAX * (table.counts[Status.LEASED] + table.releasing):
+            return False
+        if not all(table.must_pass(message) for message, _ in self._backlogs.upcoming(backlog, BUSY_STRETCH)):
+            return False
+        self._wake(self._search_at - now)
+        return True
