@@ -16,7 +16,10 @@ CHECK_INTERVAL: Final = 16
 
 
 class ServingRules(Watcher):
-    """Raises Violation if one of those objects breaks an invariant. It can be added to a simulation at any time."""
+    """Raises Violation if a node's connections, consumers, queues or MQTT state break an invariant.
+
+    It can be added to a simulation at any time.
+    """
 
     def __init__(self, world: Stage) -> None:
         self._world = world
@@ -37,4 +40,4 @@ class ServingRules(Watcher):
         ]
         if broken:
             first = min(broken)  # the connections come in no fixed order
-            raise Violation(f"seed {self._world.seed}: node {node.node_id}: {first}", 0)  # 0: no single Raft group
+            raise Violation(f"seed {self._world.seed}: node {node.node_id}: {first}")

@@ -43,7 +43,10 @@ def broken_by_state(state: QueueState) -> Iterator[str]:
     """Describe each invariant that one replica of a queue breaks."""
     for backlog in state.backlogs.values():
         blocks = backlog.blocks[:]
-        if backlog.count and not state.follows_retention and not (backlog.cursor < state.scanned and blocks):
+        # Retention may delete messages that are still counted, so such a queue need not find them.
+        must_find_messages = backlog.count > 0 and not state.follows_retention
+        has_records_to_read = backlog.cursor < state.scanned and bool(blocks)
+        if must_find_messages and not has_records_to_read:
             yield "a backlog counts messages that it cannot find"
         if blocks != sorted(blocks) or (blocks and blocks[0] < backlog.cursor // BLOCK_OFFSETS):
             yield "a backlog's blocks are out of order, or behind its cursor"
