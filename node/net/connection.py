@@ -27,7 +27,9 @@ class Overdraft:
 
     def __init__(self) -> None:
         self._holder: object = None
+        """The connection that may read on; None if there is none."""
         self._until = 0.0
+        """When another connection may take it from the holder, in seconds of the monotonic clock."""
 
     def acquire(self, connection: object, now: float) -> bool:
         """Return whether the connection may read on. It expires, because the holder's client may have stalled."""
@@ -61,9 +63,13 @@ class BaseConnection(ABC):
         self._clock = shared.clock
         self._overdraft = shared.overdraft
         self._deferred: deque[Callable[[], None]] = deque()
+        """The actions from `defer` that `_work` has yet to run, oldest first."""
         self._slice_end = 0.0
+        """When the current time slice ends, in seconds of the monotonic clock. Other connections then get to run."""
         self._scheduled = False
+        """Whether `wake` has nothing to do: a call of `_on_wake` is pending, or `_work` is running."""
         self._retrying = False
+        """Whether the timer of `_retry_later` is pending."""
 
     @property
     def out_of_time(self) -> bool:
@@ -86,11 +92,11 @@ class BaseConnection(ABC):
         """Handle input and `_deferred` for one time slice, without raising. Returns whether to continue soon."""
 
     def _run(self) -> None:
-        scheduled = self._scheduled
+        was_scheduled = self._scheduled
         self._scheduled = True
         self._slice_end = self._clock.now() + TIME_SLICE_SECONDS
         again = self._work()
-        self._scheduled = scheduled
+        self._scheduled = was_scheduled
         if again:
             self.wake()
 

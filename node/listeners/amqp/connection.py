@@ -136,7 +136,7 @@ class AmqpConnection(BaseConnection):
 
         # Output.
         self._unread_bytes = 0
-        """The bytes of deliveries that were written since the socket became full."""
+        """The bytes of deliveries that were written since the socket became full. The client has not read them."""
         self._unsent: UnsentOutput | None = None
         """All output from a large delivery on, until the link has taken it."""
         self._close_when_sent = False
@@ -225,8 +225,8 @@ class AmqpConnection(BaseConnection):
                 self._fail(as_amqp_error(self._client, error), None)
                 again = True
             self._write()
-        unread_bytes = len(self._buffer) - self._position
-        self._paused = self._state < _State.CLOSING and (unread_bytes > READ_AHEAD_BYTES or self._short_of_memory())
+        unhandled_bytes = len(self._buffer) - self._position
+        self._paused = self._state < _State.CLOSING and (unhandled_bytes > READ_AHEAD_BYTES or self._short_of_memory())
         self.link.set_reading(not self._paused)
         if (throttled := self.link.throttled) or self._blocked or self._paused or self._publish_waits:
             self._retry_later()
