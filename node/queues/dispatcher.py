@@ -4,8 +4,9 @@ A delivery is not committed before it is sent. Instead the log holds a window: h
 beyond the committed cursors. A new leader marks that many as redelivered, and lets the known workers claim what they
 hold before it delivers anything. All changes are replicated in updates, of which one is in flight.
 
-A leader that leaves as planned stops delivering, and its updates carry a window of 0 and a `QueueResignation`. The next
-leader, or this one after a failed transfer, commits an update without it before it delivers anything.
+A leader that leaves as planned stops delivering. Its updates carry a window of 0 and, from the feature level
+LEASE_TRANSFER on, a `QueueResignation`. The next leader, or this one after a failed transfer, commits an update without
+a resignation before it delivers anything.
 """
 
 from __future__ import annotations
@@ -102,7 +103,17 @@ class Dispatcher:
         amqp: bool = False,
         matches: KeyMatches | None = None,
     ) -> None:
+        """Start the dispatcher, with its first run.
+
+        - `route` takes its dead letters; without one they are dropped.
+        - `partitions` is how many the queue has, and `partition` is the number of this one.
+        - `first_serial` numbers its first lease. It must be above those of any failed dispatcher of this queue,
+          partition and term, so that their leases are not mistaken for its own.
+        - `amqp` says that AMQP has declared the queue. With priorities, it then overflows as in RabbitMQ.
+        - `matches` is given if one scan finds the records for several queues; see `key_scan.py`.
+        """
         self._owner = timers.containment.current
+        """The part that an exception in its work stops. Its runs and `guard` work on that part's behalf."""
         self._timers = timers
         self.clock = clock
         self.log = log
@@ -149,6 +160,7 @@ class Dispatcher:
         self.ready = False
         """Whether it has opened all that earlier leaders may have delivered. It then stays true."""
         self.closed = False
+        """Whether `close` was called. It then stays true, and no more runs are scheduled."""
         self._timer: Timer | None = None
         """Starts the next run; None if no run is scheduled."""
         self.calls: dict[Callable[[pb.Error], None], Callable[[], None] | None] = {}
@@ -182,9 +194,11 @@ class Dispatcher:
 
         # Leaving.
         self._resigning = False
-        """Whether its updates carry a resignation: from `resign` until the transfer has failed."""
+        """Whether it is giving up the partition: from `resign` until the transfer has failed. Its updates then carry a
+        window of 0 and, from the feature level LEASE_TRANSFER on, a resignation.
+        """
         self._resigned = state.resignation is not None
-        """The next leader may find a resignation, so even workers that need no window get nothing."""
+        """Whether the next leader may find such an update. Then even workers that need no window get nothing."""
         self._drain_until = -inf
         """When to deliver again, if the deletion that `drain` prepares does not come."""
         self._drained = False
@@ -597,7 +611,10 @@ class Dispatcher:
         return len(self.workers.streams) + self._watch.is_watched
 
     def stats(self) -> pb.QueueStats:
-        """Counts as of now; records that are not scanned yet count as ready."""
+        """Count this partition's messages by state, including changes that are not committed.
+
+        `floor_offset` and `totals` come from the committed state. Records that are not scanned yet count as ready.
+        """
         self.backlogs.skip_unmatched()
         table = self.table
         counts = self.table.counts

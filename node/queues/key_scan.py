@@ -49,6 +49,7 @@ class KeyMatches:
 
     def __init__(self, scan: KeyScan, filters: list[bytes], wake: Callable[[], None]) -> None:
         self.filters = filters
+        """The patterns, in MQTT's syntax, of the keys that the queue wants."""
         self.wake = wake
         """Schedules a run of the queue's dispatcher."""
         self.start = scan.position
@@ -69,10 +70,10 @@ class KeyMatches:
         """The first offset at or after `offset` whose record may match."""
         if not self.start <= offset < self._scan.position:
             return offset
-        place = bisect_left(self.offsets, offset)
-        return self.offsets[place] if place < len(self.offsets) else self._scan.position
+        index = bisect_left(self.offsets, offset)
+        return self.offsets[index] if index < len(self.offsets) else self._scan.position
 
-    def is_passed_by(self, offset: int) -> bool:
+    def has_none_from(self, offset: int) -> bool:
         """Whether the scan has found no match at or after `offset`, so a queue there can sleep until it is woken."""
         return offset >= self.start and not (self.offsets and self.offsets[-1] >= offset)
 
@@ -90,8 +91,8 @@ class KeyScan:
     """
 
     def __init__(self, log: QueueLog, positions: Iterable[int], now: float) -> None:
-        near = (one for one in positions if one >= log.end - INHERITED_RECORDS_MAX)
-        self.position = max(log.start, min([log.end, *near]))
+        near_end = (position for position in positions if position >= log.end - INHERITED_RECORDS_MAX)
+        self.position = max(log.start, min([log.end, *near_end]))
         """All records below this offset have been matched against the filters."""
         self.queues: dict[int, KeyMatches] = {}
         """By queue id."""
@@ -99,6 +100,7 @@ class KeyScan:
         """The queues that have stopped at `position`. They are woken once it reaches the log's end."""
         self._log = log
         self._index = FilterIndex[KeyMatches, None]()
+        """Finds the filters that match a key, each with its *owners*: the queues that have that filter."""
         self._refreshed_position = self.position
         """`position` at the last refresh, which wakes all queues."""
         self._refreshed_at = now
@@ -130,34 +132,30 @@ class KeyScan:
                 matches.start = log.start
         woken: dict[KeyMatches, None] = {}
         try:
-            self._match_some(woken)
+            self._match_next_records(woken)
             has_more = self.position < log.end
         except NotLoaded:
             has_more = False  # the log wakes the scan once the records are in memory
         if self.position >= log.end:
             woken.update(self.waiting)
             self.waiting.clear()
-        to_wake = self.queues.values() if self._is_refresh_due(now) else woken
-        for matches in to_wake:
+        if self._is_refresh_due(now):
+            self._refreshed_position = self.position
+            self._refreshed_at = now
+            self._refreshed_removals = log.start, log.passes
+            woken = dict.fromkeys(self.queues.values())
+        for matches in woken:
             matches.wake()
         return has_more
 
     def _is_refresh_due(self, now: float) -> bool:
-        """Whether all queues must run: to store their positions, or to count the messages that the log has lost.
+        """Whether all queues must run: to store their positions, or to count the messages that the log has lost."""
+        new_records = self.position - self._refreshed_position
+        has_lost_records = (self._log.start, self._log.passes) != self._refreshed_removals
+        is_old = new_records > 0 and now >= self._refreshed_at + REFRESH_SECONDS
+        return is_old or new_records >= REFRESH_RECORDS or has_lost_records
 
-        If so, it records the refresh as done.
-        """
-        passed = self.position - self._refreshed_position
-        removals = self._log.start, self._log.passes
-        is_old = passed > 0 and now >= self._refreshed_at + REFRESH_SECONDS
-        if not (is_old or passed >= REFRESH_RECORDS or removals != self._refreshed_removals):
-            return False
-        self._refreshed_position = self.position
-        self._refreshed_at = now
-        self._refreshed_removals = removals
-        return True
-
-    def _match_some(self, woken: dict[KeyMatches, None]) -> None:
+    def _match_next_records(self, woken: dict[KeyMatches, None]) -> None:
         """Advance `position`, and add the queues with new matches to `woken`. Raises NotLoaded."""
         log = self._log
         work = 0
@@ -179,8 +177,8 @@ class KeyScan:
 
     def _owners_of(self, record: pb.Record) -> list[Owners[KeyMatches, None]]:
         """The queues that may want a record, grouped by filter: by its key, or by a tag header naming a filter."""
-        found = self._index.of_filters(record.key)
+        by_filter = self._index.of_filters(record.key)
         for header in record.headers[:]:  # a slice is faster to iterate than the protobuf container
             if header.name == TAG and (owners := self._index.get(header.value.removeprefix(_KEY_TAG))):
-                found.append(owners)
-        return found
+                by_filter.append(owners)
+        return by_filter

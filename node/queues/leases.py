@@ -28,6 +28,7 @@ from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.replicated.message import (
     LAST_ERROR_BYTES,
     LeaseHolder,
+    LeaseToken,
     QueueMessage,
     Start,
     Status,
@@ -97,8 +98,8 @@ class Leases:
         self._delivered = delivered
         self._topic = topic
         self.policy = policy
-        self._inherited: dict[int, tuple[int, int]] = {}
-        """By offset: the (leader epoch, serial) token of the latest delivery, from the previous leader."""
+        self._inherited: dict[int, LeaseToken] = {}
+        """By offset: the token of the latest delivery, from the previous leader."""
         self._table = table
         self._log = log
         self._clock = clock
@@ -231,14 +232,15 @@ class Leases:
             token = message.token or self._inherited.get(message.offset)
             may_be_held = message.status is Status.LEASED or message.token is None
             if token and may_be_held and self._is_latest(message.offset, token):
-                resignation.leases.add(offset=message.offset, leader_epoch=token[0], serial=token[1])
+                leader_epoch, serial = token
+                resignation.leases.add(offset=message.offset, leader_epoch=leader_epoch, serial=serial)
 
     def take_over(self, resignation: QueueResignation) -> None:
         """Load the previous leader's resignation. Call it before the table is loaded."""
         self._table.unseen = set(resignation.unseen)
         self._inherited = {one.offset: (one.leader_epoch, one.serial) for one in resignation.leases}
 
-    def _is_latest(self, offset: int, token: tuple[int, int]) -> bool:
+    def _is_latest(self, offset: int, token: LeaseToken) -> bool:
         """Whether a valid lease is certainly the latest delivery. A crashed leader may have made a later one."""
         return token >= self._first_token or self._inherited.get(offset) == token
 

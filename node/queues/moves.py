@@ -104,12 +104,13 @@ class Moves:
 
         A letter keeps the number from an earlier redrive, because that copy may have arrived.
         """
+        # Letters that were numbered ahead have not been sent, and neither have those that get a number now.
         self._unsent = self._ahead.intersection(offsets)
         self._ahead -= self._unsent
         new = [offset for offset in offsets if offset not in self._unsent and self.id_of(offset) is None]
         for offset in new:
             self.begin(offset)
-        self._unsent |= self.numbers.keys() & new
+        self._unsent |= self.numbers.keys() & new  # none, if the feature level allows no numbers
         self._unopened |= self._unsent
         current = list(map(self.numbers.get, offsets))
         committed = list(map(self._state.moves.get, offsets))
@@ -147,7 +148,8 @@ class Moves:
         """Move what has changed into an update. Returns what to run after its commit."""
         if self._unopened:
             floor = self._state.floor()  # no message below this offset is in a backlog
-            for offset in sorted(one for one in self._unopened if one < floor and one not in self._begun):
+            passed = (offset for offset in self._unopened if offset < floor and offset not in self._begun)
+            for offset in sorted(passed):
                 self.end(offset)
         if self._begun:
             queue_id, source_id = self.source
@@ -174,9 +176,14 @@ class Moves:
         """Some of the finished numbers, encoded: those before the first unfinished one, and long ranges after it."""
         if self._summary is None:
             ranges = list(self._finished.ends(RANGES_SEARCHED))  # the first range, and that many of the last
-            longest = nlargest(RANGES_SENT, ranges[1:], key=lambda one: one[1] - one[0])
+            longest = nlargest(RANGES_SENT, ranges[1:], key=_length)
             self._summary = RangeSet(ranges[:1] + longest).encode()
         return self._summary
+
+
+def _length(numbers: tuple[int, int]) -> int:
+    start, stop = numbers
+    return stop - start
 
 
 class Reopenings:
@@ -214,6 +221,7 @@ class MoveSource(Protocol):
     """What a target learns of the sender; see `Moves`."""
 
     source: tuple[int, int]
+    """The queue's id, and the id of its partition as a source."""
 
     def finished(self) -> bytes: ...
 
@@ -222,6 +230,7 @@ class MoveId(NamedTuple):
     """The identity of one letter on its way."""
 
     moves: MoveSource
+    """Its sender."""
     number: int
     via: bytes = b""
     """A hash of the full queues that have refused it on the way; see `onward`. Usually empty."""
@@ -234,12 +243,12 @@ class MoveId(NamedTuple):
         """A `MovedLetters` with only this one."""
         return letters_of(self.key, RangeSet.of([self.number]), self.moves.finished()).SerializeToString()
 
-    def onward(self, full: bytes | str) -> MoveId:
-        """The id for passing this letter on as a dead letter, because its target queue, named by `full`, has no room.
+    def onward(self, full_queue: bytes | str) -> MoveId:
+        """The id for passing this letter on as a dead letter, because its target, `full_queue`, has refused it.
 
         It must differ from this id, because both may reach the same queue.
         """
-        name = full.encode(errors="surrogatepass") if isinstance(full, str) else full
+        name = full_queue.encode(errors="surrogatepass") if isinstance(full_queue, str) else full_queue
         return self._replace(via=blake2b(self.via + name, digest_size=8).digest())
 
 

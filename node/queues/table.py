@@ -1,7 +1,7 @@
 """The leader's table of open messages: those that have left their backlog and are not settled.
 
 It runs ahead of the replicated state, and collects the difference for the next update. A failed attempt, a dead letter
-and the release of a key take effect only after that update is committed.
+and the release of a key take effect only after that update is committed. A *row* is an open message's stored form.
 """
 
 from __future__ import annotations
@@ -45,15 +45,21 @@ class MessageTable:
 
     def __init__(self, backlogs: Backlogs, state: QueueState, log: QueueLog, drops: Drops, moves: Moves) -> None:
         self.drops = drops
+        """The node's counts of dropped messages, by reason."""
         self.moves = moves
+        """Numbers the messages on their way to another queue, so that it stores each once."""
         self.reopenings = Reopenings(state)
+        """Which dead letters a redrive has already turned back into messages of this queue."""
         self._backlogs = backlogs
         self._log = log
         self.open: dict[int, QueueMessage] = {}
+        """By offset: the open messages, except those that are packed into the row of an earlier one of their key."""
         self.counts = [0] * len(Status)
-        """BLOCKED includes the packed messages, which are not in `open`."""
+        """By status: how many messages have it. BLOCKED includes the packed ones. That of SETTLED means nothing."""
         self.sizes = [0] * len(Status)
+        """By status: the bytes of the values of those messages."""
         self.keeps_dead_letters = False
+        """Whether the queue has a route for dead letters. Otherwise `kill` drops them."""
         self.dying: deque[QueueMessage] = deque()
         """Committed as dying, and not yet on their way."""
         self.totals: Counter[str] = Counter()
@@ -67,22 +73,33 @@ class MessageTable:
         self.releasing = 0
         """Settled messages that still hold their key, because their settlement is not committed yet."""
         self.covered = CoveredKeys()
+        """With `coalesce`: which messages in the backlog an ack of their key has made obsolete."""
         self.on_blocked: list[Callable[[QueueMessage], None]] = []
         """Called when a message that waits for its key gets a row of its own."""
         self._changed: dict[int, QueueMessage] = {}
+        """By offset: the messages whose rows are new or changed since the last update."""
         self._repacked: dict[int, QueueMessage] = {}
         """Rows that must be in the next update, or packed messages would be lost or doubled."""
         self._settled: list[int] = []
+        """The offsets of the stored rows that the next update deletes."""
         self._delayed: list[tuple[int, int]] = []
+        """A heap of the `not_before_ms` and offset of the DELAYED messages. Stale entries are skipped."""
         self._postponed: deque[QueueMessage] = deque()
+        """Changed messages whose rows did not fit into an update. `after_commit` waits until all are stored."""
         self._held_back = LazyHeap[tuple[int, int]]()
+        """The priority and offset of the messages that wait for a retry or their key, for `first_held_back`."""
         self._by_age = LazyHeap[tuple[int, int]]()
+        """The `appended_ms` and offset of the open messages, for `oldest`."""
         self._keys = KeyOrder()
+        """The messages of each key, in order. Only the first may be delivered."""
         self._requeues = 0
+        """Counts the retries in a queue whose priorities take turns, to give each its `requeue_rank`."""
         self.unseen: set[int] = set()
         """Offsets that `load` need not mark as redelivered."""
         self._stored = state.open
+        """By offset: the committed rows, which `load` reads."""
         self._unloaded = sorted(state.open, reverse=True)
+        """The offsets of the rows that `load` has yet to take over, the lowest last."""
 
     def load(self, count_max: int, revive_below: int, resume: Callable[[QueueMessage], None]) -> bool:
         """Take over the messages that earlier leaders have opened. False if there are more.
@@ -104,10 +121,13 @@ class MessageTable:
                 message.reason = ""
                 self.rewrite(message)
             unblocked = self._insert(message)
-            if message.token is not None and not (unblocked and self._log.continues(message.token[0])):
-                message.token = None
-                message.lease = None
-                self.rewrite(message)
+            if message.token is not None:
+                leader_epoch, _ = message.token
+                keeps_lease = unblocked and self._log.continues(leader_epoch)
+                if not keeps_lease:
+                    message.token = None
+                    message.lease = None
+                    self.rewrite(message)
             if message.lease is not None:
                 resume(message)
             elif unblocked:

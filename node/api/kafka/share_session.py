@@ -18,7 +18,7 @@ from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.requests import calls
-from quorumlog.node.queues.requests.ranges import Run, settle_runs
+from quorumlog.node.queues.requests.ranges import RangeSettlement, settle_ranges
 from quorumlog.node.queues.workers import Worker
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -142,7 +142,11 @@ class ShareSession:
         self._reservation.hold((len(self.partitions) - before) * ITEM_BYTES)
 
     def settle(
-        self, context: RequestContext, key: TopicPartition, runs: Sequence[Run], reply: Reply[pb.WorkResponse]
+        self,
+        context: RequestContext,
+        key: TopicPartition,
+        ranges: Sequence[RangeSettlement],
+        reply: Reply[pb.WorkResponse],
     ) -> None:
         """Settle all these records and reply after the commit, or none. `refused` names one that it does not hold."""
 
@@ -155,7 +159,7 @@ class ShareSession:
         with self._api.working(context):
             if not isinstance(stream := self._stream(context, key), _Stream):
                 reply(pb.WorkResponse(error=stream or make_error(pb.NOT_YET_AVAILABLE, "the queue is not loaded")))
-            elif refusal := stream.dispatcher.guard(settle_runs, stream.dispatcher, stream.worker.holder, runs):
+            elif refusal := stream.dispatcher.guard(settle_ranges, stream.dispatcher, stream.worker.holder, ranges):
                 reply(refusal)
             elif stream.dispatcher.closed:
                 on_result(pb.WorkResponse(error=make_error(pb.NOT_YET_AVAILABLE, "the queue has failed")))

@@ -489,7 +489,7 @@ def _awaits_match(dispatcher: Dispatcher) -> bool:
     backlogs = dispatcher.backlogs
     if (matches := backlogs.matches) is None or backlogs.count or dispatcher.table.open or dispatcher.calls:
         return False
-    return dispatcher.ready and matches.is_passed_by(backlogs.scanned)
+    return dispatcher.ready and matches.has_none_from(backlogs.scanned)
 
 
 def _not_ready(name: str, problem: str = "") -> pb.Error:

@@ -30,6 +30,11 @@ _INTERRUPTED: Final = 0x80
 _PACKED: Final = 0x10
 """From feature level 10: the row ends with `packed` instead of `error`."""
 
+LeaseToken = tuple[int, int]
+"""Identifies a lease: the leader epoch, and the serial within it. Later leases compare as greater. It is a plain tuple,
+because every delivery makes one.
+"""
+
 
 class Status(IntEnum):
     """Where an open message is. Those below LEASED count towards the queue's length."""
@@ -109,8 +114,8 @@ class QueueMessage:
     """Whether an update has carried its row."""
     redelivered: bool = False
     holder: LeaseHolder | None = None
-    token: tuple[int, int] | None = None
-    """Leader epoch and serial of its latest lease that this leader knows."""
+    token: LeaseToken | None = None
+    """That of its latest lease that this leader knows."""
     leased_at: float = 0.0
     lease: StoredLease | None = None
     start: Start = Start.UNKNOWN
@@ -177,8 +182,8 @@ class QueueMessage:
             rest = b""
             reason ^= _PACKED
         if reason & _LEASED:
-            term, serial, *lease = _LEASE.unpack_from(rest)
-            message.token = (term, serial)
+            leader_epoch, serial, *lease = _LEASE.unpack_from(rest)
+            message.token = (leader_epoch, serial)
             message.lease = StoredLease(*lease)
             rest = rest[_LEASE.size :]
         message.reason = REASONS[reason & ~(_LEASED | _SUSPECT | _INTERRUPTED)]

@@ -56,24 +56,30 @@ class MoveReceipts:
 
     def repeats(self, moves: Iterable[MovedLetters]) -> list[MovedLetters]:
         """Those of the letters that must not be stored again."""
-        found = []
+        refused = []
         for letters in moves:
             key = key_of(letters)
             known = self.by_source.get(key) or RangeSet()
             offered = RangeSet.decode(letters.numbers)
             repeated = RangeSet(overlap for start, stop in offered for overlap in known.within(start, stop))
             if repeated:
-                found.append(letters_of(key, repeated))
-        return found
+                refused.append(letters_of(key, repeated))
+        return refused
 
     def forget(self, queue_ids: Container[int]) -> None:
         """Drop the numbers from these queues, which were deleted."""
-        self.by_source = {key: known for key, known in self.by_source.items() if key[0] not in queue_ids}
+        self.by_source = {
+            (queue_id, source, via): known
+            for (queue_id, source, via), known in self.by_source.items()
+            if queue_id not in queue_ids
+        }
 
     def stored(self) -> list[MovedLetters]:
+        """The state for a snapshot, as the constructor takes it."""
         return [letters_of(key, known) for key, known in self.by_source.items()]
 
 
 def letters_of(key: SourceKey, numbers: RangeSet, finished: bytes = b"") -> MovedLetters:
+    """Describe letters of one source. `finished` is an encoded `RangeSet`."""
     queue_id, source, via = key
     return MovedLetters(queue_id=queue_id, source=source, via=via, numbers=numbers.encode(), finished=finished)

@@ -12,7 +12,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 
-class Run(NamedTuple):
+class RangeSettlement(NamedTuple):
     """The offsets from `start` up to `stop`, and what happens to them."""
 
     start: int
@@ -20,17 +20,19 @@ class Run(NamedTuple):
     action: pb.Settlement.Action.ValueType
 
 
-def settle_runs(dispatcher: Dispatcher, holder: LeaseHolder, runs: Sequence[Run]) -> pb.WorkResponse | None:
-    """Apply runs that do not overlap, or return their refusal. Offsets below the floor are skipped."""
-    if _first_missing(holder, runs) is not None:
+def settle_ranges(
+    dispatcher: Dispatcher, holder: LeaseHolder, ranges: Sequence[RangeSettlement]
+) -> pb.WorkResponse | None:
+    """Apply ranges that do not overlap, or return their refusal. Offsets below the floor are skipped."""
+    if _first_missing(holder, ranges) is not None:
         floor = dispatcher.stats().floor_offset
-        runs = [run._replace(start=max(run.start, floor)) for run in runs]
-        if (missing := _first_missing(holder, runs)) is not None:
-            last = next(run.stop - 1 for run in runs if missing < run.stop)
+        ranges = [one._replace(start=max(one.start, floor)) for one in ranges]
+        if (missing := _first_missing(holder, ranges)) is not None:
+            last = next(one.stop - 1 for one in ranges if missing < one.stop)
             if floor < dispatcher.backlogs.reached <= last:  # Kafka tells this apart only while records are in flight
                 return pb.WorkResponse(error=make_error(pb.INVALID_REQUEST, f"offset {last} has not been delivered"))
             return pb.WorkResponse(refused=[missing])
-    for start, stop, action in runs:
+    for start, stop, action in ranges:
         if action == pb.Settlement.ACK:
             dispatcher.leases.ack(holder, range(start, stop))
             continue
@@ -38,16 +40,16 @@ def settle_runs(dispatcher: Dispatcher, holder: LeaseHolder, runs: Sequence[Run]
             message = holder.held[offset]
             if action == pb.Settlement.NACK and message.failures:
                 message.suspect = True  # programs may release a whole batch because of one record
-            token = message.token
-            assert token is not None
-            lease = pb.Lease(offset=offset, leader_epoch=token[0], serial=token[1])
+            assert message.token is not None  # it is held
+            leader_epoch, serial = message.token
+            lease = pb.Lease(offset=offset, leader_epoch=leader_epoch, serial=serial)
             dispatcher.leases.settle(holder, pb.Settlement(lease=lease, action=action))
     return None
 
 
-def _first_missing(holder: LeaseHolder, runs: Sequence[Run]) -> int | None:
-    """However long the runs are, this takes at most one step more than the holder has messages."""
-    for start, stop, _ in runs:
+def _first_missing(holder: LeaseHolder, ranges: Sequence[RangeSettlement]) -> int | None:
+    """However long the ranges are, this takes at most one step more than the holder has messages."""
+    for start, stop, _ in ranges:
         for offset in filterfalse(holder.held.__contains__, range(start, stop)):
             return offset
     return None

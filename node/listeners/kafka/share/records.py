@@ -11,7 +11,7 @@ from typing import Final
 from quorumlog.node.api.kafka.share_session import Acquired
 from quorumlog.node.listeners.kafka.batches import rows_to_kafka
 from quorumlog.node.listeners.kafka.codec import Message
-from quorumlog.node.queues.requests.ranges import Run
+from quorumlog.node.queues.requests.ranges import RangeSettlement
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.kafka_records import record_positions
 
@@ -25,9 +25,9 @@ _ACTIONS: Final = {
 }
 
 
-def parse_acks(batches: Sequence[Message], *, renews: bool) -> list[Run]:
+def parse_acks(batches: Sequence[Message], *, renews: bool) -> list[RangeSettlement]:
     """Return the acknowledgements of one partition. Raises ValueError."""
-    runs = []
+    ranges = []
     end = 0
     for batch in batches:
         start = batch["first_offset"]
@@ -41,9 +41,9 @@ def parse_acks(batches: Sequence[Message], *, renews: bool) -> list[Run]:
             end = stop if len(types) == 1 else start + len(list(same))
             if kind not in _ACTIONS or (_ACTIONS[kind] == pb.Settlement.RENEW and not renews):
                 raise ValueError(f"acknowledge type {kind} is not valid in this request")
-            runs.append(Run(start, end, _ACTIONS[kind]))
+            ranges.append(RangeSettlement(start, end, _ACTIONS[kind]))
             start = end
-    return runs
+    return ranges
 
 
 def describe_acquired(acquired: Acquired, bytes_max: int, *, at_least_one: bool) -> tuple[int, Message]:
