@@ -27,6 +27,14 @@ def test_a_hub_that_goes_back_in_the_log_is_caught(fleet):
     expect_violation(fleet.world, "MQTT hub")
 
 
+def test_a_subscriber_whose_connection_the_hub_has_lost_is_caught(fleet):
+    fleet.client(0).connect()
+    connections = fleet.client(0).connect().broker.parts.mqtt.hub.connections
+    first, second = connections
+    connections[first] = connections[second]  # so that their count is still right
+    expect_violation(fleet.world, "subscriber without a connection")
+
+
 def test_a_keeper_that_miscounts_evictions_is_caught(fleet):
     fleet.keeper.broker.parts.mqtt.keeper._evicting_steps -= 1
     expect_violation(fleet.world, "MQTT keeper")

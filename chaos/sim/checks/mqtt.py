@@ -11,8 +11,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import MethodType
 from weakref import WeakKeyDictionary
 
+from quorumlog.node.api.mqtt.client import MqttClientState
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.mqtt.hub import OFFERS_PER_SLICE, Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper
@@ -45,7 +47,10 @@ class MqttRules:
         self._positions[hub] = hub.position
         if hub.position < 0 and subscribers:
             yield "an MQTT hub has subscribers before it has loaded the retained messages"
-        if len(subscribers) > len(hub.connections):
+        # Each of `hub.connections` is a method of its client's state. Client and subscriber share one `wake`.
+        owners = [end.__self__ for end in hub.connections.values() if isinstance(end, MethodType)]
+        wakes = {client.wake for client in owners if isinstance(client, MqttClientState)}
+        if any(one.wake not in wakes for one in subscribers):
             yield "an MQTT hub has a subscriber without a connection"
         if hub.filter_memory.size_bytes != sum(one.filters_bytes for one in subscribers):
             yield "an MQTT hub has lost count of its filters"
