@@ -58,6 +58,19 @@ def test_a_returning_device_does_not_scan_what_the_keeper_is_about_to_match(flee
     assert len(reads) == 1
 
 
+def test_a_connection_that_is_taken_over_before_its_connack_leaves_no_eviction_behind(fleet, monkeypatch):
+    fleet.client(0).resume("a").subscribe("a").disconnect()
+    keeper = fleet.keeper.broker.parts.mqtt.keeper
+    monkeypatch.setattr(keeper.matcher, "_match_more", lambda: keeper.context.tasks.sleep(1))  # so that claims wait
+    fleet.produce(*[pb.Record(key=b"other")] * 3000)
+    first = fleet.client(0, version=3)
+    first.feed(sent.connect(b"a", None, clean=False))
+    fleet.world.run(0.2)
+    assert fleet.client(1).resume("a").present
+    assert first.closed
+    assert not any(hub.evicted for hub in keeper.state.hubs.values())
+
+
 def test_the_wills_of_a_restarted_node_come_as_soon_as_those_of_a_dead_one(fleet):
     home, other = others(fleet.world, fleet.keeper)
     watcher = MqttClient(other).connect().subscribe("gone")

@@ -189,7 +189,7 @@ class Hub:
         """Make the connection `number` the owner of a session. Raises MqttError.
 
         While the session is BUSY with its previous connection, the claim is repeated: after FORCE_SECONDS, by force.
-        It ends with NOT_OWNER if `is_wanted` turns false.
+        It ends with NOT_OWNER if `is_wanted` turns false, or if the session is taken away again at once.
         """
         await self.reach(0)  # wait until the retained messages are loaded
         busy_seconds = 0.0
@@ -202,7 +202,11 @@ class Hub:
             finally:
                 self._claims.release()
             if answer.outcome != mq.BUSY:
-                return await self._await_matches(number, answer)
+                answer = await self._await_matches(number, answer)
+                if answer.outcome == mq.NOT_OWNER:
+                    # It was evicted just after its claim. The sessions' state lists it as evicted until it releases.
+                    await self.call(mq.Call(connection=number, release=mq.Release()))
+                return answer
             delay_seconds = min(CLAIM_RETRY_SECONDS + busy_seconds / 2, FORCE_SECONDS / 4)
             await self.context.tasks.sleep(delay_seconds)
             busy_seconds += delay_seconds
