@@ -84,6 +84,11 @@ class Topology:
         """Return the policies of a virtual host, by name."""
         return self._policies.get(vhost, {})
 
+    @property
+    def most_policies(self) -> int:
+        """The highest number of policies in one virtual host."""
+        return max(map(len, self._policies.values()), default=0)
+
     def is_delay_queue(self, stored_as: str) -> bool:
         """Whether the queue with this `stored_as` name holds the messages of a delayed exchange."""
         return stored_as in self.replicated and self.replicated[stored_as].name.startswith(DELAYED_PREFIX)

@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.amqp import decisions as amqp_decisions
+from quorumlog.node.amqp import policies
 from quorumlog.node.api.messaging.stream import ConsumeStream
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster import forwarded
@@ -17,6 +18,7 @@ from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupChange, GroupsState
 from quorumlog.node.metadata import queues, quotas
 from quorumlog.node.replica import producers, snapshots
+from quorumlog.node.scheduling import requests as timer_requests
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import MetaRow, group_and_row_of_meta_key
 from quorumlog.node.telemetry.metrics import Metric
@@ -28,6 +30,8 @@ from quorumlog.proto.quotas import PRODUCE_BYTES
 from tests.harness.census import module_variables, take_census
 from tests.simulation import consumers
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers import scheduling
+from tests.simulation.helpers.amqp import set_policy, with_queue
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.kafka import with_kafka
 from tests.simulation.helpers.topics import controller, delete_topic
@@ -218,3 +222,38 @@ def test_doctor_warns_before_a_topic_refuses_another_consume_group(monkeypatch):
         reader.wait(1)
         reader.close()
         assert reported(world, "limit queues_per_topic", Metric.LIMIT_USED)[0] == severities
+
+
+@pytest.mark.parametrize(
+    ("constant", "limit", "when"),
+    [
+        ("SCHEDULES_MAX", "schedules", lambda name: {"schedule": pb.Schedule(name=name, cron="@yearly")}),
+        ("HALVES_MAX", "half_messages", lambda name: {"checker": name}),
+        ("TIMERS_MAX", "pending_messages", lambda _: {"delay_ms": [scheduling.HOUR_MS]}),
+    ],
+)
+def test_doctor_warns_before_a_partition_refuses_another_timer(monkeypatch, constant, limit, when):
+    def warnings():
+        world.run(1)
+        return reported(world, f"limit {limit}_per_partition", Metric.LIMIT_USED)
+
+    monkeypatch.setattr(timer_requests, constant, 6)
+    world, _ = with_topic(partitions=1)
+    for name in "abcd":
+        scheduling.store(world, b"x", **when(name))
+    assert warnings()[0] == []
+    last = scheduling.store(world, b"x", **when("e"))
+    severities, used = warnings()
+    assert severities == ["WARNING"]
+    assert used >= len(world.nodes) * 0.83
+
+    scheduling.resolve(world, **({"delete_schedule": "e"} if limit == "schedules" else {"cancel": last}))
+    assert warnings()[0] == []
+
+
+def test_doctor_warns_before_a_virtual_host_refuses_another_policy(monkeypatch):
+    monkeypatch.setattr(policies, "POLICIES_MAX", 2)
+    world, client, _ = with_queue()
+    for name, severities in (("a", []), ("b", ["WARNING"])):
+        assert not set_policy(client, {"max-length": 9}, name)
+        assert reported(world, "limit amqp_policies_per_vhost", Metric.LIMIT_USED)[0] == severities

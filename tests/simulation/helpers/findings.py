@@ -12,7 +12,7 @@ from quorumlog.diagnosis.sample import sample_of
 from quorumlog.node.telemetry.metrics import Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
-from quorumlog.node.telemetry.survey import survey_archives, survey_backup, survey_replicas
+from quorumlog.node.telemetry.survey import survey_archives, survey_backup, survey_quotas, survey_replicas
 from tests.simulation.scenes import FAST
 
 TOLD_SECONDS = 2 * FAST.tick_seconds
@@ -27,6 +27,7 @@ def reported(world, subject, metric):
         survey_archives(node.broker, sample)
         survey_backup(node.broker, sample)
         survey_queues(node.broker, Names(200), sample)
+        survey_quotas(node.broker, sample)
         asyncio.run(survey_replicas(node.broker, sample))
     findings = diagnoses_of(*[sample_of(found, 0)] * 2)
     return [one.severity for one in findings if one.subject == subject], sum(sample.numbers[metric].values())

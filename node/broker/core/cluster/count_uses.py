@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from quorumlog.node.amqp import decisions as amqp_decisions
+from quorumlog.node.amqp import policies
 from quorumlog.node.broker.core.cluster.counts import all_counts
 from quorumlog.node.metadata import queues, quotas
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.mqtt_topics import is_share_queue
 from quorumlog.node.replica.multi_raft import MultiRaft
+from quorumlog.node.scheduling import requests as timer_requests
+from quorumlog.node.scheduling.state import PartitionTimers
 from quorumlog.node.security import decisions, token_users
 
 _DELETE_OR_RAISE: Final = "see quorumlog limit list; delete what is unused, or raise the limit with quorumlog limit set"
@@ -59,6 +62,13 @@ def count_uses(catalogue: Catalogue, multi: MultiRaft) -> Iterator[CountUse]:
         amqp_decisions.TOPOLOGY_BYTES_MAX,
         "delete unused AMQP queues, bindings, exchanges and virtual hosts",
     )
+    yield CountUse(
+        "amqp_policies_per_vhost",
+        catalogue.amqp.most_policies,
+        policies.POLICIES_MAX,
+        "merge policies of the virtual host that has most, or delete some: quorumlog amqp delete-policy",
+    )
+    yield from _timer_uses(multi)
     security = catalogue.security
     yield CountUse("users", len(security.users), decisions.USERS_MAX, "delete former users: quorumlog user delete")
     yield CountUse(
@@ -84,6 +94,38 @@ def count_uses(catalogue: Catalogue, multi: MultiRaft) -> Iterator[CountUse]:
         len(catalogue.quotas.teams),
         quotas.TEAMS_MAX,
         "remove those of former prefixes, virtual hosts and users with quorumlog limit delete",
+    )
+
+
+def _timer_uses(multi: MultiRaft) -> Iterator[CountUse]:
+    """The limits on a partition's timers, each with its use by the fullest partition on this node."""
+    with_timers = [
+        (replica.descriptor.topic, replica.partition.timers)
+        for replica in multi.replicas.values()
+        if replica.partition is not None and replica.partition.timers.next_id
+    ]
+
+    def fullest(name: str, count: Callable[[PartitionTimers], int], limit: int, fix: str) -> CountUse:
+        used, topic = max(((count(timers), topic) for topic, timers in with_timers), default=(0, ""))
+        return CountUse(name, used, limit, fix.format(topic=topic))
+
+    yield fullest(
+        "schedules_per_partition",
+        lambda timers: len(timers.schedules),
+        timer_requests.SCHEDULES_MAX,
+        "see quorumlog schedule list {topic}; delete unused ones, or give them keys to spread them over partitions",
+    )
+    yield fullest(
+        "half_messages_per_partition",
+        lambda timers: len(timers.halves),
+        timer_requests.HALVES_MAX,
+        "commit or roll back the half messages of topic {topic}, or run their checker",
+    )
+    yield fullest(
+        "pending_messages_per_partition",
+        lambda timers: len(timers.table),
+        timer_requests.TIMERS_MAX,
+        "see quorumlog delayed {topic}; cancel some, or add partitions",
     )
 
 
