@@ -72,6 +72,8 @@ class _Creation:
         self._now = wall_time(SystemClock())
         self._is_rebuild = not plan.hosts
         """Whether the folder lists no hosts: it is new, or its plan must be rebuilt from the running cluster."""
+        self._is_new = not folder.has_authority
+        """Whether the cluster is surely new. An authority that exists already may have a cluster that is down."""
         self._running_versions: set[str] = set()
         """The releases of the nodes that have answered."""
 
@@ -85,7 +87,8 @@ class _Creation:
             say("warning: after these bundles, programs that have only a certificate cannot log in", error=True)
         plan.passwords |= options.passwords
         self._change_mqtt_logins()
-        dropped = self._consult_cluster() if folder.has_authority else []
+        dropped = [] if self._is_new else self._consult_cluster()
+        self._check_password()
         self._change_hosts(dropped)
         self._choose_backup_host()
         needing_software = [host for host in plan.staying if self._needs_software(host)]
@@ -97,7 +100,10 @@ class _Creation:
         # the folder was lost and rebuilt. The + 1 keeps it rising if the clock was set back.
         plan.bundle_number = max(plan.bundle_number + 1, int(self._now.timestamp() * 1000))
         folder.save(plan)
-        folder.create_passwords(plan)
+        if self._is_new:
+            folder.create_admin_password()
+        if plan.passwords and plan.backup:
+            folder.create_backup_password()
         for host in plan.hosts:
             if host.leaving:
                 folder.bundle(host).unlink(missing_ok=True)
@@ -178,6 +184,22 @@ class _Creation:
                 error=True,
             )
         return []
+
+    def _check_password(self) -> None:
+        """Say what to do if the administrator's password is missing, and it is unknown whether the cluster is new."""
+        folder = self._folder
+        if self._is_new or self._plan.joined or folder.password.exists():
+            return
+        if self._plan.passwords:  # the bundles of a new cluster need it
+            raise SetupFailed(
+                f"{folder.password} is missing: write the password of the user {ADMIN} into it, or for a new "
+                "cluster, one of your choice"
+            )
+        say(
+            f"warning: {folder.password} is missing. For a new cluster, `setup finish` creates it. If the cluster "
+            f"exists, run no bundle yet: repeat this command when it answers, and {folder.password_fix}",
+            error=True,
+        )
 
     def _change_hosts(self, dropped: Sequence[Host]) -> None:
         plan = self._plan

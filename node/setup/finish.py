@@ -21,7 +21,7 @@ from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.host.readiness import wait
 from quorumlog.node.setup.plan import PORTS, Host, Plan
 from quorumlog.proto.acls import Acl
-from quorumlog.proto.text import read_password
+from quorumlog.proto.text import TextInvalid, read_password
 
 
 def finish(folder: Folder, plan: Plan, seconds: float) -> None:
@@ -124,6 +124,8 @@ class _Finishing:
             )
         if plan.cluster_id:
             return
+        if not access.bootstrap:  # every node has answered, and none has a cluster
+            self._folder.create_admin_password()
         password = self._folder.read_password()
         if not access.bootstrap:
             access.bootstrap = list(plan.addresses("client").values())
@@ -155,10 +157,23 @@ class _Finishing:
         if self._call(lambda client: client.users.create(BACKUP_USER, password, if_not_exists=True)):
             return
         # The user exists. Set its password only if a login fails: setting the same one would end a running backup.
-        try:
-            self._call(lambda client: client.acls.whoami(), Credentials(BACKUP_USER, password))
-        except AuthenticationFailed:
+        if not self._logs_in(BACKUP_USER, password):
             self._call(lambda client: client.users.set_password(BACKUP_USER, password))
+
+    def _logs_in(self, user: str, password: str) -> bool:
+        try:
+            self._call(lambda client: client.acls.whoami(), Credentials(user, password))
+        except AuthenticationFailed:
+            return False
+        return True
+
+    def _why_password_is_unusable(self) -> str | None:
+        """A rebuilt folder lacks the administrator's password, and an old copy may have a former one."""
+        try:
+            password = read_password(self._folder.password)
+        except TextInvalid as error:
+            return f"{self._folder.password} cannot be used: {error}"
+        return None if self._logs_in(ADMIN, password) else f"the cluster refuses {self._folder.password}"
 
     def _why_cluster_is_unready(self) -> str | None:
         try:
@@ -201,11 +216,9 @@ class _Finishing:
         first = {listener: next(iter(plan.addresses(listener).values())) for listener in PORTS}
         say(f"cluster {plan.cluster_id} is ready, with the nodes {', '.join(map(str, members))}\n")
         say(f"Administer it:  . {shlex.quote(str(folder.environment.absolute()))} && quorumlog doctor")
-        if folder.password.exists():
-            password = f"with the password in {folder.password}"
-        else:
-            password = f"whose password you can set with `quorumlog user password {ADMIN}`"
-        say(f"Console:        https://{first['console']} as {ADMIN}, {password}")
+        password_problem = self._why_password_is_unusable()
+        with_password = "" if password_problem else f", with the password in {folder.password}"
+        say(f"Console:        https://{first['console']} as {ADMIN}{with_password}")
         if plan.passwords:
             say("Add a program:  quorumlog user create shop")
             login = f"that user and {folder.authority / 'ca.crt'}"
@@ -223,6 +236,8 @@ class _Finishing:
             say(f"warning: the backup timer has left with {plan.backup_host}: {fix}", error=True)
         if added:
             say("Use new nodes:  quorumlog cluster reassign --balance")
+        if password_problem:
+            say(f"warning: {password_problem}; {folder.password_fix}", error=True)
         say(f"\nKeep a private copy of {folder.path}: you need it to add hosts and to renew certificates.")
 
 

@@ -97,14 +97,22 @@ class Folder:
         targets = [{"targets": list(plan.addresses("http").values())}]
         write(self.targets, json.dumps(targets, indent=2).encode() + b"\n", 0o644)
 
-    def create_passwords(self, plan: Plan) -> None:
-        """Generate the passwords that are missing, except the administrator's of a cluster that exists already."""
-        wanted = [] if plan.cluster_id else [self.password]
-        if plan.passwords and plan.backup:
-            wanted.append(self.backup_password)
-        for path in wanted:
-            if not path.exists():
-                write(path, f"{secrets.token_urlsafe(18)}\n".encode(), 0o600)
+    def create_admin_password(self) -> None:
+        """Generate it, if missing. Call this only for a cluster that is surely new: any other has its own password."""
+        _create_password(self.password)
+
+    def create_backup_password(self) -> None:
+        """Generate it, if missing. `setup finish` gives it to the backup timer's user."""
+        _create_password(self.backup_password)
+
+    @property
+    def password_fix(self) -> str:
+        """How to get the administrator's real password into the folder, for messages."""
+        path = shlex.quote(str(self.password))
+        return (
+            f"write the password of the user {ADMIN} into {path}. If it is lost, write a new one there, and set it "
+            f"with `quorumlog user password {ADMIN} --new-password-file {path}`"
+        )
 
     def read_password(self) -> str:
         """The administrator's password."""
@@ -118,3 +126,8 @@ class Folder:
         Bundles carry it. It is a hash of the real password, so that no host learns that one.
         """
         return hmac.digest(self.read_password().encode(), b"first password", "sha256").hex()
+
+
+def _create_password(path: Path) -> None:
+    if not path.exists():
+        write(path, f"{secrets.token_urlsafe(18)}\n".encode(), 0o600)

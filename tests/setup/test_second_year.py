@@ -97,6 +97,43 @@ def test_the_cluster_overrules_an_old_folder_and_replaces_a_lost_one(setup, mach
     assert_it_is_kept()
 
 
+def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(setup, machine, wheel, capsys):
+    def finish_warns_of_password():
+        capsys.readouterr()
+        assert setup("finish") == 0
+        return "admin-password" in capsys.readouterr().err
+
+    # A new cluster whose authority was made first looks the same, and does get a password.
+    host = machine("host")
+    password = Path("prod/admin-password")
+    assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
+    assert host.do("prod/127.0.0.1.pyz") == 0
+    assert not finish_warns_of_password()
+    assert password.exists()
+
+    shutil.copytree("prod", "old")
+    replace_folder("old", "pki/authority")
+    host.stop(["quorumlog.service"])
+    for _ in range(2):
+        capsys.readouterr()
+        assert setup("create", "127.0.0.1", "--from", wheel) == 0
+        assert not password.exists()
+        assert "admin-password" in capsys.readouterr().err
+    assert setup("create", "--passwords", "--from", wheel) == 1
+    assert "admin-password" in capsys.readouterr().err
+    assert host.do("old/127.0.0.1.pyz") == 0
+    assert finish_warns_of_password()
+    assert not password.exists()
+
+    shutil.copy("old/admin-password", "prod")
+    assert not finish_warns_of_password()
+    password.write_text("a new password")
+    assert finish_warns_of_password()
+    options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
+    assert main(["user", "password", "admin", f"--new-password-file={password}", *options]) == 0
+    assert not finish_warns_of_password()
+
+
 def test_a_dependency_is_patched_and_a_lost_python_is_replaced(setup, machine, wheel, tmp_path):
     def upgrade(*arguments):
         assert host.do("quorumlog-host", "upgrade", *arguments) == 0
