@@ -89,7 +89,10 @@ def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
 
 
 def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
-    for name, group in _readers(sample).items():
+    """The largest lag first, because people are shown only the first few."""
+    groups = _readers(sample)
+    for name in sorted(groups, key=lambda name: -groups[name].lag):
+        group = groups[name]
         if group.lag and not group.members:
             yield diagnosis(
                 "WARNING",

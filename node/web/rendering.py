@@ -11,6 +11,8 @@ from urllib.parse import quote
 
 import jinja2
 
+from quorumlog.diagnosis.causes import Diagnosis
+from quorumlog.diagnosis.folding import folded
 from quorumlog.forms.text import counted
 from quorumlog.proto.names import is_internal
 from quorumlog.proto.text import printable, size
@@ -80,6 +82,7 @@ _environment: Final = jinja2.Environment(
 )
 _environment.tests["internal"] = is_internal
 _environment.filters.update(
+    folded=lambda findings: folded([Diagnosis(**one) for one in findings]),
     chart=chart,
     counted=counted,
     duration=duration,

@@ -2,6 +2,7 @@
 
 import shlex
 
+from quorumlog.cli.commands.doctor import report, report_json
 from quorumlog.diagnosis.backlogs import seconds_to_judge
 from quorumlog.diagnosis.consumers import GroupProgress
 from quorumlog.diagnosis.findings import diagnoses_of
@@ -45,3 +46,29 @@ def test_unchecked_groups_and_a_node_that_catches_up_are_not_called_healthy():
         "node 2": "WARNING",
         "groups": "INFO",
     }
+
+
+def test_hundreds_of_abandoned_groups_bury_nothing_and_scripts_still_get_each():
+    groups = {f"g{lag}": GroupProgress((), {}, {TopicPartition("orders", 0): lag}) for lag in range(1, 301)}
+    sample = Sample(0, found := healthy(), {}, groups)
+    found.answers["host-2:7070"].refusals.add(host="10.0.0.9", reason="TLS_FAILED", count=50)
+    diagnoses = diagnoses_of(sample, sample)
+
+    text = report(found, diagnoses)
+    assert len(text.splitlines()) < 15
+    assert all(part in text for part in ("group g300:", "297", "10.0.0.9", "WARNING 301"))
+    listed = {one["subject"] for one in report_json(found, diagnoses)["findings"] if one["code"] == "GROUP_NO_MEMBERS"}
+    assert listed == {f"group {name}" for name in groups}
+
+
+def test_problems_refusals_and_findings_about_nodes_are_never_folded():
+    sample = Sample(0, found := healthy(), {}, {})
+    reported = found.answers["host-2:7070"].findings
+    for number in range(1, 10):
+        reported.add(severity=pb.PROBLEM, code="QUEUE_BLOCKED", subject=f"queue q{number}")
+        reported.add(severity=pb.WARNING, code="DISK_SLOW", subject=f"node {number}", node_ids=[number])
+        reported.add(severity=pb.WARNING, subject=f"of an old node {number}")
+        found.answers["host-2:7070"].refusals.add(host=f"10.0.0.{number}", reason="TLS_FAILED", count=1)
+    text = report(found, diagnoses_of(sample, sample))
+    assert all(f" {one.subject}: " in text for one in reported)
+    assert text.count("TLS_FAILED") == 9

@@ -115,3 +115,18 @@ def test_a_search_for_a_key_of_a_compacted_topic_starts_with_its_latest_record(b
     visit("/topics/prices?key=tea")
     browser.find("#progress", "2 shown")
     browser.find("details:first-child:has(.latest)", "new")
+
+
+def test_the_overview_sums_up_abandoned_groups_and_its_api_lists_each(http, client):
+    def abandoned():
+        return [one for one in http("GET /api/overview")["findings"] if one["code"] == "GROUP_NO_MEMBERS"]
+
+    client.topics.create("unread", partitions=1)
+    with client.producer() as producer:
+        producer.send("unread", b"x")
+    for number in range(30):
+        client.groups.reset(f"gone-{number}", "unread", to="earliest")
+    until(lambda: len(abandoned()) == 30, "each group is listed")
+    page = http("GET /")
+    assert page.count("group delete gone-") == 3
+    assert "27 more" in page

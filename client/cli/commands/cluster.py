@@ -15,6 +15,7 @@ from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.waiting import Waiting
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
+from quorumlog.diagnosis.folding import folded
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto.text import printable, size
 
@@ -174,7 +175,7 @@ async def _troubles(arguments: argparse.Namespace) -> list[str]:
             _, diagnoses = await consult(arguments.bootstrap, arguments.tls)
     except TimeoutError:
         return ["--timeout expired before the health check finished: run quorumlog doctor"]
-    return [describe_diagnosis(diagnosis) for diagnosis in diagnoses if diagnosis.severity != "INFO"]
+    return [describe_diagnosis(diagnosis) for diagnosis in folded(diagnoses) if diagnosis.severity != "INFO"]
 
 
 def _moving_row(one: MovingPartition) -> tuple[str | int | None, ...]:

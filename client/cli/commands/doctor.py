@@ -16,6 +16,7 @@ from quorumlog.diagnosis.backups import describe_last_backup, last_backup_json
 from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.diagnosis.examine import ATTEMPT_SECONDS, SEVERITIES, Examination
 from quorumlog.diagnosis.findings import diagnoses_of
+from quorumlog.diagnosis.folding import folded
 from quorumlog.diagnosis.queues import queues_of
 from quorumlog.diagnosis.refusals import CLIENT_REFUSED
 from quorumlog.diagnosis.sample import take_sample
@@ -75,7 +76,7 @@ def report(found: Examination, diagnoses: Sequence[Diagnosis]) -> str:
     replicas = sum(len(answer.replicas) for answer in found.answers.values())
     level = feature_level(found.answers.values())
     at_level = f"; feature level {level}" if level else ""
-    lines = [describe_diagnosis(diagnosis) for diagnosis in diagnoses]
+    lines = [describe_diagnosis(diagnosis) for diagnosis in folded(diagnoses)]
     if all((one.severity, one.code) == ("INFO", CLIENT_REFUSED) for one in diagnoses):  # such as a mistyped name
         healthy = f"healthy: the {nodes} nodes of the cluster and their {replicas} replicas have no problems{at_level}"
         return "\n".join([healthy, *lines])
