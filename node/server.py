@@ -136,7 +136,13 @@ class NodeServer:
         certificate_left = None if self._rotation is None else self._rotation.times_left
         key_rings = {} if self._oidc is None else self._oidc.key_rings
         self.telemetry = Telemetry(
-            self, self._clock, self.api.refusals, config.metrics_names_max, certificate_left, key_rings
+            self,
+            self._clock,
+            self.api.refusals,
+            config.metrics_names_max,
+            certificate_left,
+            key_rings,
+            self._security_io.audit_file,
         )
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
@@ -599,6 +605,8 @@ class NodeServer:
             response.findings.extend(self._rotation.findings())
             response.peer_trust.CopyFrom(self._rotation.peer_trust())
         response.findings.extend([*mode_findings(self.config), *self._loopback])
+        if self._security_io.audit_file is not None:
+            response.findings.extend(self._security_io.audit_file.findings(self.node_id))
         response.findings.extend(login_findings(self.config, self.api.access, self._broker))
         response.refusals.extend(self.api.refusals.recent(self._clock))
         if self._oidc is not None:

@@ -11,6 +11,7 @@ x-quorumlog: &quorumlog
 x-node: &node
   <<: *quorumlog
   restart: unless-stopped
+  logging: { driver: json-file, options: { max-size: 20m, max-file: "5" } } # Docker's default has no limit
   mem_limit: 2g # a node goes by it; without one, each would count on half of this machine
   stop_grace_period: 90s # to hand leadership over, sync and close
   depends_on:

@@ -633,6 +633,31 @@ tests:
               summary: node-1 keeps the votes of over 200,000 removed replicas
               runbook: deploy/runbooks/QuorumlogRemovedReplicas.md
 
+  - name: an audit log is large, and another cannot be written
+    interval: 1m
+    input_series:
+      - series: quorumlog_audit_size_bytes{job="quorumlog",instance="node-1"}
+        values: "2000000000x10"
+      - series: quorumlog_audit_size_bytes{job="quorumlog",instance="node-2"}
+        values: "5000x10"
+      - series: quorumlog_audit_failing{job="quorumlog",instance="node-2"}
+        values: "0x10"
+      - series: quorumlog_audit_failing{job="quorumlog",instance="node-3"}
+        values: "1x10"
+    alert_rule_test:
+      - { alertname: QuorumlogAuditLog, eval_time: 4m, exp_alerts: [] }
+      - alertname: QuorumlogAuditLog
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-1 }
+            exp_annotations:
+              summary: the audit log of node-1 is over 1 GiB, or cannot be written
+              runbook: deploy/runbooks/QuorumlogAuditLog.md
+          - exp_labels: { severity: warning, job: quorumlog, instance: node-3 }
+            exp_annotations:
+              summary: the audit log of node-3 is over 1 GiB, or cannot be written
+              runbook: deploy/runbooks/QuorumlogAuditLog.md
+
   - name: MQTT subscribers miss messages, and sessions fill up
     interval: 1m
     input_series:

@@ -362,6 +362,14 @@ groups:
           summary: "{{ $labels.instance }} keeps the votes of over 200,000 removed replicas"
           runbook: deploy/runbooks/QuorumlogRemovedReplicas.md
 
+      - alert: QuorumlogAuditLog
+        expr: quorumlog_audit_size_bytes{job=~"quorumlog.*"} > 2^30 or quorumlog_audit_failing{job=~"quorumlog.*"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "the audit log of {{ $labels.instance }} is over 1 GiB, or cannot be written"
+          runbook: deploy/runbooks/QuorumlogAuditLog.md
+
       - alert: QuorumlogSuspendedRoutes
         expr: max by (job, kind) (quorumlog_routes_suspended{job=~"quorumlog.*"}) > 0
         for: 5m

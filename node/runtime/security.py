@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from logging.handlers import WatchedFileHandler
 from pathlib import Path
 
 from quorumlog.node.api import audit
@@ -13,20 +12,13 @@ from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
 from quorumlog.node.runtime.workers import ThreadPool
+from quorumlog.node.telemetry.audit_file import AuditFile
 from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.proto.client_pb2 import ScramCredential
 from quorumlog.proto.scram import hash_password
 from quorumlog.proto.text import TextInvalid, read_password
 
 log = logging.getLogger(__name__)
-
-
-class _AuditFile(WatchedFileHandler):
-    def emit(self, record: logging.LogRecord) -> None:
-        try:
-            super().emit(record)
-        except OSError:  # reopening after a rotation must not fail a request, or the node
-            self.handleError(record)
 
 
 def _credentials(setting: str, path: Path) -> list[ScramCredential]:
@@ -42,7 +34,7 @@ class SecurityIo:
     def __init__(self, config: NodeConfig, logins: Authenticator) -> None:
         # One thread, so that a flood of logins takes at most one core.
         self._hashing: ThreadPool | None = None
-        self._file: _AuditFile | None = None
+        self.audit_file: AuditFile | None = None
         logins.offload = self._offload
         logins.clock = SystemClock()
         if (path := config.admin_password_file) is not None:
@@ -53,11 +45,10 @@ class SecurityIo:
         audit.log.setLevel(logging.INFO)
         if (path := config.audit_log) is not None:
             try:
-                path.touch(0o600)
-                self._file = _AuditFile(path)
+                self.audit_file = AuditFile(path)
             except OSError as error:
                 raise ConfigError(f"audit_log = {str(path)!r} cannot be written: {error.strerror}") from None
-            audit.log.addHandler(self._file)
+            audit.log.addHandler(self.audit_file)
 
     def _offload(self, work: Callable[[], bool], done: Callable[[bool], None]) -> None:
         def finished(correct: bool, error: BaseException | None) -> None:
@@ -70,17 +61,17 @@ class SecurityIo:
 
     def reopen_audit_log(self) -> None:
         """Let go of a file that was rotated, without waiting for the next event."""
-        if self._file is not None:
+        if self.audit_file is not None:
             try:
-                self._file.reopenIfNeeded()
+                self.audit_file.reopenIfNeeded()
             except OSError as error:
-                log.error("audit_log = %r cannot be reopened: %s", self._file.baseFilename, error.strerror)
+                log.error("audit_log = %r cannot be reopened: %s", self.audit_file.baseFilename, error.strerror)
 
     def close(self) -> None:
         """End the thread, and close the file."""
         if self._hashing is not None:
             self._hashing.shutdown(wait=False)
-        if self._file is not None:
-            audit.log.removeHandler(self._file)
-            self._file.close()
-            self._file = None
+        if self.audit_file is not None:
+            audit.log.removeHandler(self.audit_file)
+            self.audit_file.close()
+            self.audit_file = None

@@ -119,6 +119,8 @@ class Metric(Enum):
     )
     FREE = "quorumlog.disk.free", "gauge", "By", "Free space on the data disk"
     QUARANTINE = "quorumlog.disk.quarantine", "gauge", "By", "Space that `quarantine/` in the data folder takes"
+    AUDIT_SIZE = "quorumlog.audit.size", "gauge", "By", "Size of the file `audit_log`, if that is set"
+    AUDIT_FAILING = "quorumlog.audit.failing", "gauge", "", "1 if the latest event could not be written to `audit_log`"
     RECLAIMABLE = "quorumlog.disk.reclaimable", "gauge", "By", "Space that deleted records still take"
     LOG_SIZE = (
         "quorumlog.log.size",

@@ -17,6 +17,7 @@ from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.security.key_ring import KeyRing
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.telemetry.ages import AppendTimes
+from quorumlog.node.telemetry.audit_file import AuditFile
 from quorumlog.node.telemetry.exposure import is_exposed
 from quorumlog.node.telemetry.groups import GroupSurvey
 from quorumlog.node.telemetry.metrics import Metric, Sample
@@ -56,12 +57,14 @@ class Sampler(Service):
         refusals: RefusalLog,
         certificate_left: Callable[[], TimesLeft] | None,
         key_rings: Mapping[str, KeyRing],
+        audit_file: AuditFile | None,
     ) -> None:
         self._host = host
         self._traffic = traffic
         self._refusals = refusals
         self._certificate_left = certificate_left
         self._key_rings = key_rings
+        self._audit_file = audit_file
         self._started_at = traffic.clock.now()
         self._member: _ClusterMember | None = None
         self._taking = asyncio.Lock()
@@ -100,6 +103,9 @@ class Sampler(Service):
                 _survey_certificates(self._certificate_left(), sample)
             for prefix, ring in self._key_rings.items():
                 sample.add(Metric.KEYS_FAILING, bool(ring.failure), prefix)
+            if self._audit_file is not None:
+                sample.add(Metric.AUDIT_SIZE, self._audit_file.size_bytes())
+                sample.add(Metric.AUDIT_FAILING, self._audit_file.failure is not None)
             if (member := self._member) is not None:
                 sample.add(Metric.FREE, member.disk_free_bytes())
                 sample.add(Metric.RECLAIMABLE, reclaimable_bytes(member.storage, member.broker.multi.replicas.values()))

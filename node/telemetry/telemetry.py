@@ -26,6 +26,7 @@ from quorumlog.node.net.resolver import Resolver, host_of
 from quorumlog.node.replica.multi_raft import Syncer
 from quorumlog.node.security.key_ring import KeyRing
 from quorumlog.node.storage.kv.interface import Storage
+from quorumlog.node.telemetry.audit_file import AuditFile
 from quorumlog.node.telemetry.sampling import Sampler
 from quorumlog.node.telemetry.traffic import TimedSyncer, Traffic
 from quorumlog.node.tls.expiry import TimesLeft
@@ -56,12 +57,13 @@ class Telemetry:
         names_max: int,
         certificate_left: Callable[[], TimesLeft] | None,
         key_rings: Mapping[str, KeyRing],
+        audit_file: AuditFile | None,
     ) -> None:
         self._host = host
         self._clock = clock
         self._refusals = refusals
         self._traffic = Traffic(clock, names_max)
-        self._sampler = Sampler(host, self._traffic, refusals, certificate_left, key_rings)
+        self._sampler = Sampler(host, self._traffic, refusals, certificate_left, key_rings, audit_file)
         self._page: PrometheusPage | None = None
         self._rendering: asyncio.Task[str] | None = None
         self._no_page = f"/metrics {NEEDS_EXTRA}"
