@@ -63,7 +63,10 @@ class Removals:
                 steps -= 1
             else:
                 break
-        if not self.pending:
+        if self.pending or self.counted_passes == self._passes:
+            return
+        # Only this leader knows which held messages have lost their record, so the next one would have to look again.
+        if self._table.open.keys().isdisjoint(self._table.leased_without_record):
             self.counted_passes = self._passes
 
     def _check_open(self) -> int:
@@ -71,14 +74,16 @@ class Removals:
         message = self._open[0]
         is_gone = self._is_gone
         offsets = offsets_of(message.offset, message.packed)
-        if message.status < Status.LEASED:  # a worker that has it may still finish it
+        if message.status <= Status.LEASED:
             for offset in offsets:
                 if offset not in is_gone:
                     is_gone[offset] = offset < self._end and self._log.read(offset)[0] is NO_RECORD
             if any(is_gone[offset] for offset in offsets[1:]):
                 kept = [one for one in unpack(message) if not is_gone[one.offset]]
                 self._backlogs.missed += self._table.drop_packed(message, kept)
-            if is_gone[message.offset]:
+            if is_gone[message.offset] and message.status is Status.LEASED:
+                self._table.leased_without_record.add(message.offset)  # its worker may still finish it
+            elif is_gone[message.offset]:
                 self._table.miss(message)
         self._open.popleft()
         is_gone.clear()
@@ -96,6 +101,7 @@ class Removals:
         self._passes = log.passes
         self._end = max(self._end, end)
         self._is_gone = {}
+        self._table.leased_without_record &= self._table.open.keys()
         self._open = deque(
             dict.fromkeys((*self._open, *(one for one in self._table.open.values() if one.offset < end)))
         )

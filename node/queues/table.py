@@ -72,6 +72,8 @@ class MessageTable:
         """Whether there are new stored leases since the last update."""
         self.releasing = 0
         """Settled messages that still hold their key, because their settlement is not committed yet."""
+        self.leased_without_record: set[int] = set()
+        """Offsets whose record was deleted while a worker held the message. Some may have been settled since."""
         self.covered = CoveredKeys()
         """With `coalesce`: which messages in the backlog an ack of their key has made obsolete."""
         self.on_blocked: list[Callable[[QueueMessage], None]] = []
@@ -451,7 +453,9 @@ class MessageTable:
         """Let a message wait for what its fields say: the dead-letter queue, its retry time, or a worker."""
         if message.status is Status.SETTLED:
             return
-        if message.lease is not None:  # or the next leader could give it back to this holder
+        if message.offset in self.leased_without_record and not message.reason:
+            self.miss(message)  # it cannot be delivered again
+        elif message.lease is not None:  # or the next leader could give it back to this holder
             self._enqueue_after_commit(message, Status.RETURNING)
         elif message.reason:
             self.move(message, Status.DYING)

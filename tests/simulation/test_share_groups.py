@@ -12,6 +12,7 @@ from quorumlog.diagnosis.consumers import Coordinated, progress_of
 from quorumlog.node.api.discovery import ListenerEndpoint
 from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.backup.decisions import decide
+from quorumlog.node.broker.queues import findings
 from quorumlog.node.broker.share_groups import service
 from quorumlog.node.groups import coordinator as group_coordinator
 from quorumlog.node.groups.kafka.errors import GroupError
@@ -521,3 +522,17 @@ def test_a_long_backlog_is_counted_exactly_through_deletion_and_expiry():
     assert got == [*range(7000, 12_501), 12_502]
     [(_, stats)] = a.broker.parts.queues.stats()
     assert (stats.totals, admin.offsets()) == ({"acked": 7002, "missed": 5500, "expired": 1}, [(12_503, 0)])
+
+
+def test_a_record_that_is_deleted_while_locked_is_missed_when_its_member_leaves(monkeypatch):
+    monkeypatch.setattr(findings, "OLD_MS", 10_000)
+    world, admin, a, _ = started(1)
+    assert a.fetch() == [(0, 0, 1)]
+    a.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"offset": 1}]}])
+    world.run(1)
+    assert not a.ack(share_session_epoch=-1)
+    world.run(15)
+    status = pb.StatusResponse()
+    a.broker.parts.queues.describe(status)
+    [stats] = status.queues
+    assert (stats.ready, stats.totals["missed"], list(status.findings), admin.offsets()) == (0, 1, [], [(1, 0)])

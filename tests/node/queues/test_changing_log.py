@@ -93,6 +93,38 @@ def test_a_trim_reads_one_block_and_lets_a_running_job_finish():
     assert (stats.ready, stats.totals["missed"], queue.dead, queue.receive(1)) == (3000, 2999, [], [b"3000"])
 
 
+@pytest.mark.parametrize("seed", range(40))
+def test_a_held_message_whose_record_is_removed_is_missed_when_it_returns(seed):
+    rng = random.Random(seed)
+    queue = Attached(follows_retention=True, max_attempts=0, lease_ms=30_000, ordered_by_key=rng.random() < 0.5)
+    for number in range(12):
+        queue.send(b"%d" % number, key=b"%d" % rng.randrange(6))
+    worker, _ = queue.stream(worker_id=1, credit=2)
+    held = queue.receive(4, lease_ms=rng.choice((0, 20_000)))
+    if rng.random() < 0.5:
+        removed = range(rng.randint(1, 12))
+        queue.trim(len(removed))
+    else:
+        removed = rng.sample(range(12), 8)
+        queue.log.remove(removed)
+        queue.log.passes += 1
+        queue.log.compacted_end = 12
+        queue.send()
+    queue.run(2)
+    if rng.random() < 0.5:
+        queue.fail_over()
+    else:
+        queue.dispatcher.workers.detach(worker)
+    for value in held:
+        if action := rng.choice(("NACK", "RELEASE", "POSTPONE", None)):  # or its lease expires
+            queue.settle(value, action, delay_ms=1000)
+    for _ in range(60):
+        queue.run(1)
+    stats = queue.dispatcher.stats()
+    assert (stats.ready, stats.leased, stats.totals["missed"]) == (12 - len(removed), 0, len(removed))
+    assert queue.log.state.counted_passes == queue.log.passes
+
+
 def test_new_tags_begin_after_the_last_message_that_was_handed_out():
     queue = Attached(tags=["a"])
     for value in (b"b0", b"a1", b"b2", b"a3", b"b4"):
