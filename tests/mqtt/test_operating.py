@@ -61,6 +61,24 @@ def test_metrics_the_console_and_doctor_know_a_device(cluster):
             until(lambda: not twin.is_connected(), "the connection to close")
 
 
+def test_what_a_member_of_a_shared_subscription_holds_is_shown(cluster):
+    def held():
+        described = run_cli(["queue", "describe", consumer.queue, "-b", cluster.bootstrap]).stdout
+        (row,) = [line.split() for line in described.splitlines() if line.startswith("member ")]
+        return int(row[-1])
+
+    member = Device("member", manual_ack=True)
+    with quorumlog.connect(cluster.bootstrap) as client, member.open(cluster.mqtt_addresses[0]):
+        member.listen("$share/pool/held")
+        member.send("held", b"job")
+        member.payloads(1)
+        (consumer,) = [one for one in client.activity.consumers() if one.client == "member"]
+        assert (held(), [job.attempt for job in consumer.jobs]) == (1, [1])
+        assert "Unacknowledged messages" in get(cluster, "console", f"/queues/{consumer.queue}?tab=consumers")
+        member.ack(member.got[0].mid, qos=1)
+        until(lambda: held() == 0, "the ack")
+
+
 def test_a_fleet_at_its_limit_leaves_room_for_other_clients(cluster):
     host, port = (address := cluster.mqtt_addresses[0]).rsplit(":", 1)
     with ExitStack() as stack:

@@ -25,7 +25,7 @@ from quorumlog.node.api.messaging.responses import numbers_of, response_for
 from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import Action, Subscription
-from quorumlog.node.broker.consuming.window import UnsettledMessage, Window
+from quorumlog.node.broker.consuming.window import Window
 from quorumlog.node.broker.core.resources.request_memory import no_room
 from quorumlog.node.broker.share_groups.stream_members import HEARTBEAT_SECONDS as MEMBER_HEARTBEAT_SECONDS
 from quorumlog.node.containment import RequestOwner
@@ -441,12 +441,7 @@ class ConsumeStream:
             consumer.prefetch = window.size
             consumer.held = len(window.unsettled)
             consumer.timeout_ms = self._timeout_ms(window.partitions[0].queue)
-            yield consumer, map(self._describe_job, window.unsettled.values())
-
-    def _describe_job(self, one: UnsettledMessage) -> ap.Job:
-        job = ap.Job(partition=one.source.partition, offset=one.delivery.offset, attempt=one.delivery.attempt)
-        job.held_seconds = self._broker.clock.now() - one.since
-        return job
+            yield consumer, window.describe_jobs()
 
     def finish(self) -> None:
         """The client has closed its side. Its unsettled messages go back to the queue, and lose no attempt."""

@@ -14,7 +14,7 @@ A request to a leader costs far more than a message, so settlements are gathered
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from math import ceil
 from typing import Final, TypeAlias
@@ -22,6 +22,7 @@ from typing import Final, TypeAlias
 from quorumlog.node.broker.consuming.locator import QueueLocator
 from quorumlog.node.broker.consuming.subscription import Action, QueueDelivery, Subscription
 from quorumlog.node.timers import Timer
+from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 
 HOLD_SECONDS: Final = 0.2
@@ -282,6 +283,13 @@ class Window:
         for partition in self.partitions:
             partition.want(0)
             partition.give_back()
+
+    def describe_jobs(self) -> Iterator[ap.Job]:
+        """The messages that the client holds, for operators, oldest first."""
+        for one in self.unsettled.values():
+            job = ap.Job(partition=one.source.partition, offset=one.delivery.offset, attempt=one.delivery.attempt)
+            job.held_seconds = self._locator.clock.now() - one.since
+            yield job
 
     @property
     def is_busy(self) -> bool:

@@ -6,7 +6,7 @@ deleted when no session has the subscription any more.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from hashlib import sha256
 from math import inf
@@ -31,6 +31,7 @@ from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.mqtt_filters import is_topic, shared_filter
 from quorumlog.node.util.tasks import Callback
+from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.queue_headers import KEY_TAG
@@ -104,6 +105,13 @@ class SharedSubscriber:
             self._batch_end = 0
             if now <= self._batch_until:
                 window.size *= BATCH_GROWTH
+
+    def describe(self, consumer: ap.Consumer) -> Iterator[ap.Job]:
+        """Add its queue and its counts to `consumer`, and return the messages that it holds."""
+        consumer.queue = self.queue_name
+        consumer.prefetch = self._window.size
+        consumer.held = len(self._window.unsettled)
+        return self._window.describe_jobs()
 
     def close(self) -> None:
         """Give what is not acknowledged to the other members."""

@@ -411,13 +411,15 @@ class MqttConnection(BaseConnection):
         described.properties["version"] = f"MQTT {version}{transport}"
 
     def _consumers(self) -> Iterator[DescribedConsumer]:
-        """Describe each subscription for operators, as a consumer without jobs. Only a shared one has a queue."""
+        """Describe each subscription for operators, as a consumer. Only a shared one has a queue and jobs."""
         if self._session is not None and (deliverer := self._session.deliverer) is not None:
-            plain = [(one, "") for one in deliverer.subscriber.filters.values()]
-            shared = [(one.subscription, one.queue_name) for one in deliverer.members.values()]
-            for one, queue in plain + shared:
+            plain = [(one, None) for one in deliverer.subscriber.filters.values()]
+            shared = [(one.subscription, one) for one in deliverer.members.values()]
+            for one, member in [*plain, *shared]:
                 qos = one.options & packets.QOS_MASK
-                yield ap.Consumer(queue=queue, tag=shown(one.name.decode()), no_ack=qos == 0), ()
+                consumer = ap.Consumer(tag=shown(one.name.decode()), no_ack=qos == 0)
+                jobs = () if member is None else member.describe(consumer)
+                yield consumer, jobs
 
     def _check_handshake(self) -> None:
         if self._encoder is None:
