@@ -9,6 +9,8 @@ from pika import BasicProperties as Props
 
 import quorumlog
 from tests.amqp.site import counts, holds, numbers, refused, send, take
+from tests.harness.forking import run_cli
+from tests.harness.waiting import WAIT, until
 from tests.integration.programs import Program
 
 pytestmark = pytest.mark.slow
@@ -22,6 +24,21 @@ def amqp(cluster):
 def named(items, name):
     (found,) = [one for one in items if one.name == name]
     return found
+
+
+def test_describe_says_that_only_other_workers_get_the_backoff(cluster, site):
+    channel = site.channel()
+    queue = site.name(site.queues)
+    channel.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
+    cluster.native.queues.alter(queue, backoff="1h")
+    channel.basic_publish("", queue, b"job")
+    for _ in range(2):
+        channel.basic_nack(until(lambda: channel.basic_get(queue)[0], "a delivery").delivery_tag)
+    with cluster.native.worker(queue) as worker:
+        worker.get(timeout=WAIT).nack().result(WAIT)
+    assert cluster.native.queues.describe(queue).delayed == 1
+    lines = run_cli(["queue", "describe", queue, "-b", cluster.bootstrap]).stdout.splitlines()
+    assert {"lease", "backoff", "retries-last"} <= {line.split()[0] for line in lines if "AMQP" in line}
 
 
 def test_grpc_and_amqp_clients_share_one_topology(site, amqp):

@@ -225,6 +225,11 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
         rows["owner"] = _setting(labels_of(client, [owner], arguments.timeout)[owner])
     if "max-attempts" in rows:
         rows["retries-last"] = "no retries" if found["max_attempts"] == 1 else _roughly(found["retry_seconds"])
+        # Any work queue can have consumers of both kinds.
+        rows["lease"] += " (not for AMQP or MQTT consumers)"
+        if any(found["backoff"]) and found["max_attempts"] != 1:
+            rows["backoff"] += " (not for AMQP or MQTT consumers)"
+            rows["retries-last"] += " (AMQP and MQTT consumers retry at once)"
     if found["follow_retention"]:
         rows |= {"follow-retention": "yes", "group": _setting(found["group"])}
     if queue is not None and queue.amqp is not None:
