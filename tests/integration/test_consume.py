@@ -5,6 +5,8 @@ import queue
 import signal
 import threading
 import time
+from contextlib import suppress
+from urllib.request import urlopen
 
 import grpc
 import pytest
@@ -51,6 +53,27 @@ def test_a_group_is_listed_described_reset_and_deleted(shared):
         for first, code in ({"topic": "absent", "group": "g"}, Code.NOT_FOUND), ({"topic": "t"}, Code.INVALID_ARGUMENT):
             with consuming(channel, **first) as stream:
                 assert stream.call.code() == code
+
+
+def test_a_held_message_is_shown_and_is_missed_if_its_record_is_deleted(make_cluster):
+    def console_page(path):
+        url = f"http://{cluster.node(1).address('console_address')}{path}"
+        with suppress(OSError), urlopen(url, timeout=WAIT) as response:  # it starts after the node
+            return response.read().decode()
+
+    cluster = make_cluster(nodes=1, bare=False).up()
+    with cluster.connect() as client, grpc.insecure_channel(cluster.node(1).client_address) as channel:
+        client.topics.create("trimmed", partitions=1)
+        MessagingServiceStub(channel).Publish(mp.PublishRequest(topic="trimmed", messages=[{}]), timeout=WAIT)
+        with consuming(channel, topic="trimmed", group="holder") as stream:
+            stream.take(1)
+            (consumer,) = [one for one in client.activity.consumers() if one.group == "holder"]
+            assert (consumer.held, [job.offset for job in consumer.jobs]) == (1, [0])
+            page = until(lambda: console_page(f"/queues/{consumer.queue}?tab=consumers"), "the console")
+            assert f'<td class="number">{consumer.prefetch}</td><td class="number">1</td>' in page
+            assert main(["topic", "delete-records", "trimmed", "--before", "1", "-b", cluster.bootstrap]) == 0
+        until(lambda: client.queues.describe(consumer.queue).missed == 1)
+        assert client.queues.describe(consumer.queue).ready == 0
 
 
 def test_adding_partitions_names_the_ordered_groups_and_queues_that_have_a_backlog(shared, capsys):
