@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from quorumlog.core.consumer.cursor import LIMITS
+from quorumlog.core.consumer.chunk import LIMITS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import SEQUENCES, BatchInvalid, encode_columns, header_for, open_batch, seal
 from quorumlog.util.clock import wall_ms

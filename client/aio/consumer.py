@@ -18,8 +18,9 @@ from quorumlog.aio.consuming.subscription import ConsumerSettings, Subscription
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.aio.consuming.withholding import Withholding
 from quorumlog.aio.offsets import list_offsets
+from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.commits import Committable, positions_of
-from quorumlog.core.consumer.cursor import Chunk, Cursor, Reading
+from quorumlog.core.consumer.cursor import Cursor, Reading
 from quorumlog.core.consumer.positions import to_offset, to_partition
 from quorumlog.core.handlers import check_handler, handling_records, is_failure, log_failed_run, note_position
 from quorumlog.core.refusals import needing

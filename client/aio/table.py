@@ -8,7 +8,7 @@ from typing import Any, Self
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.offsets import list_offsets
-from quorumlog.core.consumer.cursor import Chunk
+from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.table_view import TableView
 from quorumlog.core.refusals import needing
 from quorumlog.errors import (

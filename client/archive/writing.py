@@ -12,7 +12,7 @@ from typing import NamedTuple
 from quorumlog.archive.footer import NO_TIMESTAMP, Footer, RowGroup
 from quorumlog.archive.names import ChainId
 from quorumlog.archive.rows import Rows, slice_columns
-from quorumlog.core.consumer.cursor import read_batch
+from quorumlog.core.consumer.chunk import read_batch
 from quorumlog.core.consumer.decoded_batch import BATCH_OVERHEAD_BYTES
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL, RecordColumns

@@ -5,7 +5,7 @@ from functools import partial
 from quorumlog.archive.history import History, Stretch
 from quorumlog.archive.rows import Rows
 from quorumlog.archiver.source import Log, Source, end_of
-from quorumlog.core.consumer.cursor import read_batch
+from quorumlog.core.consumer.chunk import read_batch
 from quorumlog.proto.batch import CONTROL
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.util.threads import in_thread

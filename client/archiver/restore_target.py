@@ -8,7 +8,7 @@ from quorumlog.aio.producing.conditional import BATCH_BYTES_MAX
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.archive.rows import slice_columns
 from quorumlog.archiver.source import Log, Source
-from quorumlog.core.consumer.cursor import read_batch
+from quorumlog.core.consumer.chunk import read_batch
 from quorumlog.core.producer.encoding import compress
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, OffsetConflict, from_wire

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.consumer.cursor import LIMITS
+from quorumlog.core.consumer.chunk import LIMITS
 from quorumlog.demo.samples import Identity, decode
 from quorumlog.errors import NotYetAvailable, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb

@@ -3,7 +3,7 @@ deduplication."""
 
 from dataclasses import dataclass, field
 
-from quorumlog.core.consumer.cursor import LIMITS
+from quorumlog.core.consumer.chunk import LIMITS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import RecordColumns, open_batch
 from quorumlog.proto.errors import make_error

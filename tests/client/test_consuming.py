@@ -153,7 +153,7 @@ def test_a_seek_by_another_thread_while_a_batch_is_opened_skips_nothing(
                 other.join()
             return open_batch(*args)
 
-        monkeypatch.setattr("quorumlog.core.consumer.cursor.open_batch", open_slowly)
+        monkeypatch.setattr("quorumlog.core.consumer.chunk.open_batch", open_slowly)
         assert [len(part) for part in lists] == [500, 500, 497], "from 3 on"
 
 

@@ -9,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import RESPONSE_BYTES, Fetch, FetchCore, FetchSettings, Reset
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import BatchCorrupt, ConnectionFailed, Diverged, OffsetOutOfRange, TimedOut, UnknownTopic
@@ -192,7 +193,7 @@ def test_a_batch_whose_opening_was_interrupted_is_not_skipped(
     chunk = consumer.take()
     assert chunk is not None
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("quorumlog.core.consumer.cursor.open_batch", Mock(side_effect=interruption))
+        interrupted.setattr("quorumlog.core.consumer.chunk.open_batch", Mock(side_effect=interruption))
         with pytest.raises(interruption):
             read(chunk)
     assert len(read(chunk)) == 6
@@ -207,7 +208,7 @@ def test_batches_whose_taking_was_interrupted_are_not_skipped(
     start(consumer, 0)
     answer(consumer, only(consumer.fetches(0.0)), batch(0, 3))
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("quorumlog.core.consumer.cursor.Chunk.__init__", Mock(side_effect=interruption))
+        interrupted.setattr("quorumlog.core.consumer.chunk.Chunk.__init__", Mock(side_effect=interruption))
         with pytest.raises(interruption):
             consumer.take()
     chunk = consumer.take()

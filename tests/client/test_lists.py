@@ -9,7 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from quorumlog import JSON
-from quorumlog.core.consumer.cursor import LIST_BYTES, Cursor
+from quorumlog.core.consumer.chunk import LIST_BYTES
+from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.decoding import Deserializer
 from quorumlog.errors import BatchCorrupt, DecodeFailed
 from quorumlog.proto import client_pb2 as pb

@@ -13,7 +13,8 @@ from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.swarm import BRIEF
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.decoded_batch import memory_bytes
 from quorumlog.core.consumer.fetcher import Fetch, FetchCore, FetchSettings, Lookup
 from quorumlog.core.consumer.group_member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked

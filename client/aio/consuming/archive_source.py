@@ -17,7 +17,7 @@ from quorumlog.archive.names import ChainId, list_topics
 from quorumlog.archive.reading import ArchiveFile
 from quorumlog.archive.rows import slice_columns
 from quorumlog.archive.store import Store
-from quorumlog.core.consumer.cursor import LIST_RECORDS
+from quorumlog.core.consumer.chunk import LIST_RECORDS
 from quorumlog.core.consumer.decoded_batch import DecodedBatch
 from quorumlog.errors import ArchiveError
 from quorumlog.records import Offset

@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consuming.withholding import Source, Withholding
-from quorumlog.core.consumer.cursor import LIST_RECORDS, Cursor, Reading
+from quorumlog.core.consumer.chunk import LIST_RECORDS
+from quorumlog.core.consumer.cursor import Cursor, Reading
 from quorumlog.core.consumer.positions import whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record

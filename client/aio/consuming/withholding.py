@@ -10,7 +10,8 @@ Normally a record counts as delivered once it is taken from its chunk. While rec
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from quorumlog.core.consumer.cursor import Chunk, Cursor, Mark, Reading
+from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.cursor import Cursor, Mark, Reading
 from quorumlog.records import Record
 
 

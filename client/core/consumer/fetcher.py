@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Literal
 
-from quorumlog.core.consumer.cursor import LIST_RECORDS, Chunk, Cursor, Start
+from quorumlog.core.consumer.chunk import LIST_RECORDS, Chunk
+from quorumlog.core.consumer.cursor import Cursor, Start
 from quorumlog.core.consumer.decoded_batch import BATCH_OVERHEAD_BYTES
 from quorumlog.core.consumer.replica_selector import ReplicaSelector
 from quorumlog.core.consumer.turns import Turns

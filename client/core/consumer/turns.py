@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import Callable
 from operator import attrgetter
 
-from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.cursor import Cursor
 
 # Turns are sized so that each partition has one within a second. The lower limit keeps the cost of switching small.
 ROUND_SECONDS = 1.0

@@ -10,7 +10,8 @@ from kafka.record import MemoryRecords
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from quorumlog.core.consumer.cursor import Chunk, Cursor
+from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.recoding import compressed, inflated
 from quorumlog.node.broker.fetch import partition_reader
