@@ -60,10 +60,13 @@ class Consumer(Subscription, Typed[V, K]):
     def __init__(self, cluster: Cluster, settings: ConsumerSettings) -> None:
         super().__init__(cluster, settings)
         self._chunk: Chunk | None = None
+        """The fetched records of the partition that has its turn."""
         self._records: Iterator[Record[Any, Any]] = iter(())
+        """Delivers that chunk record by record. Emptying it sends the next read through `next_chunk`."""
         self._plain = type(self).take_record is Consumer.take_record
         """Whether iteration may save the call of `take_record`, which telemetry overrides."""
         self._withholding: Withholding | None = None
+        """Collects the list or table that the program is waiting for, if any."""
         self._listed: list[tuple[Cursor, Reading]] = []
         """The sources of the gathered list that the program has."""
         self._close_requested = False
@@ -95,7 +98,7 @@ class Consumer(Subscription, Typed[V, K]):
                 hint="call open() again, or run quorumlog doctor",
             )
 
-    # -- handing out
+    # -- delivery
 
     def hand_back(self) -> None:
         """Mark the delivered records as processed, because the program asks for more."""
@@ -141,7 +144,7 @@ class Consumer(Subscription, Typed[V, K]):
             return self._chunk
         self._chunk = None
         if self._membership is not None:
-            self._membership.handed_back()
+            self._membership.on_processed()
         if self._fetcher is None and not await self._opened(deadline):
             return await self.next_chunk(deadline) if self._stop_requested() else None
         fetcher = self._fetcher
@@ -187,7 +190,7 @@ class Consumer(Subscription, Typed[V, K]):
     def _check_sends(self) -> None:
         """Raise the failure of a send that was made for a record, and go back to that record."""
         if self._sends.failed and (error := self._sends.review()) is not None:
-            self._rewound()
+            self._wake_rebalance_and_fetcher()
             raise error
 
     async def _let_fetches_run(self) -> None:
@@ -420,7 +423,7 @@ class Consumer(Subscription, Typed[V, K]):
 
     def _begin_list(self, limits: ListLimits) -> Gathering:
         self.begin_handling([])
-        gathering = Gathering(limits, self._rewound, in_group=self._settings.group is not None)
+        gathering = Gathering(limits, self._wake_rebalance_and_fetcher, in_group=self._settings.group is not None)
         self._withholding = gathering
         return gathering
 
@@ -461,7 +464,7 @@ class Consumer(Subscription, Typed[V, K]):
             InvalidRequest: the `arrow` extra is missing, nothing would end the read, a value does not fit `schema`,
                 or the consumer is in a group without `commit="manual"`.
         """
-        read = TableRead(self._settings, max_records, timeout, self._rewound, schema)
+        read = TableRead(self._settings, max_records, timeout, self._wake_rebalance_and_fetcher, schema)
         try:
             self._withholding = read
             while not read.done:
@@ -475,9 +478,9 @@ class Consumer(Subscription, Typed[V, K]):
         finally:
             self._withholding = None
 
-    def _rewound(self) -> None:
+    def _wake_rebalance_and_fetcher(self) -> None:
         if self._membership is not None:
-            self._membership.handed_back()
+            self._membership.on_processed()
         self._changed()
 
     @staticmethod

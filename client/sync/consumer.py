@@ -177,7 +177,7 @@ class Consumer(Typed[V, K]):
             schema: the table's `pyarrow.Schema`. A column that `Record` lacks takes that field of the decoded value.
         """
         consumer = self._consumer
-        read = TableRead(consumer._settings, max_records, timeout, consumer._rewound, schema)
+        read = TableRead(consumer._settings, max_records, timeout, consumer._wake_rebalance_and_fetcher, schema)
         try:
             consumer._withholding = read
             while not read.done:

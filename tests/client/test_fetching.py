@@ -318,7 +318,7 @@ def test_idle_polls_at_one_node_are_made_one_and_a_late_answer_to_them_counts_fo
         polls.append(only(consumer.fetches(now)))
     assert consumer.give_up_idle(0.1) == []
     assert consumer.give_up_idle(0.2) == polls[:3]
-    assert [tp.partition for tp in only(consumer.fetches(0.3)).wanted] == [0, 1, 2]
+    assert [cursor.tp.partition for cursor in only(consumer.fetches(0.3)).cursors()] == [0, 1, 2]
     answer(consumer, polls[0], batch(0, 1))
     assert (consumer.take(), consumer.fetches(0.3)) == (None, [])
 

@@ -232,7 +232,7 @@ def test_what_is_done_is_committed_before_it_is_given_back_though_the_coordinato
             coordinator.hang_up()
             await coordinator.asked.wait()
             cursor.last_processed, cursor.is_processing = cursor.last_taken, False  # the user asks for more
-            scene.membership.handed_back()
+            scene.membership.on_processed()
             assert await scene.told.get() == ("revoke", {P})
             coordinator.elected.set()
             assert (await coordinator.hears("join")).join.owned == [wire(P)]
@@ -325,7 +325,7 @@ def test_a_partition_that_was_done_when_it_came_back_waits_for_its_next_record_i
             scene.coordinator.say(ping=2)
             await scene.coordinator.hears("pong")
             cursor.last_processed, cursor.is_processing = cursor.last_taken, False  # the user asks for more,
-            scene.membership.handed_back()
+            scene.membership.on_processed()
             await asyncio.sleep(0)
             await asyncio.sleep(0)
             cursor.reading.last_taken, cursor.is_processing = Mark(42, 1), True  # and gets it
@@ -353,7 +353,7 @@ def test_a_partition_that_is_done_is_given_back_though_the_next_one_in_hand_is_r
             scene.prepared.set()
             cursor.is_processing = False  # the user asks for more,
             scene.fetch.cursors[Q].is_processing = True  # and gets it
-            scene.membership.handed_back()
+            scene.membership.on_processed()
             assert list((await scene.coordinator.hears("release")).release.partitions) == [wire(P)]
 
     asyncio.run(scenario())

@@ -127,9 +127,11 @@ class ArchiveFetcher(Fetcher):
         On an error, the partition is removed from `lookup`, and its cursor gets the error.
         """
         tp = TopicPartition(question.topic, question.partition)
-        if tp not in lookup.wanted or (log_start.error.code == pb.OK and log_start.offset == 0):
+        cursor = self._core.cursors.get(tp)
+        if cursor is None or cursor not in lookup.generations:  # the partition was given up meanwhile
             return
-        cursor, generation = lookup.wanted[tp]
+        if log_start.error.code == pb.OK and log_start.offset == 0:
+            return
         try:
             if log_start.error.code != pb.OK:
                 raise from_wire(log_start.error)
@@ -143,7 +145,7 @@ class ArchiveFetcher(Fetcher):
                 )
                 offset = await self._in_thread(search)
         except Exception as error:  # noqa: BLE001 - the cursor gets it, and other partitions go on
-            del lookup.wanted[tp]
+            generation = lookup.generations.pop(cursor)
             # Another generation means that the cursor was moved meanwhile, so this lookup no longer matters.
             if cursor.generation == generation:
                 cursor.fetching = False

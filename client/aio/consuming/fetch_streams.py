@@ -100,7 +100,7 @@ class FetchStreams:
     def _take_closest(self, connection: Connection, fetch: Fetch) -> _Stream | None:
         distances = {one: one.session.distance(fetch) for one in self._idle if one.connection is connection}
         closest = min(distances, key=distances.__getitem__, default=None)
-        if closest is None or distances[closest] > len(fetch.wanted) + _OPENING_COST * len(distances):
+        if closest is None or distances[closest] > len(fetch.generations) + _OPENING_COST * len(distances):
             return None
         self._idle.pop(closest).cancel()
         return closest

@@ -44,12 +44,12 @@ class Gathering(Withholding):
 
     Until `finish`, the program has seen none of them, so a rebalance can take a partition away without waiting.
 
-    From the base class come `_sources`, which has a `Source` for each partition whose commits are held back, and
-    `_current`, the source of the current chunk. `on_rewind` lets a waiting rebalance go on.
+    The consumer calls `withhold` before it takes records from a chunk. That adds the chunk's partition to `_sources`,
+    the partitions whose commits are held back, and makes it the `_current` one.
     """
 
-    def __init__(self, limits: ListLimits, on_rewind: Callable[[], None], *, in_group: bool) -> None:
-        super().__init__(on_rewind)
+    def __init__(self, limits: ListLimits, wake_consumer: Callable[[], None], *, in_group: bool) -> None:
+        super().__init__(wake_consumer)
         self._limits = limits
         self._in_group = in_group
         self._parts: list[tuple[Source, Records]] = []
@@ -67,7 +67,7 @@ class Gathering(Withholding):
     def fill(self, take: Callable[[int], Records]) -> bool:
         """Add the records that are ready. Return whether the list is complete; otherwise another chunk is needed.
 
-        `take(n)` returns up to n decoded records of the current chunk.
+        `take(n)` calls `withhold`, and returns up to n decoded records of the current chunk.
         """
         while self._count < self._limits.size:
             try:
@@ -78,39 +78,29 @@ class Gathering(Withholding):
                 if self._count:
                     return True
                 raise
-            if not records:
-                self._release_empty()
+            if not records:  # the chunk is used up, or its turn is over
+                self._release_empty()  # the wait may be long, and must not hold back partitions that gave nothing
                 return self.deadline.passed  # checked here, as under a steady flow no wait for a chunk times out
-            assert self._current is not None
+            assert self._current is not None, "`take` has called `withhold`"
             if not self._count:
                 self.deadline = Deadline(self._limits.seconds)
-            self._current.rows += len(records)
+            self._current.record_count += len(records)
             self._count += len(records)
             self._parts.append((self._current, records))
         return True
 
-    def _release_empty(self) -> None:
-        """Allow commits again for each partition that gave only transaction markers or skipped records."""
-        for reading in [reading for reading, source in self._sources.items() if not source.rows]:
-            del self._sources[reading]
-            reading.commit_limit = None
-
     def finish(self) -> tuple[Records, list[tuple[Cursor, Reading]]]:
-        """Return the list and its sources, which now count as being processed. Call it on the event loop.
-
-        The records of a partition that a rebalance has revoked, or in which the program has sought, are left out.
-        """
+        """Return the list, which now counts as being processed, and its partitions. Call it on the event loop."""
         self._release_empty()
         for reading, source in list(self._sources.items()):
-            cursor = source.cursor
-            was_revoked = self._in_group and not cursor.active
-            if was_revoked or (cursor.reading is not reading and cursor.reading.sought):  # a seek replaces the reading
-                self._drop(reading)  # marks the source as `dropped`, and undoes its progress
-        # The program is done with all that came before this list. From here on, the usual rules for commits apply.
-        for reading, source in self._sources.items():
-            reading.last_processed = source.last_delivered
-            reading.commit_limit = None
-            source.cursor.is_processing = True
-        self._on_rewind()  # lets a waiting rebalance go on
+            # A rebalance has taken the partition away, and its next owner gets these records.
+            was_revoked = self._in_group and not source.cursor.active
+            # The program has asked for another position. Each move gives the cursor a new `Reading`, but a move that
+            # the consumer makes by itself is not `sought`, and leaves these records valid.
+            was_sought = source.cursor.reading is not reading and source.cursor.reading.sought
+            if was_revoked or was_sought:
+                self._drop(reading)
+        self._mark_delivered()
+        self._wake_consumer()  # a rebalance may be waiting for a partition of the previous list
         records = [record for source, part in self._parts if not source.dropped for record in part]
         return records, [(source.cursor, reading) for reading, source in self._sources.items()]

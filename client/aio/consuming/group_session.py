@@ -38,18 +38,26 @@ class GroupSession(ABC):
 
     def __init__(self, cluster: Cluster, member: Member, on_change: Callable[[], None]) -> None:
         self._error: QuorumlogError | None = None
+        """A failure that is not retried, to be raised to the program."""
         self._cluster = cluster
         self._member = member
         self._on_change = on_change
         self._coordinator = ""
+        """The coordinator's address; empty if it must be looked up."""
         self._out = asyncio.Event()
+        """Set it to have the requests in the member's `outbox` sent."""
         self._commits: dict[int, asyncio.Future[Committed]] = {}
+        """The answers that are awaited on this stream, by commit id."""
         self._joined = asyncio.Event()
+        """Set while the member has joined on the current stream."""
         self._outside_since = monotonic()
         """When the member began its current search for a coordinator."""
         self._trouble: QuorumlogError | None = None
+        """Why the last attempt at a session failed; None once the member has joined again."""
         self._read_scope: asyncio.Timeout | None = None
+        """The timeout of the pending read of the stream. Making it expire interrupts that read."""
         self._joined_topics = member.topics
+        """The topics with which the current stream was opened."""
 
     @abstractmethod
     async def _enqueue(self, event: Event) -> None:
@@ -79,12 +87,12 @@ class GroupSession(ABC):
                 await self._session()
                 return
             except _JoinChanged:
-                self._hang_up()
+                self._on_stream_ended()
                 continue
             except QuorumlogError as error:
                 self._trouble = error
                 heard = self._joined.is_set()
-                self._hang_up()
+                self._on_stream_ended()
                 if not error.may_pass and error.code not in ("UNKNOWN_MEMBER", "STALE_MEMBER_EPOCH"):
                     self._error = error
                     self._on_change()
@@ -98,7 +106,7 @@ class GroupSession(ABC):
                 wait = 0.0 if hint and failures == 1 else full_jitter(failures, self._cluster.rng)
             await asyncio.sleep(wait)
 
-    def _hang_up(self) -> None:
+    def _on_stream_ended(self) -> None:
         self._member.disconnected()
         self._joined.clear()
         for waiting in self._commits.values():

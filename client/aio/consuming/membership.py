@@ -61,10 +61,10 @@ _call: ContextVar[_Call | None] = ContextVar("call", default=None)
 
 @dataclass(frozen=True, slots=True)
 class _Drained:
-    """An event from the task `holding`: processing of a revoked partition has ended or timed out."""
+    """An event from a task of `_drain`: processing of a revoked partition has ended or timed out."""
 
     tp: TopicPartition
-    holding: "asyncio.Task[None] | None"
+    task: "asyncio.Task[None] | None"
 
 
 class _Closing:
@@ -103,34 +103,55 @@ class Membership(GroupSession):
     ) -> None:
         super().__init__(cluster, member, on_change)
         self._raised: QuorumlogError | None = None
+        """The failure that `check` last raised, so that `close` does not raise it again."""
         self._fetch = fetch
         self._auto_commit = auto_commit
         self._release_timeout = release_timeout
         self._on_assign = on_assign
         self._on_revoke = on_revoke
         self._on_lost = on_lost
-        self._handed_back = asyncio.Event()
-        self._draining: dict[TopicPartition, Cursor] = {}
-        self._gone: dict[TopicPartition, Cursor] = {}
-        self._assigned: dict[TopicPartition, Assigned] = {}
-        self._told: set[TopicPartition] = set()
         self._events: asyncio.Queue[Event | _Drained | _Closing] = asyncio.Queue(maxsize=1024)
-        self._holding: dict[TopicPartition, asyncio.Task[None]] = {}
+        """What `_work` has yet to handle, in order."""
         self._closing = False
+        """True once `close` is past its callback and commit. A member that has left then does not rejoin."""
+
+        # Partitions. Those that are being read are in `_fetch.cursors`.
+        self._assigned: dict[TopicPartition, Assigned] = {}
+        """The latest assignment of each partition. An earlier one that is still in `_events` is skipped."""
+        self._announced: set[TopicPartition] = set()
+        """The partitions that were passed to `on_assign`, and neither revoked nor lost since."""
+        self._draining: dict[TopicPartition, Cursor] = {}
+        """Revoked partitions that are not released yet. They deliver nothing more, but are still committed."""
+        self._drain_tasks: dict[TopicPartition, asyncio.Task[None]] = {}
+        """For each partition, the latest task that waits for its records to be processed after a revocation."""
+        self._processed = asyncio.Event()
+        """Wakes those tasks when the program may have finished with a partition's records."""
+        self._gone_while_processing: dict[TopicPartition, Cursor] = {}
+        """Partitions that were released or lost while the program processed their records. `commit` reports them."""
         self._lost: dict[TopicPartition, Cursor] = {}
         """The progress in partitions that were lost with the session, kept in case they come back."""
         self._transactional = TransactionalPositions()
+
+        # Stalls, in which the event loop could not run. Times are monotonic seconds.
         self._tick_due = math.inf
-        self._last_stall = -math.inf, 0.0
-        """When the event loop last ran late, and by how many seconds."""
+        """When `_tick` should wake next. If that is long past, there was a stall."""
+        self._stall_noticed_at = -math.inf
+        self._stall_seconds = 0.0
+        """How late the tick was when the latest stall was noticed."""
         self._rejoin = Deadline(0)
+        """Until then, a commit or close waits for the partitions that a stall has lost to come back."""
+
+        # After a failed `run`.
         self.failed_at: float | None = None
         """When a `run` failed, unless the consumer was read since. Any thread may set it."""
         self._absent = False
         """Whether the member has left because nothing reads."""
         self._read_again = asyncio.Event()
-        works = self._run_sessions(), self._work(), self._tick()
-        self._tasks = [asyncio.ensure_future(self._guarded(work)) for work in works]
+        """Set by the first read after the member has left, so that it rejoins."""
+
+        self._session_task = asyncio.ensure_future(self._guarded(self._run_sessions()))
+        self._work_task = asyncio.ensure_future(self._guarded(self._work()))
+        self._tick_task = asyncio.ensure_future(self._guarded(self._tick()))
 
     async def _guarded(self, work: Coroutine[Any, Any, None]) -> None:
         """Run background work, and keep its failure to be raised to the program."""
@@ -151,7 +172,7 @@ class Membership(GroupSession):
     async def _run_sessions(self) -> None:
         await self._run()
         while self._absent and self._error is None and not self._closing:
-            self._hang_up()
+            self._on_stream_ended()
             self._member.on_left()
             await self._read_again.wait()
             if not self._closing:
@@ -159,7 +180,8 @@ class Membership(GroupSession):
                 await self._run()
 
     async def _leave_if_unread(self) -> None:
-        failed_at, seconds = self.failed_at, self._release_timeout
+        failed_at = self.failed_at
+        seconds = self._release_timeout
         if failed_at is None or seconds is None or self._absent or self._closing or monotonic() < failed_at + seconds:
             return
         _log.warning(
@@ -196,19 +218,19 @@ class Membership(GroupSession):
     async def _expire(self) -> None:
         now = monotonic()
         if now - self._tick_due > self._member.session_timeout / 4:
-            self._last_stall = now, now - self._tick_due
+            self._stall_noticed_at = now
+            self._stall_seconds = now - self._tick_due
         for event in self._member.expire(now):
             await self._enqueue(event)
 
     def _report_loss(self, lost: Lost) -> None:
         member = self._member
-        stalled_at, stalled_seconds = self._last_stall
         cause = str(self._trouble or "the coordinator removed this member")
-        if monotonic() - stalled_at < member.session_timeout:
+        if monotonic() - self._stall_noticed_at < member.session_timeout:
             self._rejoin = Deadline(REJOIN_SECONDS)
             cause = (
-                f"the client could not run for at least {stalled_seconds:.1f} s, because a handler held the GIL or "
-                "blocked the event loop, or the process was suspended "
+                f"the client could not run for at least {self._stall_seconds:.1f} s, because a handler held the GIL "
+                "or blocked the event loop, or the process was suspended "
                 f"(raise session_timeout, now {member.session_timeout:g} s, or move the work to another process)"
             )
         names = ", ".join(map(str, lost.partitions[:3])) + (", ..." if len(lost.partitions) > 3 else "")
@@ -242,7 +264,7 @@ class Membership(GroupSession):
                 await self._revoke(event.partitions)
             elif isinstance(event, _Drained):
                 # The partition may have been assigned and revoked again, with another record in progress.
-                if event.tp in self._draining and self._holding.get(event.tp) is event.holding:
+                if event.tp in self._draining and self._drain_tasks.get(event.tp) is event.task:
                     await self._give_back([event.tp])
             elif isinstance(event, Lost):
                 await self._call_back(self._on_lost, set(event.partitions))
@@ -287,13 +309,13 @@ class Membership(GroupSession):
                 cursor = self._lost.pop(tp, None)
                 if cursor is not None and cursor.topic_id == topic_id and committed.offset in cursor.own_commits:
                     self._fetch.take_back(cursor)  # nobody else has made progress in it
-                    self._gone.pop(tp, None)
+                    self._gone_while_processing.pop(tp, None)
                 else:
                     cursor = self._fetch.add(tp, topic_id, position, skip_nothing=topic_id in event.committed_topics)
                 cursor.committed, cursor.committed_epoch = committed
                 cursor.own_commits = {committed.offset}
-        taken = self._fetch.cursors.keys() - self._told
-        self._told |= taken
+        taken = self._fetch.cursors.keys() - self._announced
+        self._announced |= taken
         await self._call_back(self._on_assign, taken)
 
     async def _await_starts(self, partitions: tuple[TopicPartition, ...]) -> None:
@@ -316,29 +338,29 @@ class Membership(GroupSession):
             if cursor is not None:
                 self._draining[tp] = cursor
             if cursor is not None and (cursor.is_processing or cursor.holds):
-                self._hold(cursor)
+                self._start_drain(cursor)
             else:
                 free.append(tp)
         await self._give_back(free)
 
     async def _revoke_all(self) -> None:
         """Call `on_revoke` with all of the member's partitions."""
-        told, self._told = self._told, set()
-        await self._call_back(self._on_revoke, told)
+        announced, self._announced = self._announced, set()
+        await self._call_back(self._on_revoke, announced)
 
-    def _hold(self, cursor: Cursor) -> None:
+    def _start_drain(self, cursor: Cursor) -> None:
         """Let a revoked partition wait until its current records are done, and the sends for its records have ended."""
-        former = self._holding.pop(cursor.tp, None)
+        former = self._drain_tasks.pop(cursor.tp, None)
         if former is not None:
             former.cancel()  # it was assigned again meanwhile, so its timeout restarts
-        self._holding[cursor.tp] = asyncio.ensure_future(self._drain(cursor))
+        self._drain_tasks[cursor.tp] = asyncio.ensure_future(self._drain(cursor))
 
     async def _drain(self, cursor: Cursor) -> None:
         try:
             async with within(self._release_timeout):
                 while cursor.is_processing:
-                    self._handed_back.clear()
-                    await self._handed_back.wait()
+                    self._processed.clear()
+                    await self._processed.wait()
                 while cursor.waits_for_sends:  # noqa: ASYNC110 - they end in the threads of any clients
                     await asyncio.sleep(SENDS_POLL_SECONDS)
         except TimeoutError:
@@ -349,9 +371,9 @@ class Membership(GroupSession):
         leaving = {tp for tp in partitions if self._member.releases(tp)}
         if not leaving:
             return
-        told = leaving & self._told
-        self._told -= told
-        await self._call_back(self._on_revoke, told)
+        announced = leaving & self._announced
+        self._announced -= announced
+        await self._call_back(self._on_revoke, announced)
         await self._commit_done()
         for tp in leaving:
             if self._member.releases(tp):  # otherwise it came back, and is assigned next
@@ -368,18 +390,18 @@ class Membership(GroupSession):
                 self._lost.update(self._fetch.cursors)
         for tp in lost.partitions:
             self._forget(tp, deleted=lost.deleted)
-            self._told.discard(tp)
+            self._announced.discard(tp)
 
     def _forget(self, tp: TopicPartition, *, deleted: bool = False) -> None:
         cursor = self._fetch.remove(tp) or self._draining.pop(tp, None)
         if cursor is not None:
             self._transactional.on_removed(cursor)
         if cursor is not None and not deleted and cursor.is_processing:
-            self._gone[tp] = cursor  # so that a later commit reports the loss
+            self._gone_while_processing[tp] = cursor
 
-    def handed_back(self) -> None:
+    def on_processed(self) -> None:
         """Note that the delivered records are processed, because the program has asked for more."""
-        self._handed_back.set()
+        self._processed.set()
 
     # -- commits
 
@@ -401,8 +423,10 @@ class Membership(GroupSession):
         # The commit may succeed without a response, so the committed position is unknown until one arrives.
         for cursor in self._cursors():
             if cursor.tp in positions:
-                cursor.committed, cursor.committed_epoch = -1, positions[cursor.tp][1].leader_epoch
-                cursor.own_commits.add(positions[cursor.tp][1].offset)
+                _topic_id, position = positions[cursor.tp]
+                cursor.committed = -1
+                cursor.committed_epoch = position.leader_epoch
+                cursor.own_commits.add(position.offset)
         answer: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
         self._commits[commit_id] = answer
         return answer
@@ -484,7 +508,7 @@ class Membership(GroupSession):
             ) from None
         for tp in gone:
             self._lost.pop(tp, None)  # the caller now expects these records again
-            self._gone.pop(tp, None)
+            self._gone_while_processing.pop(tp, None)
         if gone:
             raise Fenced(
                 f"cannot commit {', '.join(map(str, gone))}: not assigned to this consumer any more",
@@ -494,14 +518,16 @@ class Membership(GroupSession):
     async def _commit_current(self) -> list[TopicPartition]:
         """Returns the partitions that were lost with records in progress."""
         # A caller that has read on since was told of the others by `on_revoke` or `on_lost`.
-        self._gone = {tp: cursor for tp, cursor in self._gone.items() if cursor.is_processing}
+        self._gone_while_processing = {
+            tp: cursor for tp, cursor in self._gone_while_processing.items() if cursor.is_processing
+        }
         in_callback = self.calls_back
         for cursor in self._cursors():
-            commits.choose_current(cursor, include_in_hand=not in_callback)
+            commits.choose_current(cursor, include_processing=not in_callback)
         await self._commit_until_answered()
         if in_callback:
             return []  # losses are reported to the reading thread
-        return [tp for tp, cursor in self._gone.items() if commits.is_uncommitted(cursor)]
+        return [tp for tp, cursor in self._gone_while_processing.items() if commits.is_uncommitted(cursor)]
 
     async def _commit_chosen(self, positions: Mapping[TopicPartition, Offset]) -> list[TopicPartition]:
         """Returns the partitions that this member does not have."""
@@ -521,7 +547,7 @@ class Membership(GroupSession):
                 await self._await_rejoin()
             elif settled:
                 return
-            if self._tasks[0].done():
+            if self._session_task.done():
                 self.check()
                 raise Closed(
                     f"the consumer was closed before its commit in group {self._member.group} was answered",
@@ -531,7 +557,8 @@ class Membership(GroupSession):
 
     def offsets_for_transaction(self) -> tuple[pb.CommitOffsetsRequest, Callable[[], None]]:
         """Return what a transaction commits, and the function to call once it has. Raises Fenced."""
-        member, positions = self._member, self._transactional.to_commit(self._cursors())
+        member = self._member
+        positions = self._transactional.to_commit(self._cursors())
         request = pb.CommitOffsetsRequest(
             group=member.group, member_id=member.member_id, member_epoch=member.member_epoch
         )
@@ -554,10 +581,9 @@ class Membership(GroupSession):
         Raises:
             QuorumlogError: an unreported background failure, such as a callback's.
         """
-        session, work, _ = self._tasks
         deadline = Deadline(timeout)
         try:
-            if not session.done():
+            if not self._session_task.done():
                 with contextlib.suppress(TimeoutError):
                     async with within(timeout):
                         if self.calls_back:
@@ -565,25 +591,25 @@ class Membership(GroupSession):
                         else:
                             await self._await_rejoin()
                             await self._events.put(_Closing())
-                            await asyncio.wait([work])
+                            await asyncio.wait([self._work_task])
                         await self._commit_done()
             self._closing = True
-            if self._member.may_be_member and not session.done():
+            if self._member.may_be_member and not self._session_task.done():
                 self._send_commit(self._to_commit())  # in case there was no time to commit
                 self._member.leave()
                 self._out.set()
                 # The coordinator confirms the leave by ending the stream.
-                await asyncio.wait([session], timeout=self._seconds_to_leave(deadline))
-                if not session.done():
+                await asyncio.wait([self._session_task], timeout=self._seconds_to_leave(deadline))
+                if not self._session_task.done():
                     self._cluster.farewell_missed_at = monotonic()
         finally:
-            tasks = {*self._tasks, *self._holding.values()}
+            tasks = {self._session_task, self._work_task, self._tick_task, *self._drain_tasks.values()}
             if self.calls_back:
-                tasks.remove(work)  # it waits for this callback, and then ends
+                tasks.remove(self._work_task)  # it waits for this callback, and then ends
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            self._hang_up()  # commits in flight will get no response
+            self._on_stream_ended()  # commits in flight will get no response
         if self._error is not self._raised:  # not reported yet
             self.check()
 

@@ -28,7 +28,7 @@ class TableRead(Withholding):
         settings: ConsumerSettings,
         max_records: int | None,
         timeout: Timeout,
-        on_rewind: Callable[[], None],
+        wake_consumer: Callable[[], None],
         schema: Any,
     ) -> None:
         if all(end is None for end in (settings.fetch.stop, settings.fetch.stop_offset, max_records, timeout)):
@@ -41,7 +41,7 @@ class TableRead(Withholding):
                 "to_arrow() with automatic commits would commit records before you have the table",
                 hint='create the consumer with commit="manual", and call commit() once the table is stored',
             )
-        super().__init__(on_rewind)
+        super().__init__(wake_consumer)
         self.builder = TableBuilder(schema)
         self.deadline = Deadline(limit("timeout", timeout))
         self.remaining = None if max_records is None else whole_number("max_records", max_records)
@@ -59,7 +59,7 @@ class TableRead(Withholding):
         """Take the next records of one partition. An empty list ends the read."""
         if records:
             assert self._current is not None
-            self._current.rows += len(records)
+            self._current.record_count += len(records)
             self._lists.append((self._current, len(records)))
         self.builder.add(records)
         if self.remaining is not None:
@@ -83,10 +83,10 @@ class TableRead(Withholding):
                 start += rows
             table = table.from_batches(kept, table.schema)
         for reading in self._sources:
-            reading.commit_limit = None
+            reading.withheld = None
         return table
 
     def _drop(self, reading: Reading) -> None:
         if self.remaining is not None:
-            self.remaining += self._sources[reading].rows
+            self.remaining += self._sources[reading].record_count
         super()._drop(reading)

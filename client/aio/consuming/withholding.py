@@ -1,28 +1,25 @@
 """Keeps a consumer from committing records that it has collected for a list or table, but not yet delivered.
 
 A *chunk* is the fetched records of one partition. A `Cursor` is the consumer's state of that partition, and its
-`Reading` is the program's progress since the last seek. A `Mark` is a record's position without the record.
+`Reading` is the program's progress since the last seek.
 
 Normally a record counts as delivered once it is taken from its chunk. While records of several chunks are collected,
-`Reading.commit_limit` holds each partition's commits back, and the collection can be undone.
+`Reading.withheld` holds each partition's commits back, and the collection can be undone.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from quorumlog.core.consumer.chunk import Chunk
-from quorumlog.core.consumer.cursor import Cursor, Mark, Reading
-from quorumlog.records import Record
+from quorumlog.core.consumer.cursor import Cursor, Reading, Withheld
 
 
 @dataclass(slots=True)
-class Source:
+class Source(Withheld):
     """A partition from which records are being collected."""
 
     cursor: Cursor
-    last_delivered: Record | Mark | None
-    """The last record that the program got from it before the collecting began."""
-    rows: int = 0
+    record_count: int = 0
     """How many records were collected from it."""
     dropped: bool = False
     """Whether its collected records were given up, and must not be delivered."""
@@ -31,11 +28,11 @@ class Source:
 class Withholding:
     """The base of a collector of records. Only `withhold` may be called outside the event loop.
 
-    `on_rewind` is called after partitions were rewound or released, so that a waiting rebalance can go on.
+    `wake_consumer` lets a rebalance that waits for a partition look at it again, and a rewound partition be fetched.
     """
 
-    def __init__(self, on_rewind: Callable[[], None]) -> None:
-        self._on_rewind = on_rewind
+    def __init__(self, wake_consumer: Callable[[], None]) -> None:
+        self._wake_consumer = wake_consumer
         self._sources: dict[Reading, Source] = {}
         """The partitions whose commits are held back."""
         self._current: Source | None = None
@@ -49,26 +46,39 @@ class Withholding:
     def withhold(self, chunk: Chunk) -> None:
         """Hold back the commits of the chunk's partition. Call it each time before records are taken from `chunk`."""
         reading = chunk.reading
-        self._current = self._sources.setdefault(reading, Source(chunk.cursor, reading.last_taken))
-        # A 1-tuple, because a plain None means no limit, whereas `(None,)` means that nothing was delivered yet.
-        reading.commit_limit = (self._current.last_delivered,)
+        self._current = self._sources.setdefault(reading, Source(reading.last_taken, chunk.cursor))
+        reading.withheld = self._current
 
     def abort(self) -> None:
         """Give up all collected records, and rewind each partition to where the collecting started."""
         for reading in list(self._sources):
             self._drop(reading)
 
+    def _release_empty(self) -> None:
+        """Allow commits again for each partition that gave only transaction markers or skipped records."""
+        for reading in [reading for reading, source in self._sources.items() if not source.record_count]:
+            del self._sources[reading]
+            reading.withheld = None
+
+    def _mark_delivered(self) -> None:
+        """Count the collected records as delivered and being processed, and all earlier ones as processed."""
+        for reading, source in self._sources.items():
+            reading.last_processed = source.delivered_before
+            reading.withheld = None
+            source.cursor.is_processing = True
+
     def _drop(self, reading: Reading) -> None:
+        """Give up the records collected from one partition, so that they are fetched again or go to its next owner."""
         source = self._sources.pop(reading)
         source.dropped = True
         # Reset the progress even for a revoked partition: if it comes back, it continues from this `Reading`.
         # But never move it forward. It is already further back if the program sent something while it handled an
         # earlier record, and that send has failed.
-        if source.last_delivered is None or source.last_delivered.offset < reading.next_offset():
-            reading.last_taken = source.last_delivered
-            reading.last_processed = source.last_delivered
-        reading.commit_limit = None
+        if source.delivered_before is None or source.delivered_before.offset < reading.next_offset():
+            reading.last_taken = source.delivered_before
+            reading.last_processed = source.delivered_before
+        reading.withheld = None
         if source.cursor.reading is reading:  # a seek since then would have replaced it
             source.cursor.rewind()
         source.cursor.is_processing = False  # a rebalance need not wait for these records
-        self._on_rewind()
+        self._wake_consumer()

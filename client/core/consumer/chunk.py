@@ -41,12 +41,16 @@ class Chunk:
     def __init__(self, cursor: Cursor) -> None:
         self.cursor = cursor
         self.batches: deque[Batch] = deque()
+        """The batches that are not opened yet, in order."""
         self._generation = cursor.generation
         self._reading = cursor.reading
         self._opened: deque[OpenedBatch] = deque()
-        self._clock: Callable[[], float] = float
+        """The batches before those. The first ones may be delivered already."""
+        self._clock: Callable[[], float] = float  # always 0, until a turn begins
         self._taken_before = self._reading.last_taken
+        """The last record taken before this turn. A turn lasts at least until another one is taken."""
         self.turn_ends = math.inf
+        """When the turn's time is up, in seconds of `_clock`."""
 
     def begin_turn(self, clock: Callable[[], float], seconds: float) -> None:
         """Deliver for this long, and at least one record or list."""
@@ -77,8 +81,8 @@ class Chunk:
 
     @property
     def unfinished(self) -> bool:
-        """Whether there is more to hand out."""
-        return self.valid and (bool(self.batches) or self._unhanded())
+        """Whether there is more to deliver."""
+        return self.valid and (bool(self.batches) or self._has_opened_records())
 
     def records(self) -> Iterator[Record]:
         """Deliver records one at a time. Asking for the next record marks the previous one as processed."""
@@ -137,8 +141,8 @@ class Chunk:
             self._give_up()
             self.take_back()
 
-    def _unhanded(self) -> bool:
-        """Whether the opened batches have records that were not handed out. Drops the batches that have none."""
+    def _has_opened_records(self) -> bool:
+        """Whether the opened batches have records that were not delivered. Drops the batches that have none."""
         opened = self._opened
         while opened and opened[0].offsets[-1] < self._reading.next_offset():
             del opened[0]
@@ -149,8 +153,8 @@ class Chunk:
         return self._opened[0].records(self._reading.next_offset())
 
     def _fill(self) -> bool:
-        """Open batches until there is a record to hand out; False at the end."""
-        if self._unhanded():
+        """Open batches until there is a record to deliver; False at the end."""
+        if self._has_opened_records():
             return True
         while self.valid and self.batches:
             if self.batches[0].flags & CONTROL:
@@ -201,7 +205,7 @@ class Chunk:
     def _open_ahead(self, position: int) -> bool:
         """Open one more batch for the list being built; return whether that added records from `position` on.
 
-        The list's earlier records have not been handed out yet, so this does not advance the consumer's position.
+        The list's earlier records have not been delivered yet, so this does not advance the consumer's position.
         """
         while self.valid and self.batches:
             if self.batches[0].flags & CONTROL:

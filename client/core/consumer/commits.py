@@ -1,9 +1,12 @@
-"""Which position of a partition is to be committed."""
+"""Which position of a partition is to be committed.
+
+A `Cursor` is the consumer's state of the partition, and its `Reading` is the program's progress since the last seek.
+"""
 
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeAlias
 
-from quorumlog.core.consumer.cursor import Cursor, Mark
+from quorumlog.core.consumer.cursor import Chosen, Cursor, Mark
 from quorumlog.core.consumer.positions import to_offset, to_partition
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Offset, Record, TopicPartition
@@ -42,23 +45,23 @@ def choose(cursor: Cursor, position: Offset) -> None:
         # `Mark`. Their identity tells that no record is being processed; sends made in that state delay no commit.
         taken = reading.last_taken
         reading.last_processed = taken if _after(taken) == position else cursor.told
-    reading.chosen = position, reading.last_processed
+    reading.chosen = Chosen(position, reading.last_processed)
 
 
-def choose_current(cursor: Cursor, *, include_in_hand: bool) -> None:
+def choose_current(cursor: Cursor, *, include_processing: bool) -> None:
     """Make the consumer's current position the one to commit.
 
-    With `include_in_hand`, the commit also covers records that were delivered and are still being processed.
+    With `include_processing`, the commit also covers records that were delivered and are still being processed.
     """
     reading = cursor.reading
     reading.chosen = None
-    # Read `last_taken` before `commit_limit`, because the user's thread writes them in the opposite order.
+    # Read `last_taken` before `withheld`, because the user's thread writes them in the opposite order.
     taken = reading.last_taken
     processed = reading.last_processed
-    limit = reading.commit_limit
-    if limit is not None:
-        (processed,) = limit
-    elif taken is not None and include_in_hand:
+    withheld = reading.withheld
+    if withheld is not None:
+        processed = withheld.delivered_before
+    elif taken is not None and include_processing:
         processed = taken
         reading.last_processed = taken
     if processed is not None:
@@ -75,11 +78,11 @@ def _release_holds(cursor: Cursor, last_offset: int) -> None:
     to 19. The sends made for that list then still delay the commit of records 15 to 19. See `Hold`.
     """
     reading = cursor.reading
-    current = (_after(reading.last_processed) or reading.position).offset - 1
-    partial = last_offset + 1 < reading.next_offset()
+    processed_offset = (_after(reading.last_processed) or reading.position).offset - 1
+    is_partial = last_offset + 1 < reading.next_offset()
     for hold in cursor.holds.copy().values():
         for index, offset in hold.sends.copy().items():
-            if offset < last_offset and offset == current and partial:
+            if offset < last_offset and offset == processed_offset and is_partial:
                 hold.sends[index] = last_offset
             elif offset < last_offset:
                 del hold.sends[index]
@@ -88,10 +91,10 @@ def _release_holds(cursor: Cursor, last_offset: int) -> None:
 def due(cursor: Cursor, *, auto_commit: bool) -> Offset | None:
     """Return the position to commit; None if there is none, or if it is committed already."""
     reading = cursor.reading
-    done = reading.last_committable
-    position = _after(done if auto_commit else cursor.told)
-    if reading.chosen is not None and reading.chosen[1] is done:
-        position = reading.chosen[0]
+    committable = reading.last_committable
+    position = _after(committable if auto_commit else cursor.told)
+    if reading.chosen is not None and reading.chosen.last_processed is committable:
+        position = reading.chosen.position
     if position is None and reading.looked_up:
         position = reading.position
     # Read the limit after `last_processed`: the user's thread registers a record's sends before it advances that.

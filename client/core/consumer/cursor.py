@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
 from quorumlog.core.consumer.decoded_batch import Batch
@@ -50,6 +51,22 @@ class Hold:
         return self._first if offset == self._first.offset else Mark(offset, None)
 
 
+class Chosen(NamedTuple):
+    """The position that the program has named in a commit."""
+
+    position: Offset
+    last_processed: Record | Mark | None
+    """`Reading.last_processed` at that time. Until that changes, `position` remains the one to commit."""
+
+
+@dataclass(slots=True)
+class Withheld:
+    """Says that records are being collected for a list or table. None is committed until the program has them."""
+
+    delivered_before: Record | Mark | None
+    """The last record that the program got before the collecting began; None if it has got none since the last seek."""
+
+
 class Reading:
     """The user's progress since the last seek: the records `last_taken` from a chunk, and `last_processed`.
 
@@ -60,42 +77,36 @@ class Reading:
     position must be committed, because a later lookup could give a higher offset and skip the records in between.
     """
 
-    __slots__ = ("chosen", "commit_limit", "last_processed", "last_taken", "looked_up", "position", "sought")
+    __slots__ = ("chosen", "last_processed", "last_taken", "looked_up", "position", "sought", "withheld")
 
     def __init__(self, position: Offset, *, looked_up: bool = False) -> None:
         self.position = position
         self.looked_up = looked_up
         self.sought = False
         """Whether `position` comes from a seek by the program."""
-        self.chosen: tuple[Offset, Record | Mark | None] | None = None
-        """The position of an explicit commit, and the value of `last_processed` at that time.
-
-        It remains the position to commit until `last_processed` changes.
-        """
+        self.chosen: Chosen | None = None
+        """Set by a commit of a given position, and cleared by a commit of the current one."""
         self.last_taken: Record | Mark | None = None
         self.last_processed: Record | Mark | None = None
-        self.commit_limit: tuple[Record | Mark | None] | None = None
-        """While records are collected for a table or a list, a 1-tuple with the value that `last_taken` had before.
-
-        Later records have not reached the program yet, so they must not be committed.
-        """
+        self.withheld: Withheld | None = None
+        """Set while `last_taken` and `last_processed` run ahead of what the program has got."""
 
     @property
     def last_delivered(self) -> Record | Mark | None:
         """The last record that has reached the program."""
-        # Read `last_taken` before `commit_limit`, because the user's thread writes them in the opposite order.
+        # Read `last_taken` before `withheld`, because the user's thread writes them in the opposite order.
         taken = self.last_taken
-        limit = self.commit_limit
-        return taken if limit is None else limit[0]
+        withheld = self.withheld
+        return taken if withheld is None else withheld.delivered_before
 
     @property
     def last_committable(self) -> Record | Mark | None:
         """Like `last_processed`, without the records that are withheld."""
         processed = self.last_processed
-        limit = self.commit_limit  # read second, as in `last_delivered`
-        if limit is None or processed is None:
+        withheld = self.withheld  # read second, as in `last_delivered`
+        if withheld is None or processed is None:
             return processed
-        (delivered,) = limit
+        delivered = withheld.delivered_before
         return delivered if delivered is None or delivered.offset <= processed.offset else processed
 
     def take_back(self) -> bool:
@@ -108,7 +119,7 @@ class Reading:
         return True
 
     def next_offset(self) -> int:
-        """Return the offset of the next record to hand out."""
+        """Return the offset of the next record to deliver."""
         taken = self.last_taken
         return taken.offset + 1 if taken is not None else self.position.offset
 
@@ -119,11 +130,13 @@ class Cursor:
     The event loop owns it. The user's thread only advances `reading`, and changes `holds`, `is_processing`, `stop` and
     `unreadable`. Times are monotonic seconds.
 
-    Invariants:
+    Invariants (the simulator checks them):
 
     - Once it is `resolved`, `position <= next_offset() <= fetch_offset`.
     - The records from `next_offset()` up to `fetch_offset` are in the chunk that is being delivered or in `parked`,
       and then in `buffered`. If they are not, `unreadable` is set.
+    - The batches in `buffered` are in the order of their offsets, and the last one ends at `fetch_offset`.
+    - `buffered_bytes` is the size of `buffered` and `parked` together.
     - At most one lookup, fetch or read of the archive is in flight for the current `generation`.
     - A response or a chunk of an earlier `generation` is ignored.
     - No record at or after `stop` is delivered.
@@ -224,13 +237,13 @@ class Cursor:
 
         # Fetched, and not yet delivered.
         self.buffered: deque[Batch] = deque()
-        """The batches for the partition's next turn, in order. The last one ends at `fetch_offset`."""
+        """The batches for the partition's next turn."""
         self.parked: Chunk | None = None
         """What was left when its turn ended. These records precede those in `buffered`."""
         self.parked_bytes = 0
         """The size of `parked`; meaningless while that is None."""
         self.buffered_bytes = 0
-        """The size of `buffered` and `parked` together."""
+        """How much of the prefetch budget it takes."""
         self.backlogged = False
         """Whether it used all the time of its last turn, and had more to read."""
 
@@ -293,7 +306,7 @@ class Cursor:
         return self.stop is not None and self.resolved and not self.in_doubt and self.next_offset() >= self.stop
 
     def next_offset(self) -> int:
-        """Return the offset of the next record to hand out."""
+        """Return the offset of the next record to deliver."""
         return self.reading.next_offset()
 
     @property
@@ -329,7 +342,7 @@ class Cursor:
         self.buffered_bytes = 0
 
     def rewind(self) -> None:
-        """Fetch again what was fetched but not handed out."""
+        """Fetch again what was fetched but not delivered."""
         reading = self.reading
         start = self.start
         taken = reading.last_taken

@@ -56,21 +56,26 @@ class FetchSettings:
 
 
 @dataclass(slots=True, eq=False)
-class Fetch:
-    """One fetch request to one node. `wanted` holds each partition's cursor, and the cursor's generation at the time.
-
-    `slowness` divides the requested size and multiplies the time allowed, for a node on a slow link.
-    """
+class NodeRequest:
+    """A request to one node, about some of the consumer's partitions."""
 
     address: str
-    wanted: dict[TopicPartition, tuple[Cursor, int]]
+    generations: dict[Cursor, int]
+    """The cursor of each of those partitions, with the generation that it had when the request was created."""
+
+    def cursors(self) -> list[Cursor]:
+        """Return the cursors that have not been moved or removed since. The response counts only for these."""
+        return [cursor for cursor, generation in self.generations.items() if cursor.generation == generation]
+
+
+@dataclass(slots=True, eq=False)
+class Fetch(NodeRequest):
+    """One fetch request to one node."""
+
     max_bytes: int
     asked_at: float
     slowness: int
-
-    def cursors(self) -> list[Cursor]:
-        """Return the cursors that have not been moved or removed since this fetch was created."""
-        return [cursor for cursor, generation in self.wanted.values() if cursor.generation == generation]
+    """Divides the requested size and multiplies the time allowed, for a node on a slow link."""
 
     def request(self, settings: FetchSettings, only: list[Cursor] | None = None) -> pb.FetchRequest:
         """Build the request for the cursors in `only`, or by default for all of `cursors()`."""
@@ -86,7 +91,7 @@ class Fetch:
             )
             for cursor in (self.cursors() if only is None else only)
         ]
-        in_doubt = any(cursor.in_doubt for cursor, _ in self.wanted.values())
+        in_doubt = any(cursor.in_doubt for cursor in self.generations)
         return pb.FetchRequest(
             partitions=partitions,
             max_bytes=self.max_bytes,
@@ -102,15 +107,13 @@ class Fetch:
 
 
 @dataclass(slots=True, eq=False)
-class Lookup:
+class Lookup(NodeRequest):
     """A lookup of partitions' start and stop offsets on one node.
 
     Send `stops` before `starts`, so that records appended in between lie beyond the stop. A request without partitions
     can be skipped.
     """
 
-    address: str
-    wanted: dict[TopicPartition, tuple[Cursor, int]]
     stops: pb.ListOffsetsRequest
     starts: pb.ListOffsetsRequest
 
@@ -232,7 +235,7 @@ class FetchCore:
             lookup = lookups.setdefault(
                 address, Lookup(address, {}, stops=pb.ListOffsetsRequest(), starts=pb.ListOffsetsRequest())
             )
-            lookup.wanted[cursor.tp] = cursor, cursor.generation
+            lookup.generations[cursor] = cursor.generation
             if self.settings.stop is not None and cursor.stop is None:
                 lookup.stops.partitions.append(self._where(cursor, self.settings.stop))
             if not cursor.resolved:
@@ -253,7 +256,7 @@ class FetchCore:
         self._land(lookup)
         stop_by_id = {(listed.topic_id, listed.partition): listed for listed in stops.offsets}
         start_by_id = {(listed.topic_id, listed.partition): listed for listed in starts.offsets}
-        for cursor in self._current(lookup):
+        for cursor in lookup.cursors():
             key = cursor.topic_id, cursor.tp.partition
             start, stop = start_by_id.get(key), stop_by_id.get(key)
             refusal = next((found.error for found in (start, stop) if found is not None and _is_refusal(found)), None)
@@ -321,18 +324,19 @@ class FetchCore:
             slowness = self._slowness.get(address, 1)
             for cursor in cursors:
                 cursor.fetch_bytes = self._next_size(cursor, now) if ration is None else max(1, 2 * enough)
-            wished = min(RESPONSE_BYTES, sum(cursor.fetch_bytes for cursor in cursors)) // slowness
+            wanted_bytes = min(RESPONSE_BYTES, sum(cursor.fetch_bytes for cursor in cursors)) // slowness
             if is_poll := all(cursor.fetch_offset >= cursor.high_watermark for cursor in cursors):
                 # A long poll reserves prefetch budget even if no records come, so all polls together get half of the
                 # budget. But each gets enough for one batch, which a node returns regardless of the limit.
                 share = self.settings.prefetch_bytes * len(cursors) // (2 * len(self.cursors))
-                wished = min(wished, max(share, self.settings.partition_bytes))
-            max_bytes = min(budget, max(1, wished))
+                wanted_bytes = min(wanted_bytes, max(share, self.settings.partition_bytes))
+            max_bytes = min(budget, max(1, wanted_bytes))
             self._outstanding_bytes += max_bytes
             for cursor in cursors:
                 cursor.fetching = True
                 cursor.asked_at = now
-            fetches.append(Fetch(address, {c.tp: (c, c.generation) for c in cursors}, max_bytes, now, slowness))
+            generations = {cursor: cursor.generation for cursor in cursors}
+            fetches.append(Fetch(address, generations, max_bytes, now, slowness))
             if is_poll:
                 self._polls[fetches[-1]] = None
         return fetches
@@ -359,7 +363,7 @@ class FetchCore:
         given_up = [poll for polls in idle.values() if len(polls) > IDLE_POLLS_MAX for poll in polls]
         for poll in given_up:
             self._land(poll)
-            poll.wanted.clear()
+            poll.generations.clear()
         return given_up
 
     def wants_archive(self, cursor: Cursor, now: float) -> bool:
@@ -412,12 +416,12 @@ class FetchCore:
         if seconds < self.settings.max_wait + ANSWER_SECONDS * fetch.slowness / 8:
             self._slowness[fetch.address] = max(1, fetch.slowness // 2)
         if response.HasField("error") and response.error.code != pb.OK:
-            for cursor in self._current(fetch):
+            for cursor in fetch.cursors():
                 self._refused(cursor, response.error, fetch.address, now)
             return
         by_tp = {TopicPartition(part.topic, part.partition): part for part in response.partitions}
         by_id = {(part.topic_id, part.partition): part for part in response.partitions}
-        for cursor in self._current(fetch):
+        for cursor in fetch.cursors():
             part = by_id.get((cursor.topic_id, cursor.tp.partition)) or by_tp.get(cursor.tp)
             if part is None:
                 continue
@@ -464,7 +468,7 @@ class FetchCore:
             cursor.fetch_offset = end
             cursor.fetch_epoch = batch.leader_epoch
 
-    def failed(self, asked: Fetch | Lookup, error: QuorumlogError, now: float) -> None:
+    def failed(self, asked: NodeRequest, error: QuorumlogError, now: float) -> None:
         """Handle a request that got no response."""
         self._land(asked)
         # The connection may time out before the fetch does, because a ping's reply queues behind the response.
@@ -475,21 +479,18 @@ class FetchCore:
         self._cache.forget_node(asked.address)
         if self._replicas is not None:
             self._replicas.turn_from_node(asked.address)
-            self.leaderless.update(cursor.tp.topic for cursor in self._current(asked))
-        for cursor in self._current(asked):
+            self.leaderless.update(cursor.tp.topic for cursor in asked.cursors())
+        for cursor in asked.cursors():
             self.back_off(cursor, error, now)
 
-    def _land(self, asked: Fetch | Lookup) -> None:
+    def _land(self, asked: NodeRequest) -> None:
         """Mark a request as finished, and release its budget."""
         if isinstance(asked, Fetch):
             self._polls.pop(asked, None)
             self._outstanding_bytes -= asked.max_bytes
             asked.max_bytes = 0  # release it only once, even if handling the response fails halfway
-        for cursor in self._current(asked):
+        for cursor in asked.cursors():
             cursor.fetching = False
-
-    def _current(self, asked: Fetch | Lookup) -> list[Cursor]:
-        return [cursor for cursor, generation in asked.wanted.values() if cursor.generation == generation]
 
     def _refused(self, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
         error = from_wire(wire)
@@ -560,11 +561,11 @@ class FetchCore:
         wait = 0.0 if cursor.failures == 1 and error.leader else full_jitter(cursor.failures, self._rng)
         cursor.retry_at = now + max(wait, error.retry_after_seconds)
 
-    # -- handing out
+    # -- delivery
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes fetched and not yet handed out."""
+        """Bytes fetched and not yet delivered."""
         return sum([cursor.buffered_bytes for cursor in self.cursors.values()])
 
     def take(self) -> Chunk | None:

@@ -38,9 +38,9 @@ class TransactionalPositions:
         if gone := [str(tp) for tp, cursor in self._removed.items() if not cursor.active and _has_progress(cursor)]:
             raise Fenced(f"a rebalance has taken {', '.join(gone)} from the consumer", code="PARTITION_NOT_OWNED")
         return {
-            cursor: Offset(given.offset + 1, given.leader_epoch)
+            cursor: Offset(delivered.offset + 1, delivered.leader_epoch)
             for cursor in cursors
-            if (given := cursor.reading.last_delivered) is not None and _has_progress(cursor)
+            if (delivered := cursor.reading.last_delivered) is not None and _has_progress(cursor)
         }
 
     def committed(self, positions: Mapping[Cursor, Offset], cursors: Iterable[Cursor]) -> None:
@@ -69,12 +69,12 @@ def _start(cursor: Cursor) -> Offset:
     """The position that an abort rewinds to: that of the last commit or seek."""
     reading = cursor.reading
     if reading.chosen is not None:
-        return reading.chosen[0]
+        return reading.chosen.position
     if cursor.told is not None and not reading.sought:
         return Offset(cursor.told.offset + 1, cursor.told.leader_epoch)
     return reading.position
 
 
 def _has_progress(cursor: Cursor) -> bool:
-    given = cursor.reading.last_delivered
-    return given is not None and given.offset + 1 != _start(cursor).offset
+    delivered = cursor.reading.last_delivered
+    return delivered is not None and delivered.offset + 1 != _start(cursor).offset

@@ -62,6 +62,7 @@ class WorkSession:
 
     def __init__(self, source: pb.QueuePartition, worker_id: int, prefetch: int, wake: Callable[[], None]) -> None:
         self.source = source
+        """The queue and the partition that it takes jobs from."""
         self._worker_id = worker_id
         self._wake = wake
         self._process = PROCESS.generation
@@ -71,7 +72,7 @@ class WorkSession:
         self.topic = source.queue
         """The name of the topic that the queue reads."""
         self.prefetch = prefetch
-        """The most jobs that it holds at once."""
+        """The most jobs that it holds at once, besides up to FINISHING_MAX that are `finishing`."""
         self.lease_ms = 0
         """The lease length to request; 0 uses the queue's setting."""
         self.batch_above = inf
@@ -81,9 +82,13 @@ class WorkSession:
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop that finishes its futures, and so must not block on them."""
         self.tracer: JobTracer | None = None
+        """Starts a job's telemetry span when its handling begins; None without tracing."""
         self.decode_value: Callable[[bytes], Any] | None = None
+        """Turns a record's bytes into `Job.value`; None leaves them as they are."""
         self.decode_key: Callable[[bytes], Any] | None = None
+        """The same for `Job.key`."""
         self.send_reply: Callable[[int, pb.ReplyRequest], ReplyFuture] | None = None
+        """Starts to send a job's reply, given the id of the node at which the requester waits."""
 
         # The stream.
         self.stream = 0
@@ -234,7 +239,7 @@ class WorkSession:
         self._wake()
 
     def set_prefetch(self, prefetch: int) -> None:
-        """Hold up to this many jobs from now on."""
+        """Change `prefetch`. If it falls, the credit that was granted is withdrawn."""
         if prefetch < self.prefetch:
             self.withdraw_credit()
         self.prefetch = prefetch
