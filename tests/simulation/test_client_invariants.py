@@ -1,9 +1,16 @@
 """The simulator notices when a class that serves clients breaks the invariants of its docstring."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from quorumlog.chaos.sim.clients.members import SimMember
+from quorumlog.chaos.sim.clients.producers import SimProducer
 from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.decoded_batch import memory_bytes
+from quorumlog.core.consumer.fetcher import NodeRequest
+from quorumlog.errors import Fatal
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues.replicated.message import Status
 from tests.simulation.helpers.amqp import with_queue
@@ -100,10 +107,112 @@ def test_a_stream_cursor_that_skips_ahead_of_its_fetch_is_caught():
     expect_violation(world, "stream cursor")
 
 
-def test_a_consumers_cursor_that_miscounts_its_buffer_is_caught():
-    world, _ = with_topic(partitions=1)
-    member = SimMember(world, 0, "g", ["t"], [])
-    world.run(5)
-    (cursor,) = member.core.cursors.values()
-    cursor.buffered_bytes -= 1
-    expect_violation(world, "consumer's cursor")
+class SlowConsumer:
+    """A member that is handling the record at offset 0, and has three more batches in its buffer."""
+
+    def __init__(self):
+        self.world, _ = with_topic(partitions=1)
+        self.deliveries = []
+        self.member = SimMember(self.world, 0, "g", ["t"], self.deliveries, handler_seconds=lambda: 3.0)
+        producer = SimProducer(self.world)
+        self.world.run(5)
+        (self.cursor,) = self.member.core.cursors.values()
+        for _ in range(4):
+            producer.send("t", 0, b"x")
+            self.world.run(0.2)
+        assert (len(self.deliveries), len(self.cursor.buffered)) == (1, 3)
+
+
+def go_back_before_the_start(consumer, _):
+    consumer.cursor.reading.position = consumer.cursor.reading.position._replace(offset=2)
+
+
+def miscount_the_buffer(consumer, _):
+    consumer.cursor.buffered_bytes -= 1
+
+
+def reorder_the_buffer(consumer, _):
+    consumer.cursor.buffered.rotate()
+
+
+def lose_a_batch(consumer, _):
+    consumer.cursor.buffered_bytes -= memory_bytes(consumer.cursor.buffered.popleft())
+
+
+def skip_offsets_after_a_response(consumer, _):
+    take = consumer.member.core._take
+
+    def take_and_skip(cursor, part):
+        take(cursor, part)
+        cursor.fetch_offset += 1
+
+    consumer.member.core._take = take_and_skip
+
+
+def forget_the_fetch_in_flight(consumer, _):
+    consumer.cursor.fetching = False
+    consumer.member.pump()
+
+
+def accept_an_outdated_response(consumer, monkeypatch):
+    monkeypatch.setattr(NodeRequest, "cursors", lambda request: list(request.generations))
+    consumer.cursor.rewind()
+    consumer.member.pump()
+
+
+def deliver_an_outdated_chunk(consumer, monkeypatch):
+    monkeypatch.setattr(Chunk, "valid", True)
+    consumer.member.checks._chunk.batches += consumer.cursor.buffered
+    consumer.cursor.rewind()
+
+
+def ignore_the_stop(consumer, monkeypatch):
+    open_batch = Chunk._open
+
+    def open_without_stop(chunk, batch, position):
+        with monkeypatch.context() as patch:
+            patch.setattr(chunk.cursor, "stop", None)
+            return open_batch(chunk, batch, position)
+
+    monkeypatch.setattr(Chunk, "_open", open_without_stop)
+    consumer.cursor.stop = 3
+
+
+def raise_the_error_first(consumer, _):
+    consumer.cursor.error = Fatal("refused", hint="none")
+    consumer.member.core.take = Mock(side_effect=consumer.cursor.error)
+
+
+@pytest.mark.parametrize(
+    ("bug", "symptom"),
+    [
+        (go_back_before_the_start, "outside"),
+        (miscount_the_buffer, "miscounts"),
+        (reorder_the_buffer, "buffers batches"),
+        (lose_a_batch, "has lost"),
+        (skip_offsets_after_a_response, "where its response ended"),
+        (forget_the_fetch_in_flight, "two requests"),
+        (accept_an_outdated_response, "response to an earlier generation"),
+        (deliver_an_outdated_chunk, "chunk of an earlier generation"),
+        (ignore_the_stop, "its stop"),
+        (raise_the_error_first, "raises its error"),
+    ],
+)
+def test_a_bug_in_a_consumers_cursor_is_caught(bug, symptom, monkeypatch):
+    consumer = SlowConsumer()
+
+    def run_with_bug():
+        bug(consumer, monkeypatch)
+        consumer.world.run(5)
+
+    with pytest.raises(Violation, match=f"consumer's cursor.*{symptom}"):
+        run_with_bug()
+
+
+def test_a_consumer_delivers_its_buffer_up_to_its_stop_and_then_its_error():
+    consumer = SlowConsumer()
+    consumer.cursor.stop = 3
+    consumer.cursor.error = error = Fatal("refused", hint="none")
+    consumer.world.run(10)
+    assert [delivery.offset for delivery in consumer.deliveries] == [0, 1, 2]
+    assert consumer.member.errors == [error]

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import NamedTuple
 
+from quorumlog.chaos.sim.clients.cursor_checks import CursorChecks
 from quorumlog.chaos.sim.clients.producers import Metadata
 from quorumlog.chaos.sim.cluster.channel import Channel, Stream
-from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.swarm import BRIEF
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.cursor import Cursor
-from quorumlog.core.consumer.decoded_batch import memory_bytes
 from quorumlog.core.consumer.fetcher import Fetch, FetchCore, FetchSettings, Lookup
 from quorumlog.core.consumer.group_member import Assigned, Committed, Ended, Event, Lost, Member, Positions, Revoked
 from quorumlog.errors import ConnectionFailed, QuorumlogError
@@ -42,18 +41,6 @@ class Delivery(NamedTuple):
     at: float
 
 
-def _broken_invariants(cursor: Cursor) -> Iterator[str]:
-    """Describe how a cursor's offsets and buffer break the invariants in the docstring of `Cursor`."""
-    if cursor.resolved and not cursor.position <= cursor.next_offset() <= cursor.fetch_offset:
-        yield f"is at {cursor.next_offset()}, outside {cursor.position} to {cursor.fetch_offset}"
-    starts = [batch.base_offset for batch in cursor.buffered if isinstance(batch, pb.RecordBatch)]
-    if starts != sorted(set(starts)) or any(start >= cursor.fetch_offset for start in starts):
-        yield f"buffers batches at {starts}, and fetches from {cursor.fetch_offset}"
-    parked_bytes = 0 if cursor.parked is None else cursor.parked_bytes
-    if cursor.buffered_bytes != parked_bytes + sum(map(memory_bytes, cursor.buffered)):
-        yield "miscounts its buffered bytes"
-
-
 class Fetcher(ABC):
     """The client's real fetch core, driven over a simulated channel."""
 
@@ -63,8 +50,10 @@ class Fetcher(ABC):
         self.channel = Channel(world)
         self.metadata = Metadata(self.channel, self.rng)
         self.core = FetchCore(settings, self.metadata.cache, self.rng, coordinated=coordinated)
+        self.checks = CursorChecks(self.core, world.seed)
         self.dead = False
         self._wake_at: float | None = None
+        """When the next `pump` for a retry is scheduled, if one is."""
 
     def pump(self) -> None:
         """Send the core's pending lookups and fetches, and handle the records that have arrived."""
@@ -78,9 +67,7 @@ class Fetcher(ABC):
         leaderless, self.core.leaderless = self.core.leaderless, set()
         self.metadata.refresh(leaderless, self.pump)
         self._handle()
-        for cursor in self.core.cursors.values():
-            for broken in _broken_invariants(cursor):
-                raise Violation(f"seed {self.world.seed}: the consumer's cursor of {cursor.tp} {broken}")
+        self.checks.check()
         due = self.core.next_wakeup(now)
         if due is not None and (self._wake_at is None or due < self._wake_at):
             self._wake_at = due
@@ -93,14 +80,17 @@ class Fetcher(ABC):
 
     def _look_up(self, lookup: Lookup) -> None:
         def answered(response: pb.ListOffsetsResponse) -> None:
-            self.core.looked_up(lookup, pb.ListOffsetsResponse(), response, self.world.clock.now())
+            with self.checks.ending(lookup):
+                self.core.looked_up(lookup, pb.ListOffsetsResponse(), response, self.world.clock.now())
             self.pump()
 
         def lost() -> None:
-            self.core.failed(lookup, _broken(lookup.address), self.world.clock.now())
+            with self.checks.ending(lookup):
+                self.core.failed(lookup, _broken(lookup.address), self.world.clock.now())
             self.pump()
 
-        assert not lookup.stops.partitions, "nobody has a stop here"
+        assert not lookup.stops.partitions, "no simulated consumer has a stop that must be looked up"
+        self.checks.on_sent(lookup)
         self.channel.ask(
             lookup.address, lambda api, reply: api.list_offsets(CALLER, lookup.starts, reply), answered, lost
         )
@@ -110,18 +100,21 @@ class Fetcher(ABC):
         request = fetch.request(self.core.settings)
 
         def answered(response: pb.FetchResponse) -> None:
-            self.core.fetched(fetch, response, self.world.clock.now())
+            with self.checks.ending(fetch, response.partitions):
+                self.core.fetched(fetch, response, self.world.clock.now())
             self.pump()
 
         def lost() -> None:
-            self.core.failed(fetch, _broken(fetch.address), self.world.clock.now())
+            with self.checks.ending(fetch):
+                self.core.failed(fetch, _broken(fetch.address), self.world.clock.now())
             self.pump()
 
+        self.checks.on_sent(fetch)
         self.channel.ask(fetch.address, lambda api, reply: api.fetch(CALLER, request, reply), answered, lost)
 
     @abstractmethod
     def _handle(self) -> None:
-        """Take the fetched records from the core."""
+        """Take the fetched records with `checks.take`, and pass those that are delivered to `checks.on_delivered`."""
 
 
 class SimMember(Fetcher):
@@ -155,11 +148,17 @@ class SimMember(Fetcher):
         self._failures = 0
         self._stint = 0
         self._stints: dict[Cursor, int] = {}
+        """Numbers each period in which the member has a partition. `_stint` is the latest number."""
         self._draining: dict[TopicPartition, Cursor] = {}
+        """Revoked partitions that are not released yet."""
         self._settling: dict[int, Callable[[], None]] = {}
+        """By commit id: the release that waits for that commit's answer."""
         self._backlog: list[Event] = []
+        """Changes of the assignment that are not handled yet."""
         self._unread: list[tuple[Stream, pb.GroupResponse]] = []
+        """The responses that have come while it is `stuck`."""
         self._busy = False
+        """Whether the handler is working through a chunk."""
         self._heard_at = 0.0
         self._find_coordinator()
         self.world.after(COMMIT_SECONDS, self._tick)
@@ -398,7 +397,7 @@ class SimMember(Fetcher):
         if self._busy or self.dead:
             return
         try:
-            chunk = self.core.take()
+            chunk = self.checks.take()
         except QuorumlogError as error:
             self._on_cursor_error(error)
             return
@@ -411,6 +410,7 @@ class SimMember(Fetcher):
         if self.dead:
             return
         records = chunk.next_list()
+        self.checks.on_delivered(chunk, records)
         cursor = chunk.cursor
         if not records:
             self._busy = False

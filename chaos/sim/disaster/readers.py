@@ -99,9 +99,11 @@ class Reader(Fetcher):
 
     def _handle(self) -> None:
         try:
-            while not self._busy and (chunk := self.core.take()) is not None:
+            while not self._busy and (chunk := self.checks.take()) is not None:
                 stint = self.stints[chunk.cursor.tp.topic]
-                stint.handed.update((record.offset, record.value) for record in chunk.records())
+                records = list(chunk.records())
+                self.checks.on_delivered(chunk, records)
+                stint.handed.update((record.offset, record.value) for record in records)
         except QuorumlogError as error:
             (name,) = (name for name, stint in self.stints.items() if stint.cursor.error is error)
             self.world.tell(f"{self.name} is told of {name}: {error.message}")
