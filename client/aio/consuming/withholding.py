@@ -56,9 +56,10 @@ class Withholding:
 
     def _release_empty(self) -> None:
         """Allow commits again for each partition that gave only transaction markers or skipped records."""
-        for reading in [reading for reading, source in self._sources.items() if not source.record_count]:
-            del self._sources[reading]
-            reading.withheld = None
+        for reading, source in list(self._sources.items()):
+            if not source.record_count:
+                del self._sources[reading]
+                reading.withheld = None
 
     def _mark_delivered(self) -> None:
         """Count the collected records as delivered and being processed, and all earlier ones as processed."""
