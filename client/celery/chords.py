@@ -82,7 +82,8 @@ def bodies_ahead(links: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
     `links` is the dict in that task's message which says what follows the task, under the keys "chord" and "chain".
     """
-    for body in links.get("chord"), *(step["options"].get("chord") for step in links.get("chain") or ()):
+    bodies_in_chain = [step["options"].get("chord") for step in links.get("chain") or ()]
+    for body in [links.get("chord"), *bodies_in_chain]:
         inner: Any = body
         while tag_of(inner):
             yield inner
@@ -374,19 +375,19 @@ class Member:
         Raises ChordError if a member has failed.
         """
         results = []
-        left = tree[::-1]  # a stack
-        while left:
-            one = left.pop()
-            if isinstance(one, list):
-                results.append(self._join(one, parts, outcomes))
+        stack = tree[::-1]  # the names of members, and a list for each nested group; the next one is last
+        while stack:
+            entry = stack.pop()
+            if isinstance(entry, list):
+                results.append(self._join(entry, parts, outcomes))
                 continue
-            task_id, state, result, called = self._backend.decode(outcomes[one])
+            task_id, state, result, called = self._backend.decode(outcomes[entry])
             if state in states.PROPAGATE_STATES:
                 self._called = called
                 cause = self._backend.exception_to_python(result)
                 raise _chord_error(f"Dependency {task_id} raised {cause!r}", cause)
             results.append(result)
-            left += _added_by(one, parts[one])[::-1]
+            stack += _added_by(entry, parts[entry])[::-1]
         return results
 
     def _read(self, names: list[str]) -> list[Record | None]:

@@ -15,7 +15,7 @@ class _ReadsTogether:
 
     def maybe_throw(self, *args: Any, **options: Any) -> None:
         check = super().maybe_throw  # type: ignore[misc]
-        unread = unread_members([self])
+        unread = unread_members([self])  # the members that are not known to have ended
         backend = unread[0].backend if unread else None
         if isinstance(backend, Backend):
             with backend.reading_ahead(unread):

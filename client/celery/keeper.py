@@ -51,10 +51,10 @@ class _Renewal(NamedTuple):
     """The value of `#renewal`: the latest renewal of a chord, and how long the chord may go without progress."""
 
     at_ms: int
-    records: int
+    record_count: int
     """How many records the chord had."""
     progressed_ms: int
-    """When `records` was last seen to change, or a worker last held a member."""
+    """When `record_count` was last seen to change, or a worker last held a member."""
     patience_ms: int
     """How long after `progressed_ms` the chord fails."""
 
@@ -160,11 +160,11 @@ class ChordKeeper:
         chords = [chord for chord in self._watched_chords() if self._is_check_due(chord, now_ms)]
         if not chords:
             return
-        sent = self._store.read([one.member.prefix + SENT.encode() for one in chords])
+        sent_records = self._store.read([one.member.prefix + SENT.encode() for one in chords])
         renewals = self._store.read([one.member.prefix + _RENEWAL for one in chords])
-        for chord, has_ended, renewal in zip(chords, sent, renewals, strict=True):
+        for chord, sent, renewal in zip(chords, sent_records, renewals, strict=True):
             chord.looked_ms = now_ms
-            if has_ended is not None and not self._holds_member(chord):
+            if sent is not None and not self._holds_member(chord):
                 self._forget(chord)
             elif renewal is not None:
                 chord.renewed_ms = max(chord.renewed_ms, _renewal_of(renewal).at_ms)
@@ -219,8 +219,8 @@ class ChordKeeper:
     def _takes_turn_to_scan(self, chord: _Watched) -> bool:
         """Whether this process should scan for the chord. All that watch it find it due at once, and one is enough."""
         key = chord.member.prefix + _SCAN
-        (begun,) = self._store.read([key])
-        if wall_ms() - _time_of(begun) < self._interval_ms // 2:
+        (last_scan,) = self._store.read([key])
+        if wall_ms() - _time_of(last_scan) < self._interval_ms // 2:
             return False
         self._store.write(key, str(wall_ms()))
         return True
@@ -244,13 +244,15 @@ class ChordKeeper:
         prefix = chord.member.prefix
         stored, held = self._store.read([prefix + _RENEWAL, prefix + _HELD])
         is_late = now_ms - chord.renewed_ms > self._expires_ms
-        # This process was paused for so long that all records have expired, perhaps a `#sent` too. Do not fail it.
-        if is_late and not (stored or held or records):
+        has_any_record = bool(stored or held or records)
+        if is_late and not has_any_record:
+            # This process was paused for so long that all has expired, perhaps a `#sent` too. So do not fail the chord.
             self._forget(chord)
             return
         previous = self._first_renewal(chord, now_ms) if stored is None else _renewal_of(stored)
         # Progress is a change in the number of records, or else a worker's report that it holds a member.
-        progressed_ms = max(previous.progressed_ms, _time_of(held)) if len(records) == previous.records else now_ms
+        has_changed = len(records) != previous.record_count
+        progressed_ms = now_ms if has_changed else max(previous.progressed_ms, _time_of(held))
         renewal = _Renewal(now_ms, len(records), progressed_ms, previous.patience_ms)
         # Write this first, so that other processes do not start a renewal of their own.
         offset = self._store.write(prefix + _RENEWAL, json.dumps(renewal))
@@ -275,7 +277,7 @@ class ChordKeeper:
             )
             # A part may be lost already, so fail sooner: after twice the time that the chord went without renewal.
             patience_ms = min(patience_ms, 2 * unwatched_ms)
-        return _Renewal(at_ms=chord.renewed_ms, records=0, progressed_ms=now_ms, patience_ms=patience_ms)
+        return _Renewal(at_ms=chord.renewed_ms, record_count=0, progressed_ms=now_ms, patience_ms=patience_ms)
 
     def _cause(self, idle_ms: int) -> str:
         return (

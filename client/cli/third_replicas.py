@@ -12,7 +12,10 @@ from quorumlog.records import TopicPartition
 
 
 def third_replicas(
-    topics: Sequence[TopicDescription], status: ClusterStatus, only: str | None, check: Callable[[Placements], object]
+    topics: Sequence[TopicDescription],
+    status: ClusterStatus,
+    only_topic: str | None,
+    check: Callable[[Placements], object],
 ) -> Placements:
     """Return the replicas with a third one added, for each partition whose replication factor is two.
 
@@ -22,7 +25,7 @@ def third_replicas(
     Args:
         topics: all topics.
         status: the cluster's nodes and moves.
-        only: the one topic to change, or None for all.
+        only_topic: the one topic to change, or None for all.
         check: raises InvalidRequest if the cluster would refuse a plan.
 
     Raises:
@@ -30,17 +33,20 @@ def third_replicas(
         InvalidRequest: the cluster refuses each node that could.
     """
     # First plan without asking the cluster, and then check the whole plan at once.
-    placements = _plan(topics, status, only, check=lambda _: None)
+    placements = _plan(topics, status, only_topic, check=lambda _: None)
     try:
         if placements:
             check(placements)
     except InvalidRequest:  # only now ask the cluster about each partition, which is slow
-        return _plan(topics, status, only, check)
+        return _plan(topics, status, only_topic, check)
     return placements
 
 
 def _plan(
-    topics: Sequence[TopicDescription], status: ClusterStatus, only: str | None, check: Callable[[Placements], object]
+    topics: Sequence[TopicDescription],
+    status: ClusterStatus,
+    only_topic: str | None,
+    check: Callable[[Placements], object],
 ) -> Placements:
     """Choose the nodes a partition at a time. After each choice, `check` gets the whole plan so far."""
     nodes = {node.node_id: node for node in status.nodes}
@@ -50,7 +56,7 @@ def _plan(
     total_counts = Counter(node_id for topic in topics for part in topic.partitions for node_id in part.replicas)
     placements: Placements = {}
     for topic in topics:
-        is_selected = only in (None, topic.name)
+        is_selected = only_topic in (None, topic.name)
         if not is_selected:
             continue
         topic_counts = Counter(node_id for part in topic.partitions for node_id in part.replicas)
@@ -73,10 +79,10 @@ def _plan(
                     f"no node can take a third replica of {topic.name}[{part.partition}]",
                     "add one with quorumlog cluster add; quorumlog doctor names nodes that are down, full or drained",
                 )
-            place = TopicPartition(topic.name, part.partition)
+            tp = TopicPartition(topic.name, part.partition)
             choices = [(*part.replicas, node_id) for node_id in sorted(ranks, key=ranks.__getitem__)]
-            _add_first_accepted(placements, place, choices, check)
-            chosen = placements[place][-1]
+            _add_first_accepted(placements, tp, choices, check)
+            chosen = placements[tp][-1]
             topic_counts[chosen] += 1
             total_counts[chosen] += 1
     return placements
@@ -84,17 +90,17 @@ def _plan(
 
 def _add_first_accepted(
     placements: Placements,
-    place: TopicPartition,
+    tp: TopicPartition,
     choices: Sequence[tuple[int, ...]],
     check: Callable[[Placements], object],
 ) -> None:
     """Add the first choice of replicas with which the plan passes `check`, or raise the last one's refusal."""
     for replicas in choices[:-1]:
-        placements[place] = replicas
+        placements[tp] = replicas
         with suppress(InvalidRequest):
             check(placements)
             return
-    placements[place] = choices[-1]
+    placements[tp] = choices[-1]
     check(placements)
 
 

@@ -45,7 +45,7 @@ class KeyPlaces:
         self._checked_at = -inf
         """When all partitions were last asked, in seconds of the monotonic clock."""
 
-    def checked(self, now: float) -> None:
+    def note_checked(self, now: float) -> None:
         """Note that all partitions were asked at `now`."""
         self._checked_at = now
 
@@ -54,16 +54,16 @@ class KeyPlaces:
         """Whether all partitions were ever asked."""
         return self._checked_at > -inf
 
-    def is_due(self, now: float) -> bool:
+    def is_check_due(self, now: float) -> bool:
         """Whether all partitions should be asked again."""
         return now >= self._checked_at + max(1.0, self.partitions / PROBES_PER_SECOND)
 
-    def keys_by_partition(self, keys: Collection[bytes], misplaced: Iterable[int]) -> dict[int, list[bytes]]:
-        """The keys to ask each partition for. The partitions in `misplaced` are asked for all keys."""
-        own: dict[int, list[bytes]] = {}
+    def keys_by_partition(self, keys: Collection[bytes], ask_for_all: Iterable[int]) -> dict[int, list[bytes]]:
+        """The keys to ask each partition for: those that hash to it, or all if it is in `ask_for_all`."""
+        by_hash: dict[int, list[bytes]] = {}
         for key in keys:
-            own.setdefault(partition_for_key(key, self.partitions), []).append(key)
-        return own | {partition: list(keys) for partition in sorted(misplaced)}
+            by_hash.setdefault(partition_for_key(key, self.partitions), []).append(key)
+        return by_hash | {partition: list(keys) for partition in sorted(ask_for_all)}
 
 
 def newest(keys: Iterable[bytes], answers: Answers) -> Found:

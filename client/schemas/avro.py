@@ -132,9 +132,9 @@ def _prepared(schema: Any) -> Any:
     if not isinstance(schema, dict):
         return schema
     prepared = {
-        word: _prepared(value) if word in ("type", "fields", "items", "values") else value
-        for word, value in schema.items()
-        if word not in ("logicalType", "default")
+        key: _prepared(value) if key in ("type", "fields", "items", "values") else value
+        for key, value in schema.items()
+        if key not in ("logicalType", "default")
     }
     name = logical_type(schema)
     if name:

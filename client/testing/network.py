@@ -48,7 +48,7 @@ async def proxied(
     """
     diallers = Diallers()  # finds the process that has opened a connection
 
-    def who(own_port: int, remote_port: int) -> int | None:
+    def node_of_connection(own_port: int, remote_port: int) -> int | None:
         """The number of the node that has opened a connection, or None for a client."""
         numbers = running()
         pid = diallers.find(own_port, remote_port, numbers)
@@ -56,7 +56,7 @@ async def proxied(
 
     # The generator is unseeded, because which ports are free does not depend on the run's seed.
     first, claims = _claim_ports(_PORTS_PER_NODE * count, random.Random())
-    async with claims, Proxy(who, rng) as proxy:
+    async with claims, Proxy(node_of_connection, rng) as proxy:
         places = []
         for number in range(1, count + 1):
             client = first + number - 1

@@ -135,7 +135,8 @@ class _Translator:
         if choices := _choices(schema):
             return min(self._misfit(choice, value) for choice in choices)
         if schema["type"] == "literal":
-            return value not in [getattr(one, "value", one) for one in schema["expected"]]
+            allowed = [getattr(one, "value", one) for one in schema["expected"]]  # an enum is written as its value
+            return 0 if value in allowed else 1
         if type(value) is list:
             items = _items(schema)
             # Only the first item is compared. If the schema has no items at all, the list and each item count.
@@ -152,8 +153,10 @@ class _Translator:
 
 def _is_class_hook(schema: Schema) -> bool:
     """Whether the schema runs the user's code on a class's raw input, before its fields are validated."""
-    hooks = schema["type"] in ("function-before", "function-wrap")
-    return bool(schema.get("custom_init")) or (hooks and schema["schema"]["type"] in (*_FIELDS, "model", "dataclass"))
+    if schema.get("custom_init"):
+        return True
+    sees_raw_input = schema["type"] in ("function-before", "function-wrap")
+    return sees_raw_input and schema["schema"]["type"] in (*_FIELDS, "model", "dataclass")
 
 
 def _choices(schema: Schema) -> list[Schema]:
@@ -199,12 +202,13 @@ def init_keywords(cls: type) -> dict[str, str]:
 
     `__init__` would ignore an argument under the field's own name.
     """
-    own = vars(next(base for base in cls.__mro__ if "__init__" in vars(base)))  # of the class that defines it
-    if not own.get("__pydantic_config__", {}).get("validate_by_alias", True):
+    init_class = next(base for base in cls.__mro__ if "__init__" in vars(base))
+    attributes = vars(init_class)
+    if not attributes.get("__pydantic_config__", {}).get("validate_by_alias", True):
         return {}
     return {
         name: str(path[0])
-        for name, field in own.get("__pydantic_fields__", {}).items()
+        for name, field in attributes.get("__pydantic_fields__", {}).items()
         for path in paths_of(field.validation_alias)
         if len(path) == 1
     }

@@ -128,14 +128,14 @@ class Lookup:
         probes = {at: [next(iter(self._known))] for at in range(places.partitions) if at not in answers}
         if not places.is_checked or None in newest(self._known, answers).values():
             await self._read_each(topic, probes)
-            places.checked(monotonic())
-        elif places.is_due(monotonic()):
-            places.checked(monotonic())
+            places.note_checked(monotonic())
+        elif places.is_check_due(monotonic()):
+            places.note_checked(monotonic())
             try:
                 async with within(RECHECK_WAIT_SECONDS):
                     await self._read_each(topic, probes)
             except (TimeoutError, QuorumlogError):  # the keys are found, so another partition's outage is no error
-                places.checked(monotonic() + RECHECK_PAUSE_SECONDS)
+                places.note_checked(monotonic() + RECHECK_PAUSE_SECONDS)
         wanted = places.keys_by_partition(self._known, self._with_misplaced_keys)
         lacking = {at: keys for at, keys in wanted.items() if len(answers.get(at, ())) < len(keys)}
         return answers | await self._read_each(topic, lacking)

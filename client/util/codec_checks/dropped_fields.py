@@ -40,25 +40,25 @@ def _warn(cls: type, fields: str) -> None:
         )
 
 
-def _dropped(stored: Any, value: Any, *, renamed: bool = False) -> Iterator[tuple[type, set[str]]]:
+def _dropped(stored: Any, value: Any, *, may_have_aliases: bool = False) -> Iterator[tuple[type, set[str]]]:
     """Walk the parsed JSON `stored` beside the decoded `value`. Yield each class that lacks keys, with those keys.
 
-    `renamed` says that pydantic may have given a dataclass's fields aliases. Then names cannot be compared, so a
-    dataclass is reported only if the JSON has more keys than it has fields.
+    `may_have_aliases` says that pydantic may have given a dataclass's fields aliases. Then names cannot be compared,
+    so a dataclass is reported only if the JSON has more keys than it has fields.
     """
     kind: Any = type(value)
     if hasattr(kind, "model_config"):  # a pydantic model, whose aliases also apply to the dataclasses in it
-        renamed = bool(kind.model_config.get("alias_generator"))
+        may_have_aliases = bool(kind.model_config.get("alias_generator"))
     is_pydantic_dataclass = hasattr(kind, "__pydantic_decorators__") and dataclasses.is_dataclass(kind)
-    renamed |= is_pydantic_dataclass
+    may_have_aliases |= is_pydantic_dataclass
     parts: Any = ()  # the children to compare next, as pairs of JSON and decoded value
     if getattr(kind, "__pydantic_root_model__", False):
         parts = [(stored, value.root)]
     elif type(stored) is dict and (attributes := _attributes(kind)) is not None:
         extras = getattr(value, "model_extra", None) or {}
         unknown_keys = stored.keys() - attributes.keys() - extras.keys()
-        may_be_aliases = renamed and dataclasses.is_dataclass(kind) and len(stored) <= len(attributes)
-        if unknown_keys and not may_be_aliases:
+        keys_may_be_aliases = may_have_aliases and dataclasses.is_dataclass(kind) and len(stored) <= len(attributes)
+        if unknown_keys and not keys_may_be_aliases:
             yield kind, unknown_keys
         parts = [(item, getattr(value, attributes[key], None)) for key, item in stored.items() if key in attributes]
     elif type(stored) is dict and isinstance(value, dict):
@@ -67,7 +67,7 @@ def _dropped(stored: Any, value: Any, *, renamed: bool = False) -> Iterator[tupl
         parts = zip(stored, value, strict=False)
     for item, part in parts:
         if type(item) in (dict, list):
-            yield from _dropped(item, part, renamed=renamed)
+            yield from _dropped(item, part, may_have_aliases=may_have_aliases)
 
 
 @lru_cache(maxsize=1024)
