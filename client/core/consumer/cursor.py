@@ -3,22 +3,17 @@
 For delivery, those records move into a `Chunk`. The partitions deliver their chunks in *turns*; see `turns.py`.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from quorumlog.core.consumer.decoded_batch import Batch
 from quorumlog.errors import QuorumlogError
 from quorumlog.futures import BatchCompletion
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, Record, TopicPartition
-
-if TYPE_CHECKING:
-    from quorumlog.core.consumer.chunk import Chunk
 
 Start: TypeAlias = Literal["earliest", "latest"] | int
 """Where to begin: "earliest", "latest", or milliseconds since 1970-01-01 UTC."""
@@ -238,8 +233,8 @@ class Cursor:
         # Fetched, and not yet delivered.
         self.buffered: deque[Batch] = deque()
         """The batches for the partition's next turn."""
-        self.parked: Chunk | None = None
-        """What was left when its turn ended. These records precede those in `buffered`."""
+        self.parked: Any = None  # naming the type would make an import cycle
+        """The `Chunk` that was unfinished when its turn ended, or None. Its records precede those in `buffered`."""
         self.parked_bytes = 0
         """The size of `parked`; meaningless while that is None."""
         self.buffered_bytes = 0
