@@ -37,8 +37,12 @@ def test_describe_says_that_only_other_workers_get_the_backoff(cluster, site):
     with cluster.native.worker(queue) as worker:
         worker.get(timeout=WAIT).nack().result(WAIT)
     assert cluster.native.queues.describe(queue).delayed == 1
-    lines = run_cli(["queue", "describe", queue, "-b", cluster.bootstrap]).stdout.splitlines()
-    assert {"lease", "backoff", "retries-last"} <= {line.split()[0] for line in lines if "AMQP" in line}
+    plain = f"{queue}-plain"
+    cluster.native.queues.create(plain)
+    for name, has_note in (queue, True), (plain, False):
+        lines = run_cli(["queue", "describe", name, "-b", cluster.bootstrap]).stdout.splitlines()
+        assert any(line.startswith("note ") for line in lines) == has_note
+    cluster.native.queues.delete(plain)
 
 
 def test_grpc_and_amqp_clients_share_one_topology(site, amqp):

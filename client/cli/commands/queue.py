@@ -36,6 +36,7 @@ from quorumlog.cli.people import labels_of
 from quorumlog.cli.queue_names import add_vhost, look_up
 from quorumlog.core.queues.settings import QueueChanges
 from quorumlog.errors import QuorumlogError, UnknownQueue
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.queues.backoff import retry_seconds
 from quorumlog.proto.text import printable
 from quorumlog.sync import Client
@@ -225,11 +226,8 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
         rows["owner"] = _setting(labels_of(client, [owner], arguments.timeout)[owner])
     if "max-attempts" in rows:
         rows["retries-last"] = "no retries" if found["max_attempts"] == 1 else _roughly(found["retry_seconds"])
-        # Any work queue can have consumers of both kinds.
-        rows["lease"] += " (not for AMQP or MQTT consumers)"
-        if any(found["backoff"]) and found["max_attempts"] != 1:
-            rows["backoff"] += " (not for AMQP or MQTT consumers)"
-            rows["retries-last"] += " (AMQP and MQTT consumers retry at once)"
+        if (queue is not None and queue.amqp is not None) or found["topic"] == MQTT_MESSAGES:
+            rows["note"] = "AMQP and MQTT consumers have no lease, and retry at once, without the backoff"
     if found["follow_retention"]:
         rows |= {"follow-retention": "yes", "group": _setting(found["group"])}
     if queue is not None and queue.amqp is not None:
