@@ -132,7 +132,7 @@ SPEAKERS = (
     "node/tls/command.py",
 )
 
-EMPTY_VALUE = re.compile(r"\[\]|\{\}|\w*\(\)|b?''|None|False|0|0\.0")
+EMPTY_VALUE = re.compile(r"\[\]|\{\}|(set|dict|list|deque|Counter|bytearray)?\(\)|b?''|None|False|0|0\.0")
 
 RULES = []
 
@@ -360,6 +360,7 @@ def test_every_module_follows_the_rule(rule):
         (only_the_command_line_prints, "node/server.py", "print(1)"),
         (one_assignment_stands_on_a_line, "node/x.py", "first, last = 0, len(rows)"),
         (one_assignment_stands_on_a_line, "raft/x.py", "first = last = 0"),
+        (one_assignment_stands_on_a_line, "chaos/x.py", "before, self.at = self.at, monotonic()"),
     ],
 )
 def test_a_violation_is_found(rule: Callable[[Source], None], name: str, code: str) -> None:
