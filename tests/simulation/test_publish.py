@@ -139,6 +139,18 @@ def test_ids_expire_on_an_idle_partition(monkeypatch):
     assert (published(world, world.nodes[2], request_of(b"a")), stored(world)) == (None, [b"a", b"a"])
 
 
+def test_forgetting_a_deleted_queue_keeps_the_ids_of_a_partition_that_was_set_back():
+    world, _ = with_topic()
+    published(world, world.nodes[1], request_of(b"a"))
+    world.run(2)
+    # What the leader has noted before an unsafe recovery: more ids than there are now, and a source that is gone.
+    (ages,) = leader(world).broker.parts.receipt_expiry._ages.values()
+    ages.expired_below = 100
+    ages.sources._missing_since = {7: world.clock.now() - 2 * receipt_expiry.MISSING_QUEUE_SECONDS}
+    world.run(2)
+    assert (published(world, world.nodes[2], request_of(b"a")), stored(world)) == (None, [b"a"])
+
+
 def test_the_window_is_bounded_by_count_and_by_memory_at_the_cost_of_the_largest(monkeypatch):
     monkeypatch.setattr(receipts, "REQUEST_IDS_MAX", 40)
     monkeypatch.setattr(receipt_expiry, "CHECK_SECONDS", 3)

@@ -97,6 +97,11 @@ class _Ages:
     """When this node, as the leader, last found that the partition had too many ids."""
     sources: DeletedSources = field(default_factory=DeletedSources)
 
+    def reset(self) -> None:
+        """Count all ids as new."""
+        self.samples.clear()
+        self.expired_below = 0
+
 
 class ReceiptExpiry(Service):
     """Expires receipts. Ages are measured on the monotonic clock, so a wrong wall clock cannot shorten them."""
@@ -173,6 +178,8 @@ class ReceiptExpiry(Service):
             return
         ages = self._ages[group_id]
         added = receipts.requests_added
+        if ages.expired_below > added:  # an unsafe recovery has set the partition back since the last sample
+            ages.reset()
         # Ids are numbered from 0 as they arrive, so `added` is the next number. Those under `below` are to go.
         below = max(ages.expired_below, added - count_max)
         if receipts.request_count >= count_max:
@@ -180,10 +187,7 @@ class ReceiptExpiry(Service):
             ages.full_at = now
         deleted = ages.sources.take_due(now)
         oldest_kept = added - receipts.request_count
-        # An unsafe recovery can set the partition back. Until the next sample, `below` may then be past all its ids.
-        was_set_back = below > added
-        has_ids_to_forget = oldest_kept < below and not was_set_back
-        if deleted or has_ids_to_forget:
+        if deleted or oldest_kept < below:
             control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
             # Nobody waits for the result. With `wall_ms=0`, the entry takes the time of the one before it.
             leader.propose(EntryKind.CONTROL, control.SerializeToString(), lambda _: None, wall_ms=0)
@@ -192,9 +196,7 @@ class ReceiptExpiry(Service):
 def _update_ages(ages: _Ages, receipts: Receipts, queue_ids: set[int], now: float) -> None:
     """Take a sample, and note which ids have become too old, and which source queues no longer exist."""
     if ages.samples and ages.samples[-1].requests_added > receipts.requests_added:
-        # An unsafe recovery has set the partition back.
-        ages.samples.clear()
-        ages.expired_below = 0
+        ages.reset()  # an unsafe recovery has set the partition back
     ages.samples.append(_RequestCount(now, receipts.requests_added))
     while ages.samples and ages.samples[0].time + ID_LIFETIME_SECONDS <= now:
         ages.expired_below = ages.samples.popleft().requests_added
