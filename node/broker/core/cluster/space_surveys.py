@@ -104,7 +104,7 @@ class SpaceSurveys(Service):
         self._next_check = 0.0
         """When `tick` next looks whether partitions are moving."""
         self._samples: deque[_ProgressSample] = deque()
-        """The bytes left to copy at the surveys of the last RATE_SECONDS, oldest first."""
+        """The bytes left to copy at the surveys of the last RATE_SECONDS and the one before, oldest first."""
         self._progress: CopyProgress | None = None
         """The last result of `progress`, which visits every partition and is needed by each status call."""
         self._progress_inputs: _ProgressInputs | None = None
