@@ -5,6 +5,7 @@ from paho.mqtt.packettypes import PacketTypes
 
 from quorumlog.chaos.sim.clients.mqtt import packets as sent
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
+from quorumlog.node.broker.mqtt import hub
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.mqtt import state
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
@@ -58,17 +59,22 @@ def test_a_returning_device_does_not_scan_what_the_keeper_is_about_to_match(flee
     assert len(reads) == 1
 
 
-def test_a_connection_that_is_taken_over_before_its_connack_leaves_no_eviction_behind(fleet, monkeypatch):
+@pytest.mark.parametrize("by_force", [False, True])
+def test_a_connection_that_is_taken_over_before_its_connack_leaves_nothing_behind(fleet, monkeypatch, by_force):
+    if by_force:  # the first connection sleeps until the second has lost patience
+        monkeypatch.setattr(hub, "MATCH_WAIT_SECONDS", 2 * hub.FORCE_SECONDS)
+    watcher = fleet.client(2).connect().subscribe("gone")
     fleet.client(0).resume("a").subscribe("a").disconnect()
     keeper = fleet.keeper.broker.parts.mqtt.keeper
     monkeypatch.setattr(keeper.matcher, "_match_more", lambda: keeper.context.tasks.sleep(1))  # so that claims wait
     fleet.produce(*[pb.Record(key=b"other")] * 3000)
     first = fleet.client(0, version=3)
-    first.feed(sent.connect(b"a", None, clean=False))
+    first.feed(sent.connect(b"a", None, clean=False, will=Will(b"gone", b"offline")))
     fleet.world.run(0.2)
     assert fleet.client(1).resume("a").present
     assert first.closed
-    assert not any(hub.evicted for hub in keeper.state.hubs.values())
+    assert not any(one.evicted for one in keeper.state.hubs.values())
+    assert by_force or watcher.got(2) == []
 
 
 def test_the_wills_of_a_restarted_node_come_as_soon_as_those_of_a_dead_one(fleet):

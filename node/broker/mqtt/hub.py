@@ -189,7 +189,8 @@ class Hub:
         """Make the connection `number` the owner of a session. Raises MqttError.
 
         While the session is BUSY with its previous connection, the claim is repeated: after FORCE_SECONDS, by force.
-        It ends with NOT_OWNER if `is_wanted` turns false, or if the session is taken away again at once.
+        It ends with NOT_OWNER if `is_wanted` turns false before the claim succeeds, or if the session is taken away
+        while it waits for the keeper's matches.
         """
         await self.reach(0)  # wait until the retained messages are loaded
         busy_seconds = 0.0
@@ -202,7 +203,7 @@ class Hub:
             finally:
                 self._claims.release()
             if answer.outcome != mq.BUSY:
-                answer = await self._await_matches(number, answer)
+                answer = await self._await_matches(number, answer, is_wanted)
                 if answer.outcome == mq.NOT_OWNER:
                     # It was evicted just after its claim. The sessions' state lists it as evicted until it releases.
                     await self.call(mq.Call(connection=number, release=mq.Release()))
@@ -212,7 +213,7 @@ class Hub:
             busy_seconds += delay_seconds
             claim.force = busy_seconds >= FORCE_SECONDS
 
-    async def _await_matches(self, number: int, answer: Answer) -> Answer:
+    async def _await_matches(self, number: int, answer: Answer, is_wanted: Callable[[], bool]) -> Answer:
         """Give a new keeper time to match the log, or each returning device would scan the rest of it by itself.
 
         Below `answer.matched`, the keeper has noted where the session's messages are. The session's `cursor` is how far
@@ -220,7 +221,8 @@ class Hub:
         """
         end_offset = answer.end_offset
         for _ in range(MATCH_WAITS_MAX):
-            if answer.session is None:
+            # An evicted connection must release soon. If its successor has to use force, its will is published.
+            if answer.session is None or not is_wanted():
                 break
             unmatched_records = end_offset - max(answer.matched, answer.session.cursor)
             if unmatched_records <= UNMATCHED_MAX:
