@@ -134,7 +134,7 @@ class CursorChecks:
         batches = list(cursor.buffered)
         offsets: list[int] = []
         for chunk in self._chunk, cursor.parked:
-            if chunk is not None and chunk.cursor is cursor and chunk.valid:
+            if isinstance(chunk, Chunk) and chunk.cursor is cursor and chunk.valid:
                 batches += chunk.batches
                 offsets += [offset for opened in chunk._opened for offset in opened.offsets]
         offsets += [offset for batch in batches for offset in _record_offsets(batch)]

@@ -128,7 +128,8 @@ class ArchiveFetcher(Fetcher):
         """
         tp = TopicPartition(question.topic, question.partition)
         cursor = self._core.cursors.get(tp)
-        if cursor is None or cursor not in lookup.generations:  # the partition was given up meanwhile
+        # The partition may have been given up meanwhile, or the lookup's first request may have failed for it.
+        if cursor is None or cursor not in lookup.generations:
             return
         if log_start.error.code == pb.OK and log_start.offset == 0:
             return

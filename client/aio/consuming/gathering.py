@@ -95,8 +95,8 @@ class Gathering(Withholding):
         for reading, source in list(self._sources.items()):
             # A rebalance has taken the partition away, and its next owner gets these records.
             was_revoked = self._in_group and not source.cursor.active
-            # The program has asked for another position. Each move gives the cursor a new `Reading`, but a move that
-            # the consumer makes by itself is not `sought`, and leaves these records valid.
+            # The program has asked for another position. A seek or a reset gives the cursor a new `Reading`, but only
+            # the program's seek is `sought`. A reset leaves these records valid.
             was_sought = source.cursor.reading is not reading and source.cursor.reading.sought
             if was_revoked or was_sought:
                 self._drop(reading)

@@ -26,7 +26,7 @@ class Source(Withheld):
 
 
 class Withholding:
-    """The base of a collector of records. Only `withhold` may be called outside the event loop.
+    """The base of a collector of records. Only `withhold` and `_release_empty` may run outside the event loop.
 
     `wake_consumer` lets a rebalance that waits for a partition look at it again, and a rewound partition be fetched.
     """
@@ -58,6 +58,7 @@ class Withholding:
         """Allow commits again for each partition that gave only transaction markers or skipped records."""
         for reading, source in list(self._sources.items()):
             if not source.record_count:
+                # Make no call between these lines: after Ctrl-C, `abort` releases only what is in `_sources`.
                 del self._sources[reading]
                 reading.withheld = None
 

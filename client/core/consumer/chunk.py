@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import index
 from typing import Any
 
-from quorumlog.core.consumer.cursor import Cursor, Mark, Reading
+from quorumlog.core.consumer.cursor import Cursor, Mark, ParkedChunk, Reading
 from quorumlog.core.consumer.decoded_batch import Batch, DecodedBatch, memory_bytes
 from quorumlog.core.consumer.opened import OpenedBatch
 from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
@@ -30,7 +30,7 @@ LIST_RECORDS = 500
 LIST_BYTES = 1 << 20
 
 
-class Chunk:
+class Chunk(ParkedChunk):
     """Fetched batches of one partition, which are opened (decompressed and parsed) one by one for delivery.
 
     It is delivered in turns. Once a turn's time is up, the chunk acts as if it were empty until the next one begins.

@@ -7,7 +7,7 @@ import logging
 import math
 from collections import deque
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from quorumlog.core.consumer.decoded_batch import Batch
 from quorumlog.errors import QuorumlogError
@@ -119,13 +119,19 @@ class Reading:
         return taken.offset + 1 if taken is not None else self.position.offset
 
 
+class ParkedChunk:
+    """The base of `Chunk`, which imports this module. A cursor only stores a chunk, and never looks into it."""
+
+    __slots__ = ()
+
+
 class Cursor:
     """One partition of one consumer: where to fetch next, what is waiting for delivery, and what is committed.
 
     The event loop owns it. The user's thread only advances `reading`, and changes `holds`, `is_processing`, `stop` and
     `unreadable`. Times are monotonic seconds.
 
-    Invariants (the simulator checks them):
+    Invariants (the simulator checks them, but its consumers have no `stop`, and read no archive):
 
     - Once it is `resolved`, `position <= next_offset() <= fetch_offset`.
     - The records from `next_offset()` up to `fetch_offset` are in the chunk that is being delivered or in `parked`,
@@ -233,7 +239,7 @@ class Cursor:
         # Fetched, and not yet delivered.
         self.buffered: deque[Batch] = deque()
         """The batches for the partition's next turn."""
-        self.parked: Any = None  # naming the type would make an import cycle
+        self.parked: ParkedChunk | None = None
         """The `Chunk` that was unfinished when its turn ended, or None. Its records precede those in `buffered`."""
         self.parked_bytes = 0
         """The size of `parked`; meaningless while that is None."""

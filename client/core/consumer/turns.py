@@ -80,7 +80,7 @@ class Turns:
                 cursor.rewind()
             if cursor.parked is not None or cursor.buffered:
                 self._order.rotate(-visited)  # the next search begins after this partition
-                chunk: Chunk = cursor.parked or self._new_chunk(cursor)
+                chunk = cursor.parked if isinstance(cursor.parked, Chunk) else self._new_chunk(cursor)
                 self._began_crowded = self.crowded
                 chunk.begin_turn(self._clock, self._turn_seconds())
                 # Make no calls until the caller holds the chunk: a signal handler may raise after any call, and these
