@@ -77,7 +77,7 @@ class DiskStore:
                     # The name is taken, which is a success if the content is equal. One more byte shows a longer file.
                     is_stored = self.read(path, 0, len(data) + 1) == data
             # Sync even if another writer was first: the caller will rely on its file, which may not be synced yet.
-            _sync(target.parent)
+            sync_folder(target.parent)
         return is_stored
 
     def delete(self, paths: Sequence[str]) -> None:
@@ -87,7 +87,7 @@ class DiskStore:
 
     def sync(self, folder: str) -> None:
         with self._explained("sync", folder):
-            _sync(self._root / folder)
+            sync_folder(self._root / folder)
 
     def _make_folder(self, folder: Path) -> None:
         """Create a folder and its parents, durably."""
@@ -98,7 +98,7 @@ class DiskStore:
             return
         self._make_folder(folder.parent)
         folder.mkdir(exist_ok=True)
-        _sync(folder.parent)
+        sync_folder(folder.parent)
         self._synced_folders.add(folder)
 
     @contextmanager
@@ -143,7 +143,8 @@ class DiskStore:
             raise ArchiveUnavailable(message, hint="check the disk, and its free space") from None
 
 
-def _sync(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
+    """Make the creation, renaming and removal of a folder's files durable."""
     descriptor = os.open(folder, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from quorumlog.archive.disk import sync_folder
 from quorumlog.backup.store import DATA, BackupError, check_usable
 from quorumlog.s3.errors import StoreError
 
@@ -91,23 +92,15 @@ class Disk:
             Path(temporary).replace(self._path / path)
         finally:
             Path(temporary).unlink(missing_ok=True)
-        _sync((self._path / path).parent)
+        sync_folder((self._path / path).parent)
 
     def delete(self, paths: Sequence[str]) -> None:
         """Also removes empty subfolders, and what interrupted writes have left."""
         for path in paths:
             (self._path / path).unlink()
-        _sync(self._path)
+        sync_folder(self._path)
         for one in list(self._data.iterdir()):
             if one.name.startswith(_TEMPORARY):
                 one.unlink()
             elif one.is_dir() and not any(one.iterdir()):
                 one.rmdir()
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
