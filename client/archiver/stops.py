@@ -60,7 +60,8 @@ def vanished(location: str, path: str, group: str) -> ArchivingStopped:
     """A partition has no files, although the archiver's group has recorded one."""
     return ArchivingStopped(
         f"{location}/{path} is missing, with all other files of its partition",
-        hint=f"mount the archive or put the files back; to begin anew, run quorumlog group delete {group}",
+        hint="check that the archive's disk is mounted, or restore the files from a copy; if they are lost, "
+        f"run quorumlog group delete {group} to archive only the records that the cluster still has",
         code="ARCHIVE_MISSING",
     )
 
