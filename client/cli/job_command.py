@@ -23,6 +23,8 @@ HEADERS_BYTES_MAX = 32 << 10
 TAIL_BYTES = DEAD_ERROR_BYTES_MAX - 100
 DRAIN_SECONDS = 1.0
 """A command's background process may keep its standard error open."""
+POLL_SECONDS_MAX = 24 * 86_400.0
+"""The system call with which `Popen.communicate` waits takes 31-bit milliseconds."""
 
 _log = logging.getLogger("quorumlog")
 
@@ -111,13 +113,23 @@ class JobCommand:
         ):
             self._children.add(child)
             try:
-                child.communicate(job.value or b"", self._time_limit)
+                _feed_and_wait(child, job.value or b"", self._time_limit)
             except subprocess.TimeoutExpired:
                 self._send(child, signal.SIGKILL)
                 why = f"the time limit of {self._time_limit:g} s was exceeded"
             self._children.discard(child)
         code = child.returncode
         return code, why or (f"exit code {code}" if code >= 0 else f"killed by signal {-code}")
+
+
+def _feed_and_wait(child: subprocess.Popen[bytes], data: bytes, time_limit: float | None) -> None:
+    """Write the command's input, and wait for its exit. Raises TimeoutExpired."""
+    if time_limit is None or time_limit <= POLL_SECONDS_MAX:
+        child.communicate(data, time_limit)
+        return
+    with suppress(subprocess.TimeoutExpired):
+        child.communicate(data, POLL_SECONDS_MAX)
+    child.wait(time_limit - POLL_SECONDS_MAX)
 
 
 @contextmanager

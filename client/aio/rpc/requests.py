@@ -43,6 +43,8 @@ METADATA_SECONDS = 2.0
 CERTAIN_SECONDS = 10.0
 # A leader this late may be paused, with another one elected meanwhile: ask who leads.
 STALLED_SECONDS = 0.5
+# gRPC keeps a deadline as 64-bit nanoseconds since 1970. One after the year 2262 overflows, and fails the call at once.
+_CALL_SECONDS_MAX = 365 * 86_400.0
 _LEADERLESS = (NoLeader, NotLeader, NotCoordinator)
 
 
@@ -164,7 +166,7 @@ class Requests:
         try:
             deadline = Deadline(timeout)
             connection = await self.pool.get(address, timeout)
-            answer = await call(connection, deadline.remaining(timeout))
+            answer = await call(connection, deadline.remaining(_CALL_SECONDS_MAX))
         except asyncio.CancelledError:
             if not self.pool.closed or task.cancelling() > cancelled_before:
                 raise

@@ -1,0 +1,32 @@
+"""A time limit that is too long for gRPC or the operating system works like any other."""
+
+import pytest
+
+from tests.harness.cluster import Cluster
+from tests.integration.programs import Program
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def node():
+    with Cluster(1, bare=True) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("timeout", ["300000w", "1e99"])
+def test_commands_and_the_client_take_any_timeout(node, timeout, tmp_path):
+    program = Program(node.bootstrap)
+    program.run("topic", "create", timeout, "-p", "1", "--timeout", timeout)
+    program.run("backup", "create", tmp_path / "backup", "--timeout", timeout)
+    with node.connect() as client:
+        assert client.topics.describe(timeout, timeout=timeout).name == timeout
+
+
+@pytest.mark.parametrize("time_limit", ["30d", "1e99"])
+def test_a_job_takes_any_time_limit(node, time_limit):
+    with node.connect() as client, client.producer() as producer:
+        client.queues.create(queue := f"jobs-{time_limit}")
+        producer.send(queue, b"input")
+    done = Program(node.bootstrap).run("work", queue, "-n", "1", "--time-limit", time_limit, "--", "cat")
+    assert done.stdout == "input"
