@@ -302,6 +302,17 @@ class Authorizer(Service):
         for step in steps:
             self.check(context, *step)
 
+    def check_none_denied(self, context: RequestContext, operation: str) -> None:
+        """Raise AccessDenied if an ACL denies the caller the operation on any name, whether or not that exists."""
+        policy = self.state.policy
+        denied = [
+            acl.name
+            for principal in policy.names_and_wildcard(context.principal or "")
+            for acl in policy.by_principal.get(principal, ())
+            if acl.deny and acl.resource_type == RULES[operation].resource_type
+        ]
+        self.check(context, operation, *sorted(denied))
+
     def allows(self, context: RequestContext, operation: str, name: str = WILDCARD, *, needs: str = "") -> bool:
         """Whether it is permitted, for a caller that has passed `check`. `needs` replaces the rule's. Logs nothing."""
         if not self.enabled or context.login == RECOVERY_LOGIN:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from quorumlog.cli.main import main
+from quorumlog.proto.acls import acl_command
 from tests.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import until
 from tests.integration.programs import Program
@@ -114,3 +115,20 @@ def test_a_service_that_can_no_longer_see_all_groups_stops_trimming(site, topic,
         process.terminate()
         assert "is not trimmed" in process.stderr.read()
     assert values(site, topic) == [b"unread"]
+
+
+@pytest.mark.parametrize("deny", ["!describe group {topic}-readers", "!all group {topic}*", "!all topic {topic}-jobs"])
+def test_a_deny_that_could_hide_a_reader_is_named_before_anything_changes(site, topic, run_as, user_with, deny, capfd):
+    user = user_with(COPY, TRIM, SEE_READERS)
+    hiding = acl_of(user, deny.format(topic=topic))
+    site.native.acls.add([hiding, acl_of(user, "!read topic salaries"), acl_of(user, "!read group payroll")])
+    command = "archive run lake logs --local 0s --until-idle"
+    capfd.readouterr()
+    assert run_as(user, command) == 1
+    assert acl_command("remove", [hiding]) in capfd.readouterr().err
+    assert values(site, topic) == [b"kept"]
+    assert "retention.ms" not in site.native.topics.describe(topic).configs
+
+    site.native.acls.remove([hiding])  # the other two hide nothing
+    assert run_as(user, command) == 0
+    assert values(site, topic) == []
