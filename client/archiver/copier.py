@@ -128,7 +128,11 @@ class Copier:
         due = []
         for topic in topics:
             limits = self.limits_of(topic)
-            due += [work for work in topic.partitions.values() if work.wants_file(limits, now_ms)]
+            for work in topic.partitions.values():
+                if work.wants_file(limits, now_ms):
+                    due.append(work)
+                elif work.is_caught_up(limits, now_ms):
+                    work.pace.note_caught_up()
         due.sort(key=lambda work: work.last_write_at)
         await for_a_round(due, partial(self._write_file, topics))
 
@@ -140,6 +144,7 @@ class Copier:
             await decided_lives(self._store, work.log.life)  # raises if another life has taken over meanwhile
             footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_turn)
             work.owes_file = False
+            work.pace.note_file(work.archiver.lag, monotonic())
             work.note_move()
             if footer is not None:
                 self._totals.files += 1

@@ -37,7 +37,7 @@ class ChainEnd(NamedTuple):
 class Commit(NamedTuple):
     """What the archiver reports of one partition.
 
-    `state` is RUNNING, FAILING or FINISHED. `end` is None if it is not known; the end committed earlier then stays.
+    `state` is that of a `Report`. `end` is None if it is not known; the end committed earlier then stays.
     """
 
     state: str

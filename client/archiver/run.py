@@ -72,6 +72,8 @@ class ArchiveRun:
         """Asking the cluster for the topics' descriptions. Nothing is archived while that fails."""
         self._committing = Duty()
         self._failure_log = FailureLog(note)
+        self._told_behind: set[str] = set()
+        """The topics of which the user was last told that they fall behind."""
 
     async def check(self) -> None:
         """Raise QuorumlogError if a topic can never be archived, a permission is missing, or the store is unfit."""
@@ -154,9 +156,18 @@ class ArchiveRun:
             if work.copying.needs_operator:
                 # The operator's decision may start another chain, so look the chain up again.
                 work.archiver = None
+        self._tell_of_pace()
         await self._tidy_up()
         await self._commit()
         return bool(self._positions() - before)
+
+    def _tell_of_pace(self) -> None:
+        behind = {topic.name for topic in self._topics if topic.is_behind}
+        for name in sorted(behind - self._told_behind):
+            self._note(f"warning: the archive of {name} falls behind: records arrive faster than they are stored")
+        for name in sorted(self._told_behind - behind):
+            self._note(f"the archive of {name} no longer falls behind")
+        self._told_behind = behind
 
     async def _follow_topics(self) -> None:
         """Notice added partitions, changed configs, and topics that were deleted or created again."""

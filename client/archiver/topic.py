@@ -16,12 +16,13 @@ from quorumlog.archive.store import Store
 from quorumlog.archiver import stops
 from quorumlog.archiver.backlog import FileLimits
 from quorumlog.archiver.duty import Duty
+from quorumlog.archiver.pace import Pace
 from quorumlog.archiver.partition import PartitionArchiver
 from quorumlog.archiver.progress import ChainEnd, Commit
 from quorumlog.archiver.source import Log, logs_of
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import QuorumlogError
-from quorumlog.proto.findings.archives import FAILING, FINISHED, REPORT_SECONDS
+from quorumlog.proto.findings.archives import BEHIND, FAILING, FINISHED, REPORT_SECONDS
 from quorumlog.util.threads import in_thread
 
 
@@ -41,6 +42,7 @@ class PartitionWork:
     """When its latest file was begun, in monotonic seconds. The partition that has waited longest comes first."""
     owes_file: bool = False
     """Whether the latest attempt to write a file has failed. The write is then retried, even if no file is due."""
+    pace: Pace = field(default_factory=Pace)
     copying: Duty = field(default_factory=Duty)
     trimming: Duty = field(default_factory=Duty)
     expiring: Duty = field(default_factory=Duty)
@@ -52,6 +54,14 @@ class PartitionWork:
         if self.final_offset is not None:
             return not self.is_finished
         return self.owes_file or self.archiver.backlog.is_due(limits, now_ms)
+
+    def is_caught_up(self, limits: FileLimits, now_ms: int) -> bool:
+        """Whether it is known that no file is due. That takes a sample of the waiting records, if there are any."""
+        if self.archiver is None:
+            return False
+        backlog = self.archiver.backlog
+        is_sampled = backlog.since_ms is not None
+        return not self.archiver.lag or (is_sampled and not backlog.is_due(limits, now_ms))
 
     def note_move(self) -> None:
         """The chain has grown, so more may be trimmed, and its former newest file may expire."""
@@ -94,15 +104,20 @@ class TopicWork:
         self.refused_logs = logs_of(described) if isinstance(described, TopicDescription) else []
 
     def commits(self, healthy_state: str) -> Iterator[tuple[Log, Commit]]:
-        """Yield each partition's progress to commit. Its state is FAILING, or `healthy_state` (RUNNING or FINISHED)."""
+        """Yield each partition's progress to commit. `healthy_state` is RUNNING or FINISHED."""
         # A running archiver does not report a brief failure, as during an election. A finished one will not retry.
         patience_seconds = 0 if healthy_state == FINISHED else REPORT_SECONDS
         for log in self.refused_logs:
             yield log, Commit(FAILING, end=None)
         for log, work in self.partitions.items():
-            is_failing = any(duty.has_failed_for(patience_seconds) for duty in (work.copying, work.trimming))
+            if any(duty.has_failed_for(patience_seconds) for duty in (work.copying, work.trimming)):
+                state = FAILING
+            elif work.pace.is_behind and healthy_state != FINISHED:
+                state = BEHIND
+            else:
+                state = healthy_state
             end = None if work.archiver is None else ChainEnd(work.archiver.position, work.archiver.newest_path)
-            yield log, Commit(FAILING if is_failing else healthy_state, end)
+            yield log, Commit(state, end)
 
     def duties(self) -> Iterator[tuple[str, Duty]]:
         """Yield each duty, with what its failure means."""
@@ -116,6 +131,11 @@ class TopicWork:
     def archivers(self) -> list[PartitionArchiver]:
         """The archivers of the partitions for which the end of the chain has been found."""
         return [work.archiver for work in self.partitions.values() if work.archiver is not None]
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether records of some partition arrive faster than they are stored."""
+        return any(work.pace.is_behind for work in self.partitions.values())
 
     @property
     def has_stopped(self) -> bool:

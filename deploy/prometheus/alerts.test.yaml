@@ -570,6 +570,23 @@ tests:
               summary: the archiver of group quorumlog-archive-a has stopped, or cannot archive
               runbook: deploy/runbooks/QuorumlogArchiveStalled.md
 
+  - name: one archiver keeps falling behind, and one makes up for a burst
+    interval: 1m
+    input_series:
+      - series: quorumlog_archive_behind{job="quorumlog",instance="node-1",messaging_consumer_group_name="quorumlog-archive-a"}
+        values: "2x35"
+      - series: quorumlog_archive_behind{job="quorumlog",instance="node-2",messaging_consumer_group_name="quorumlog-archive-b"}
+        values: "1x20 0x15"
+    alert_rule_test:
+      - { alertname: QuorumlogArchiveBehind, eval_time: 29m, exp_alerts: [] }
+      - alertname: QuorumlogArchiveBehind
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, messaging_consumer_group_name: quorumlog-archive-a }
+            exp_annotations:
+              summary: the archiver of group quorumlog-archive-a falls behind
+              runbook: deploy/runbooks/QuorumlogArchiveBehind.md
+
   - name: a restore was interrupted
     interval: 1m
     input_series:

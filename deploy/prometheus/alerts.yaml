@@ -280,6 +280,14 @@ groups:
           summary: "the archiver of group {{ $labels.messaging_consumer_group_name }} has stopped, or cannot archive"
           runbook: deploy/runbooks/QuorumlogArchiveStalled.md
 
+      - alert: QuorumlogArchiveBehind
+        expr: max by (job, messaging_consumer_group_name) (quorumlog_archive_behind{job=~"quorumlog.*"}) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "the archiver of group {{ $labels.messaging_consumer_group_name }} falls behind"
+          runbook: deploy/runbooks/QuorumlogArchiveBehind.md
+
       - alert: QuorumlogRestoreUnfinished
         expr: max by (job) (quorumlog_restore_topics{job=~"quorumlog.*"}) > 0
         for: 10m

@@ -102,7 +102,7 @@ class GroupSurvey:
                 end = replica.readable_end
                 sample.add(Metric.LAG_RECORDS, max(0, end - offset), *labels)
                 if is_archive_group(group.name):
-                    continue  # a healthy one is an hour behind; `quorumlog.archive.stalled` watches it
+                    continue  # a healthy one is an hour behind; the `quorumlog.archive` gauges watch it
                 if offset < end:
                     behind.append(_Behind((not group.size, committed.committed_at_ms), replica, offset, labels))
                 else:

@@ -361,6 +361,13 @@ class Metric(Enum):
         "mirror",
     )
 
+    ARCHIVE_BEHIND = (
+        "quorumlog.archive.behind",
+        "gauge",
+        "{partition}",
+        "Partitions whose records arrive faster than their archiver stores them",
+        "messaging.consumer.group.name",
+    )
     ARCHIVE_STALLED = (
         "quorumlog.archive.stalled",
         "gauge",

@@ -125,10 +125,11 @@ def survey_backup(broker: Broker, sample: Sample) -> None:
 
 
 def survey_archives(broker: Broker, sample: Sample) -> None:
-    """Add the stalled partitions of the archives whose groups this node coordinates."""
+    """Add the partitions that have stalled or fall behind, of the archives whose groups this node coordinates."""
     names = Names(broker.context.config.metrics_names_max)
     for archive in broker.parts.archive_warnings.health():
         sample.add(Metric.ARCHIVE_STALLED, archive.stalled_partitions.total(), *names.labels(archive.group))
+        sample.add(Metric.ARCHIVE_BEHIND, archive.behind_partitions.total(), *names.labels(archive.group))
 
 
 def survey_mqtt(broker: Broker, sample: Sample) -> None:

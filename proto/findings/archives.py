@@ -2,7 +2,7 @@
 
 It writes a file only now and then, so its lag says little. Instead, every `REPORT_SECONDS` it commits the offset at
 which each partition's archived files end, even if that is unchanged, with a `Report` as the metadata. Nodes warn of a
-reported failure, and when the commits stop.
+reported failure, of an archiver that reports falling behind, and when the commits stop.
 """
 
 from typing import Final, NamedTuple, Self
@@ -11,6 +11,8 @@ GROUP_PREFIX: Final = "quorumlog-archive-"
 REPORT_SECONDS: Final = 20.0
 
 RUNNING: Final = "running"
+BEHIND: Final = "behind"
+"""It runs, but records arrive faster than it stores them."""
 FAILING: Final = "failing"
 """It cannot archive or trim the partition."""
 FINISHED: Final = "finished"
@@ -29,7 +31,7 @@ class Report(NamedTuple):
     """What an archiver says of one partition."""
 
     state: str
-    """RUNNING, FAILING or FINISHED."""
+    """RUNNING, BEHIND, FAILING or FINISHED."""
     path: str
     """The path of the partition's newest file in the store; empty if there is none."""
 
@@ -43,7 +45,7 @@ class Report(NamedTuple):
         return f"{self.state} {self.path}"
 
     def is_stalled(self, age_seconds: float) -> bool:
-        """Whether the partition needs attention, given that this is its latest report and is `age_seconds` old."""
+        """Whether archiving has stopped or fails, given that this is its latest report and is `age_seconds` old."""
         if self.state == FINISHED:
             return age_seconds > _FINISHED_SILENCE_SECONDS_MAX
         return self.state == FAILING or age_seconds > _RUNNING_SILENCE_SECONDS_MAX

@@ -8,7 +8,7 @@ from quorumlog.node.groups import coordinator
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import FAILING, FINISHED, GROUP_PREFIX, RUNNING, Report
+from quorumlog.proto.findings.archives import BEHIND, FAILING, FINISHED, GROUP_PREFIX, RUNNING, Report
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.scheduling import call, set_clocks
 from tests.simulation.scenes import answer, restart, with_topic
@@ -54,6 +54,16 @@ def test_a_partition_is_stalled_once_its_commits_stop_or_tell_of_a_failure():
     assert stalled(world) == ([], 0)
     commit(world, 1, state=FAILING)
     assert stalled(world) == (["WARNING"], 1)
+
+
+def test_a_partition_is_behind_while_its_archiver_says_so_and_stalled_once_that_is_silent():
+    world, _ = with_topic(partitions=2)
+    commit(world, 0, 1, state=BEHIND)
+    assert reported(world, f"group {GROUP}", Metric.ARCHIVE_BEHIND) == (["WARNING"], 2)
+    commit(world, 0)
+    assert reported(world, f"group {GROUP}", Metric.ARCHIVE_BEHIND) == (["WARNING"], 1)
+    set_clocks(world, 3 * MINUTE)
+    assert stalled(world) == (["WARNING"], 2)
 
 
 def test_an_archiver_that_has_finished_may_return_the_next_day():

@@ -1,4 +1,4 @@
-"""Warns of archives that have stalled.
+"""Warns of archives that have stalled, or fall behind.
 
 An *archiver* is a client that copies topics to an archive, and commits its progress in a consumer group.
 A dead archiver cannot report itself, so the node that coordinates its consumer group judges it by its commits.
@@ -18,7 +18,7 @@ from quorumlog.node.broker.health.placement_findings import some
 from quorumlog.node.groups.group import Group
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.archives import Report
+from quorumlog.proto.findings.archives import BEHIND, Report
 
 
 class ArchiveHealth(NamedTuple):
@@ -27,6 +27,8 @@ class ArchiveHealth(NamedTuple):
     group: str
     stalled_partitions: Counter[str]
     """By topic: how many of its partitions have stalled. Empty while the archiver works."""
+    behind_partitions: Counter[str]
+    """By topic: how many of the others get records faster than they are archived."""
 
 
 class ArchiveWarnings(Service):
@@ -38,22 +40,26 @@ class ArchiveWarnings(Service):
         self._groups = groups
 
     def health(self) -> list[ArchiveHealth]:
-        """The archives whose groups this node coordinates. The source of both the findings and the metric."""
-        return [ArchiveHealth(group.name, self._stalled(group)) for group in self._groups.led_archive_groups()]
+        """The archives whose groups this node coordinates. The source of both the findings and the metrics."""
+        return [self._health_of(group) for group in self._groups.led_archive_groups()]
 
-    def _stalled(self, group: Group) -> Counter[str]:
+    def _health_of(self, group: Group) -> ArchiveHealth:
         now_ms = self._clock.wall_ms()
-        stalled: Counter[str] = Counter()
+        health = ArchiveHealth(group.name, stalled_partitions=Counter(), behind_partitions=Counter())
         for partition, commit in group.offsets.items():
             topic = self._catalogue.topic_by_id(partition.topic_id)
             if topic is None:
                 continue
             # A standby has copies of its source's groups, and needs no archiver until it is promoted.
             is_standby = topic.mirror is not None and not topic.mirror.promoted
-            age_seconds = (now_ms - commit.committed_at_ms) / 1000
-            if not is_standby and Report.from_metadata(commit.metadata).is_stalled(age_seconds):
-                stalled[topic.name] += 1
-        return stalled
+            if is_standby:
+                continue
+            report = Report.from_metadata(commit.metadata)
+            if report.is_stalled(age_seconds=(now_ms - commit.committed_at_ms) / 1000):
+                health.stalled_partitions[topic.name] += 1
+            elif report.state == BEHIND:
+                health.behind_partitions[topic.name] += 1
+        return health
 
     def findings(self) -> Iterator[pb.Finding]:
         for archive in self.health():
@@ -66,4 +72,14 @@ class ArchiveWarnings(Service):
                     "with --local the disks fill up, and without it retention deletes what is not archived",
                     "start `quorumlog archive run` again, or read its log; if the archive is no longer wanted, set "
                     f"the topics' retention.ms again, then: quorumlog group delete {shlex.quote(archive.group)}",
+                )
+            if archive.behind_partitions:
+                yield finding(
+                    pb.WARNING,
+                    "ARCHIVE_BEHIND",
+                    f"group {archive.group}",
+                    f"records of {some(sorted(archive.behind_partitions))} arrive faster than its archiver stores "
+                    "them: with --local the disks fill up, and without it retention may delete what is not archived",
+                    "none if a burst of records is over; otherwise raise a small --file-size, run one archiver for "
+                    "each topic, or check the store's speed. `quorumlog archive status` shows the lag",
                 )
