@@ -42,7 +42,7 @@ class AdminAccess:
         self.uses_first_password = plan.passwords and not plan.cluster_id
         """Whether to log in with the temporary password that nodes accept until the user `admin` exists."""
         self.bootstrap: list[str] = []
-        """The addresses that `call` connects to. `examine` sets them to the members that have answered."""
+        """The addresses that `call` connects to. `examine` sets them to the members that have answered, if any."""
 
     def close(self) -> None:
         self._runner.close()
@@ -76,7 +76,7 @@ class AdminAccess:
             SetupFailed: the login was refused, or a node belongs to another cluster.
         """
         try:
-            found = self._runner.run(self._examine(list(addresses)))
+            examination = self._runner.run(self._examine(list(addresses)))
         except AuthenticationFailed as error:
             if not self.uses_first_password:
                 raise SetupFailed(
@@ -85,8 +85,8 @@ class AdminAccess:
             self.uses_first_password = False  # `admin` may exist by now, so try its real password
             return self.examine(addresses)
         # A node that has not joined a cluster yet answers without a `cluster_id`.
-        members = {address: answer for address, answer in found.answers.items() if answer.cluster_id}
-        expected = self._plan.cluster_id
+        members = {address: answer for address, answer in examination.answers.items() if answer.cluster_id}
+        expected = self._plan.cluster_id  # if the plan has none yet, all must agree with the first member
         for address, answer in members.items():
             expected = expected or answer.cluster_id.hex()
             if answer.cluster_id.hex() != expected:
@@ -96,7 +96,7 @@ class AdminAccess:
                     f"folder's cluster, delete cluster.json, and run `{self._folder.command('create')} HOST`"
                 )
         self.bootstrap = [address for address, answer in members.items() if answer.state != "removed"]
-        return found
+        return examination
 
     async def _examine(self, addresses: list[str]) -> Examination:
         tls = tls_of(addresses, self._folder.admin_tls)
@@ -113,9 +113,9 @@ class AdminAccess:
             return fix
         return f"if its clients log in with passwords, {fix}, and pass --passwords to `setup create`"
 
-    def correct_plan(self, found: Examination) -> Corrections | None:
+    def correct_plan(self, examination: Examination) -> Corrections | None:
         """Correct the plan to match the members' answers, and print each change. None if no member has answered."""
-        cluster = membership_in(found.answers)
+        cluster = membership_in(examination.answers)
         if cluster is None:
             return None
         self._runner.run(self._read_certificates(cluster))

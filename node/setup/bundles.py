@@ -35,6 +35,7 @@ class BundleWriter:
     def write(self, host: Host, software: Mapping[str, bytes]) -> None:
         """Write the bundle of a host. `software` has the content of wheels and systemd units, by file name."""
         plan = self._plan
+        # The *first password* lets `setup finish` log in to a new cluster, which has no users yet.
         # `joined` lists the nodes that are known to have been members, so it is empty for a new cluster.
         needs_first_password = plan.passwords and not plan.joined
         manifest = {
@@ -43,7 +44,7 @@ class BundleWriter:
             "authority_key": b64encode(self._authority.public_key).decode(),
             "nodes": [self._node_entry(host, node_id) for node_id in host.node_ids],
             "slots": len(host.nodes),  # a slot is a node's position on its host, and may be vacant
-            "members": [node_id for one in plan.hosts for node_id in one.node_ids if node_id in plan.joined],
+            "members": [node_id for other in plan.hosts for node_id in other.node_ids if node_id in plan.joined],
             "first_password": self._folder.first_password() if needs_first_password else None,
             "device_ca": plan.mqtt_client_ca,
             "backup_host": plan.backup_host,
@@ -74,17 +75,17 @@ class BundleWriter:
         }
 
 
-def software_in(bundle: Path, running: Collection[str]) -> dict[str, bytes]:
+def software_in(bundle: Path, running_versions: Collection[str]) -> dict[str, bytes]:
     """The software of an earlier bundle, by file name, so that the next one can still set up a reinstalled host.
 
-    `running` are the versions of quorumlog that the nodes run, if known. Software of another version is left out,
+    `running_versions` are those of quorumlog on the nodes; empty if unknown. Software of another version is left out,
     because an upgraded cluster may refuse an older release.
     """
     try:
         with zipfile.ZipFile(bundle) as archive:
             paths = [Path(name) for name in archive.namelist() if name.startswith(f"{SOFTWARE}/")]
             versions = {version_of(path) for path in paths if path.match(OWN_WHEELS)}
-            if running and versions.isdisjoint(running):
+            if running_versions and versions.isdisjoint(running_versions):
                 return {}
             return {path.name: archive.read(str(path)) for path in paths}
     except (FileNotFoundError, zipfile.BadZipFile):

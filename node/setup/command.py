@@ -97,7 +97,7 @@ def _as_command(step: Callable[[Folder, Plan, argparse.Namespace], None]) -> Cal
 
 
 def _create(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
-    from quorumlog.node.setup.create import CreateOptions, create  # loads the client
+    from quorumlog.node.setup.create import CreateOptions, create  # imported late, because it loads the client
 
     options = CreateOptions(
         hosts=arguments.hosts,
@@ -115,9 +115,9 @@ def _create(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
 
 
 def _finish(folder: Folder, plan: Plan, arguments: argparse.Namespace) -> None:
-    from quorumlog.node.setup.finish import finish  # loads the client
+    from quorumlog.node.setup.finish import finish  # imported late, because it loads the client
 
-    if not plan.staying:
+    if not plan.staying:  # the hosts that are not to be removed
         raise SetupFailed(f"{folder.path} has no cluster: first run `{folder.command('create')} HOST...`")
     finish(folder, plan, arguments.timeout)
 
@@ -141,7 +141,8 @@ def _parse_host(text: str) -> Host:
     names, at, rack = text.strip().partition("@")
     if at and not re.fullmatch(r"[\w.-]{1,64}", rack):
         raise argparse.ArgumentTypeError(f"{text!r} has no rack after its @: write it as in 10.0.0.1@zone-a")
-    if at and (rack.count(".") > 1 or names in ("root", "admin", "debian", "ubuntu")):
+    looks_like_ssh_target = rack.count(".") > 1 or names in ("root", "admin", "debian", "ubuntu")
+    if at and looks_like_ssh_target:
         raise argparse.ArgumentTypeError(f"{text!r} looks like USER@HOST: leave the user out; a rack follows the @")
     name, *aliases = map(_parse_host_name, names.strip(",").split(","))
     return Host(name, aliases, rack)
@@ -163,6 +164,7 @@ def _parse_host_name(text: str) -> str:
 
 
 def _parse_node_count(text: str) -> int:
-    if not (text.isdecimal() and len(text) < 9 and 1 <= int(text) <= NODES_PER_HOST_MAX):
+    is_number = text.isdecimal() and len(text) < 9  # `int` raises an error for thousands of digits
+    if not (is_number and 1 <= int(text) <= NODES_PER_HOST_MAX):
         raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to {NODES_PER_HOST_MAX}")
     return int(text)

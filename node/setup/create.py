@@ -3,6 +3,8 @@
 The *plan* lists the cluster's hosts and nodes, and a *bundle* is the installer for one host (bundles.py). Both are kept
 in a folder on the operator's machine, with the cluster's CA (its *authority*). Without arguments that change anything,
 the run is a *renewal*: it only issues new certificates.
+
+`plan.joined` has the nodes known to have been members, and `plan.staying` the hosts that are not to be removed.
 """
 
 from __future__ import annotations
@@ -70,9 +72,9 @@ class _Creation:
         self._plan = plan
         self._options = options
         self._now = wall_time(SystemClock())
-        self._is_rebuild = not plan.hosts
-        """Whether the folder lists no hosts: it is new, or its plan must be rebuilt from the running cluster."""
-        self._is_new = not folder.has_authority
+        self._had_no_hosts = not plan.hosts
+        """Whether the plan was empty at the start: the folder is new, or is rebuilt from the running cluster."""
+        self._is_new_cluster = not folder.has_authority
         """Whether the cluster is surely new. An authority that exists already may have a cluster that is down."""
         self._running_versions: set[str] = set()
         """The releases of the nodes that have answered."""
@@ -87,20 +89,20 @@ class _Creation:
             say("warning: after these bundles, programs that have only a certificate cannot log in", error=True)
         plan.passwords |= options.passwords
         self._change_mqtt_logins()
-        dropped = [] if self._is_new else self._consult_cluster()
+        dropped = [] if self._is_new_cluster else self._consult_cluster()
         self._check_password()
         self._change_hosts(dropped)
         self._choose_backup_host()
         needing_software = [host for host in plan.staying if self._needs_software(host)]
         new_software = _gather_software(options.sources or [_installed_from()]) if needing_software else {}
 
-        # Save the plan, and write a bundle for each host that stays (one that is not being removed).
+        # Save the plan, and write a bundle for each host that stays.
         authority = self._open_authority()
         # A host refuses a bundle with a lower number than its last one. Using the time keeps the number rising even if
         # the folder was lost and rebuilt. The + 1 keeps it rising if the clock was set back.
         plan.bundle_number = max(plan.bundle_number + 1, int(self._now.timestamp() * 1000))
         folder.save(plan)
-        if self._is_new:
+        if self._is_new_cluster:
             folder.create_admin_password()
         if plan.passwords and plan.backup:
             folder.create_backup_password()
@@ -136,8 +138,8 @@ class _Creation:
         plan = self._plan
         plan.mqtt_client_certificates = self._options.mqtt_client_certificates or plan.mqtt_client_certificates
         if (path := self._options.mqtt_client_ca) is not None:
-            own = self._folder.authority / AUTHORITIES_NAME
-            certificates = read_device_ca(path, own.read_bytes() if own.exists() else b"").certificates
+            cluster_ca = self._folder.authority / AUTHORITIES_NAME
+            certificates = read_device_ca(path, cluster_ca.read_bytes() if cluster_ca.exists() else b"").certificates
             # Store only the certificates, because the file may also hold a private key.
             plan.mqtt_client_ca = "".join(map(ssl.DER_cert_to_PEM_cert, sorted(certificates)))
         if plan.mqtt_client_ca and plan.mqtt_client_certificates == "none":
@@ -161,23 +163,23 @@ class _Creation:
         named = [host.slot_address("client", slot=0) for host in self._options.hosts]
         with closing(AdminAccess(self._folder, plan)) as access:
             try:
-                found = access.examine([*plan.all_addresses("client"), *named])
+                examination = access.examine([*plan.all_addresses("client"), *named])
             except SetupFailed as error:
                 if not self._options.is_renewal:
                     raise
                 # A renewal assigns no node id, so it is safe unchecked. And it is urgent if certificates soon expire.
                 say(f"warning: the folder was not checked, because {error}", error=True)
                 return []
-            corrections = access.correct_plan(found)
-        self._running_versions = {answer.version for answer in found.answers.values()}
+            corrections = access.correct_plan(examination)
+        self._running_versions = {answer.version for answer in examination.answers.values()}
         if corrections is not None:  # a member has answered
-            backups = {answer.backup.last.location for answer in found.answers.values()} - {""}
-            if backups and self._is_rebuild and not self._options.backup:
+            backups = {answer.backup.last.location for answer in examination.answers.values()} - {""}
+            if backups and self._had_no_hosts and not self._options.backup:
                 say(f"The cluster has backups in {min(backups)}. If bundles had set that up, pass --backup again.")
             return corrections.dropped
         # No warning is needed for a new cluster: its nodes answer, but none has ever been a member.
-        if plan.joined or not found.answers:
-            reason = next((f" ({one.message})" for one in found.failures.values()), "")
+        if plan.joined or not examination.answers:
+            reason = next((f" ({one.message})" for one in examination.failures.values()), "")
             say(
                 f"warning: no member of a cluster answers{reason}, so the folder was not checked against it. If the "
                 "cluster exists and this folder may be out of date, add no host until it answers",
@@ -188,7 +190,7 @@ class _Creation:
     def _check_password(self) -> None:
         """Say what to do if the administrator's password is missing, and it is unknown whether the cluster is new."""
         folder = self._folder
-        if self._is_new or self._plan.joined or folder.password.exists():
+        if self._is_new_cluster or self._plan.joined or folder.password.exists():
             return
         if self._plan.passwords:  # the bundles of a new cluster need it
             raise SetupFailed(
@@ -202,11 +204,13 @@ class _Creation:
         )
 
     def _change_hosts(self, dropped: Sequence[Host]) -> None:
+        """Add and remove the hosts in the arguments. `dropped` are those that the cluster no longer has."""
         plan = self._plan
         for host in self._options.hosts:
             plan.add(host, self._options.nodes)
         for name in self._options.remove:
-            if not any(name in host.names for host in dropped):
+            is_gone_already = any(name in host.names for host in dropped)
+            if not is_gone_already:
                 plan.remove(name)
         if not plan.staying:
             raise SetupFailed(f"the cluster needs hosts: {self._folder.command('create')} 10.0.0.1 10.0.0.2 10.0.0.3")
@@ -236,14 +240,15 @@ class _Creation:
         It does if --from was given, if the arguments name the host (except to rebuild the plan), or if none of its
         nodes has joined yet. Other hosts have a release already, and a build would need a package index.
         """
-        is_named = not self._is_rebuild and any(given.name in host.names for given in self._options.hosts)
-        return bool(self._options.sources) or is_named or set(host.node_ids).isdisjoint(self._plan.joined)
+        is_named = not self._had_no_hosts and any(given.name in host.names for given in self._options.hosts)
+        has_joined = any(node_id in self._plan.joined for node_id in host.node_ids)
+        return bool(self._options.sources) or is_named or not has_joined
 
     def _renew_or_warn_of_clients(self, authority: Authority) -> None:
         """In a renewal, renew the certificates of client programs. Otherwise warn of those that expire soon."""
         folder = self._folder
-        own = folder.admin_tls, folder.backup_tls
-        programs = [one for one in issued_in(folder.pki, authority, "client-*") if one.folder not in own]
+        issued_by_setup = folder.admin_tls, folder.backup_tls  # these get new certificates with the bundles
+        programs = [one for one in issued_in(folder.pki, authority, "client-*") if one.folder not in issued_by_setup]
         for issued in programs:
             ends = issued.certificate.not_valid_after_utc
             if self._options.is_renewal:
@@ -265,8 +270,8 @@ class _Creation:
             )
         say("\nNext, copy each bundle to its host, and run it there. It holds that host's keys.")
         # As the example, prefer a host whose last node has yet to join.
-        first = next((host for host in plan.staying if host.node_ids[-1] not in plan.joined), plan.staying[0])
-        say(f"  sudo python3 {shlex.quote(folder.bundle(first).name)}\nThen, here:\n  {folder.command('finish')}")
+        example = next((host for host in plan.staying if host.node_ids[-1] not in plan.joined), plan.staying[0])
+        say(f"  sudo python3 {shlex.quote(folder.bundle(example).name)}\nThen, here:\n  {folder.command('finish')}")
 
 
 def _gather_software(sources: Sequence[Path]) -> dict[str, bytes]:
@@ -275,7 +280,7 @@ def _gather_software(sources: Sequence[Path]) -> dict[str, bytes]:
     with tempfile.TemporaryDirectory() as folder:
         software.gather(sources, Path(folder), Path(sys.executable))
         wheel = next(Path(folder).glob(software.OWN_WHEELS))
-        others = "in the bundles" if software.has_dependencies(Path(folder)) else "from their package index"
+        others = "in the bundles" if software.has_all_dependencies(Path(folder)) else "from their package index"
         say(f"New hosts get quorumlog {software.version_of(wheel)}, and its dependencies {others}.")
         return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
 

@@ -31,14 +31,16 @@ def finish(folder: Folder, plan: Plan, seconds: float) -> None:
 
 
 class _Finishing:
-    """One run of `setup finish`. Each `_why_*` method returns what is still being waited for, or None."""
+    """One run of `setup finish`. Each `_why_*` method describes a problem, or returns None if there is none."""
 
     def __init__(self, folder: Folder, plan: Plan, access: AdminAccess, seconds: float) -> None:
         self._folder = folder
         self._plan = plan
         self._access = access
         self._call = access.call
+        """Runs a coroutine with a client that is logged in as the administrator, and returns its result."""
         self._wait = partial(wait, seconds=seconds)
+        """Polls a `_why_*` method until it returns None. After `seconds`, it fails with the advice `fix`."""
         self._rerun = f"then run `{folder.command('finish')}` again"
         self._is_plan_checked = False
         """Whether the plan was corrected by the answer of the cluster's leader."""
@@ -60,7 +62,7 @@ class _Finishing:
             folder.save(plan)
             say(f"{host.name} has left the cluster; if it still runs: systemctl disable --now {_units(host)}")
         if plan.backup:
-            self._admit_backups()
+            self._set_up_backup_user()
         if plan.passwords and (joining or leaving):
             say(
                 "warning: with --passwords, hosts learn of each other only from their bundles. Run each host's latest "
@@ -77,10 +79,10 @@ class _Finishing:
 
         Until the leader has answered once, also correct the plan, so that it lists the members that the cluster has.
         """
-        found = self._access.examine(self._plan.all_addresses("client"))
-        corrections = None if self._is_plan_checked else self._access.correct_plan(found)
+        examination = self._access.examine(self._plan.all_addresses("client"))
+        corrections = None if self._is_plan_checked else self._access.correct_plan(examination)
         if corrections is None:
-            return found
+            return examination
         if corrections.misnumbered:  # new hosts with a node id that is taken
             names = " ".join(shlex.quote(_as_argument(host)) for host in corrections.misnumbered)
             raise SetupFailed(
@@ -89,7 +91,7 @@ class _Finishing:
             )
         self._is_plan_checked = corrections.is_final  # false without a leader
         self._folder.save(self._plan)
-        return found
+        return examination
 
     def _why_plan_is_unchecked(self) -> str | None:
         if not self._is_plan_checked:
@@ -98,17 +100,18 @@ class _Finishing:
 
     def _why_node_is_absent(self) -> str | None:
         """Name a node that should answer at its address, and does not."""
-        found = self._examine()
+        examination = self._examine()
         for node_id, address in self._plan.addresses("client").items():
-            answer = found.answers.get(address)
-            failure = found.failures.get(address)
+            answer = examination.answers.get(address)
+            failure = examination.failures.get(address)
             if answer is not None and answer.node_id != node_id:
                 return f"node {node_id} at {address}: node {answer.node_id} answers there"
             # A node that has yet to join knows no users, so it refuses a password with NOT_FOUNDED. That is normal if
             # members have answered (`bootstrap` lists them). `_add` checks that node's id later.
             if failure is not None and not (failure.code == "NOT_FOUNDED" and self._access.bootstrap):
                 return f"node {node_id} at {address}: {failure.message}"
-            if failure is None and all(one.node_id != node_id for one in found.answers.values()):
+            # A node that was reached at several addresses has its answer under only one, so look at all answers.
+            if failure is None and all(other.node_id != node_id for other in examination.answers.values()):
                 return f"node {node_id} at {address}: another node answers there"
         return None
 
@@ -122,7 +125,7 @@ class _Finishing:
                 "the nodes do not have the data of the cluster that they had joined: mount their "
                 "volumes, or see docs/recovery/recovery.md. For a new cluster, use a new folder"
             )
-        if plan.cluster_id:
+        if plan.cluster_id:  # it is set last, so an earlier run has done all of this
             return
         if not access.bootstrap:  # every node has answered, and none has a cluster
             self._folder.create_admin_password()
@@ -140,15 +143,15 @@ class _Finishing:
 
     def _add(self, node_id: int) -> None:
         address = self._plan.addresses("peer")[node_id]
-        found = self._call(lambda client: client.cluster.add(address, validate_only=True))
-        if found.node_id != node_id:
-            raise SetupFailed(f"node {found.node_id} runs at {address}: run the bundle for node {node_id} there")
+        candidate = self._call(lambda client: client.cluster.add(address, validate_only=True))
+        if candidate.node_id != node_id:
+            raise SetupFailed(f"node {candidate.node_id} runs at {address}: run the bundle for node {node_id} there")
         self._call(lambda client: client.cluster.add(address))
         self._plan.joined = sorted({*self._plan.joined, node_id})
         self._folder.save(self._plan)
         say(f"node {node_id} has joined")
 
-    def _admit_backups(self) -> None:
+    def _set_up_backup_user(self) -> None:
         """Give the backup timer its rights, and the password that its bundle has."""
         self._call(lambda client: client.acls.add(Acl.for_role(BACKUP_USER, "admin")))
         if not self._plan.passwords:
@@ -168,7 +171,7 @@ class _Finishing:
         return True
 
     def _why_password_is_unusable(self) -> str | None:
-        """A rebuilt folder lacks the administrator's password, and an old copy may have a former one."""
+        """Try the administrator's password. A rebuilt folder lacks it, and an old copy may have a former one."""
         try:
             password = read_password(self._folder.password)
         except TextInvalid as error:
@@ -198,14 +201,14 @@ class _Finishing:
             for node_id in nodes:
                 await client.cluster.remove(node_id)
 
-        def moving() -> str | None:
-            found = self._call(lambda client: client.cluster.moving())
-            # Count the moving partitions that still have a replica on one of these nodes.
-            count = sum(not {*one.replicas, *one.leaving}.isdisjoint(nodes) for one in found)
+        def why_not_drained() -> str | None:
+            moves = self._call(lambda client: client.cluster.moving())
+            # A move's `replicas` are the nodes that it is to have, and `leaving` those that it is moving off.
+            count = sum(any(node_id in nodes for node_id in (*move.replicas, *move.leaving)) for move in moves)
             return f"{count} partitions still have to move" if count else None
 
         self._call(drain)
-        self._wait(moving, fix=f"the moves continue, as `quorumlog cluster status` shows; {self._rerun}")
+        self._wait(why_not_drained, fix=f"the moves continue, as `quorumlog cluster status` shows; {self._rerun}")
         self._call(remove)
 
     def _report(self, *, added: bool) -> None:
@@ -213,12 +216,12 @@ class _Finishing:
         plan = self._plan
         folder = self._folder
         members = [node.node_id for node in self._status().nodes]
-        first = {listener: next(iter(plan.addresses(listener).values())) for listener in PORTS}
+        first_node = {listener: next(iter(plan.addresses(listener).values())) for listener in PORTS}
         say(f"cluster {plan.cluster_id} is ready, with the nodes {', '.join(map(str, members))}\n")
         say(f"Administer it:  . {shlex.quote(str(folder.environment.absolute()))} && quorumlog doctor")
         password_problem = self._why_password_is_unusable()
         with_password = "" if password_problem else f", with the password in {folder.password}"
-        say(f"Console:        https://{first['console']} as {ADMIN}{with_password}")
+        say(f"Console:        https://{first_node['console']} as {ADMIN}{with_password}")
         if plan.passwords:
             say("Add a program:  quorumlog user create shop")
             login = f"that user and {folder.authority / 'ca.crt'}"
@@ -226,8 +229,8 @@ class _Finishing:
             say(f"Add a program:  quorumlog cert {shlex.quote(str(folder.pki))} --client shop")
             login = "that certificate"
         say("                quorumlog acl add shop --role admin --any 'shop.*'")
-        say(f"                Kafka is at {first['kafka']} and AMQP at {first['amqp']}, with {login}")
-        say(f"Add a device:   MQTT is at {first['mqtt']}; see docs/clients/mqtt.md")
+        say(f"                Kafka is at {first_node['kafka']} and AMQP at {first_node['amqp']}, with {login}")
+        say(f"Add a device:   MQTT is at {first_node['mqtt']}; see docs/clients/mqtt.md")
         say(f"Monitor it:     Prometheus' targets are in {folder.targets}")
         if plan.backup and plan.find(plan.backup_host):
             say(f"Try a backup:   systemctl start quorumlog-backup, on {plan.backup_host}")
@@ -247,5 +250,5 @@ def _as_argument(host: Host) -> str:
 
 
 def _units(host: Host) -> str:
-    """The names of the host's systemd units."""
+    """The names of the host's systemd units. Only the node in its first slot has one without the node id."""
     return " ".join("quorumlog" if node_id == host.nodes[0] else f"quorumlog@{node_id}" for node_id in host.node_ids)

@@ -59,6 +59,7 @@ class Host:
         return self.nodes[slot] if slot < len(self.nodes) else VACANT
 
     def place(self, node_id: int, slot: int) -> None:
+        """Put a node into a slot, in place of any that is there."""
         self.nodes.extend([VACANT] * (slot + 1 - len(self.nodes)))
         self.nodes[slot] = node_id
 
@@ -102,6 +103,7 @@ class Plan:
 
     @property
     def staying(self) -> list[Host]:
+        """The hosts that are not to be removed."""
         return [host for host in self.hosts if not host.leaving]
 
     def addresses(self, listener: str) -> dict[int, str]:
@@ -116,7 +118,7 @@ class Plan:
         return next((host for host in self.hosts if name in host.names), None)
 
     def add(self, given: Host, nodes: int | None) -> None:
-        """Add a host, or give a known one more names, a rack or more nodes."""
+        """Add a host, or give a known one more names, a rack or more nodes. `nodes` is --nodes, if given."""
         host = self.find(given.name)
         if host is None:
             host = Host(given.name)
@@ -131,13 +133,13 @@ class Plan:
                 raise SetupFailed(f"{alias} is a name of both {other.name} and {host.name}: give it to one")
         host.rack = given.rack or host.rack
         host.leaving = False
-        self.fill(host, nodes or 1)
+        self.add_nodes(host, up_to=nodes or 1)
 
-    def fill(self, host: Host, count: int) -> None:
-        """Give a host new nodes until it has `count`."""
-        while len(host.node_ids) < count:
+    def add_nodes(self, host: Host, *, up_to: int) -> None:
+        """Give a host nodes with new ids, until it has `up_to` nodes."""
+        while len(host.node_ids) < up_to:
             self.last_node_id += 1
-            first_free_slot = [*host.nodes, VACANT].index(VACANT)
+            first_free_slot = host.nodes.index(VACANT) if VACANT in host.nodes else len(host.nodes)
             host.place(self.last_node_id, first_free_slot)
 
     def remove(self, name: str) -> None:
@@ -164,7 +166,8 @@ class Plan:
         if self.passwords:
             result["tls_client_certificates"] = False
         # With passwords, the MQTT port by default asks for no certificates, and a node would refuse a device CA.
-        if self.mqtt_client_certificates or (self.mqtt_client_ca and self.passwords):
+        needs_device_certificates = bool(self.mqtt_client_ca) and self.passwords
+        if self.mqtt_client_certificates or needs_device_certificates:
             result["mqtt_client_certificates"] = self.mqtt_client_certificates or "optional"
         if self.mqtt_client_ca:
             result["mqtt_client_ca"] = DEVICE_CA  # relative to the settings file
@@ -187,6 +190,7 @@ class Plan:
             raise ValueError("a node id is not a whole number")
         if len(set(node_ids)) < len(node_ids):
             raise ValueError("a node id is listed twice")
+        # The operator may have added nodes to the file without raising `last_node_id`.
         plan.last_node_id = max([plan.last_node_id, *node_ids, *plan.joined])
         return plan
 

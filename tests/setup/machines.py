@@ -48,7 +48,7 @@ class FolderMachine(Machine):
     def pids(self):
         return {unit: process.pid for unit, process in self.processes.items() if process.poll() is None}
 
-    def lacks(self):
+    def missing_prerequisites(self):
         return ()
 
     def add_user(self, name=""):

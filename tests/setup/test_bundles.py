@@ -109,8 +109,8 @@ def test_a_renewal_builds_nothing_and_its_bundle_can_still_set_up_a_reinstalled_
     Path(wheel := "quorumlog-1.0-py3-none-any.whl").unlink()
     assert setup("create") == 0
     bundle = Path("prod/127.0.0.1.pyz")
-    assert list(software_in(bundle, running={"1.0"})) == [wheel]
-    assert software_in(bundle, running={"1.1"}) == {}
+    assert list(software_in(bundle, running_versions={"1.0"})) == [wheel]
+    assert software_in(bundle, running_versions={"1.1"}) == {}
 
 
 @pytest.mark.parametrize(

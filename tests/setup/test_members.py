@@ -10,9 +10,9 @@ from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.proto import client_pb2 as pb
 
 
-def cluster(addresses, removed=(), *, is_current=True, reports_removed=True):
+def cluster(addresses, removed=(), *, is_from_leader=True, reports_removed=True):
     members = {node_id: pb.NodeInfo(node_id=node_id, address=address) for node_id, address in addresses.items()}
-    return Membership("c1", members, set(removed), is_current, reports_removed, dict(addresses))
+    return Membership("c1", members, set(removed), is_from_leader, reports_removed, dict(addresses))
 
 
 def plan_of(joined, **nodes):

@@ -24,7 +24,7 @@ def wait_for(tmp_path, monkeypatch):
     monkeypatch.setattr(readiness, "POLL_SECONDS", 0)
 
     def wait(machine):
-        monkeypatch.setattr(readiness, "_not_ready", lambda _: "no answer" if machine.counts else None)
+        monkeypatch.setattr(readiness, "_why_not_ready", lambda _: "no answer" if machine.counts else None)
         readiness.wait_until_ready(machine, [Node(file, {})], 60)
 
     return wait

@@ -30,7 +30,10 @@ class TlsContent:
 
     def is_foreign_to(self, folder: Path) -> bool:
         """Whether the folder belongs to a cluster that trusts none of the bundle's authorities."""
-        return (folder / _AUTHORITIES).exists() and self._other_authorities_in(folder) == _trusted_in(folder)
+        if not (folder / _AUTHORITIES).exists():
+            return False
+        shared = _trusted_in(folder).keys() - self._other_authorities_in(folder).keys()
+        return not shared
 
     def write(self, folder: Path, group: int) -> None:
         """Write the files for a service's group. Authorities that the operator has added stay trusted."""
@@ -47,6 +50,7 @@ class TlsContent:
         """The authorities that the folder trusts, but that are not the bundle's."""
         bundled = _certificates(self.files[_AUTHORITIES])
         key = b64decode(self.authority_key)
+        # A certificate that contains the key is an earlier or later one of the bundle's own CA.
         return {der: pem for der, pem in _trusted_in(folder).items() if der not in bundled and key not in der}
 
 

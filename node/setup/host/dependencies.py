@@ -27,7 +27,7 @@ from quorumlog.node.setup.host.environments import installed_versions, python_of
 from quorumlog.node.setup.host.machine import SetupFailed, run, say
 from quorumlog.node.setup.host.software import normalized, package_of, version_of, wheels_in
 
-_TESTED: Final = "quorumlog/node/setup/tested-versions.txt"
+_TESTED_VERSIONS_FILE: Final = "quorumlog/node/setup/tested-versions.txt"
 # The subfolders in which a release keeps wheels.
 _KEPT_WHEELS: Final = "wheels"
 _KEPT_PATCHES: Final = "patches"
@@ -70,23 +70,24 @@ class Dependencies:
         """Decide the versions. `base` is the release being replaced; with `keeps_quorumlog`, its quorumlog stays."""
         tested = _tested_versions(self._wheel)
         installed = {} if base is None else installed_versions(base)
-        if not software.has_dependencies(self._wheels):  # a few wheels, and not a full set, are patches
+        if not software.has_all_dependencies(self._wheels):  # a few wheels, and not a full set, are patches
             for wheel in self._other_wheels():
                 wheel.rename(self._patches / wheel.name)
         for requirement in choice.requirements:
             self._fetch(requirement)
         self._new_patches = wheels_in(self._patches)
         # What is left in the folder is either a full set of dependencies, or nothing.
-        given = _highest_versions(self._other_wheels())
+        full_set = _highest_versions(self._other_wheels())
         if not choice.newest:
             # Pin the installed or tested versions, except for the packages whose wheels were given.
             preferred = (tested | installed) if keeps_quorumlog else tested
-            self._versions = {name: preferred[name] for name in preferred if name not in (*given, "quorumlog")}
+            self._versions = {name: preferred[name] for name in preferred if name not in (*full_set, "quorumlog")}
         if base is not None and not choice.newest:
             # An old patch gives way to a later version that was given, or with which a new quorumlog was tested.
-            self._keep_patches(base, offered=given if keeps_quorumlog else tested | given)
-            # Reuse the full set of wheels that the old release has kept, if they fit this version of Python.
-            if keeps_quorumlog and not given and python_series(base) == python_series(self._tools):
+            self._keep_patches(base, offered=full_set if keeps_quorumlog else tested | full_set)
+            # Reuse the full set of wheels that the old release has kept. Compiled wheels fit only one Python.
+            has_same_python = python_series(base) == python_series(self._tools)
+            if keeps_quorumlog and not full_set and has_same_python:
                 _copy(wheels_in(base / _KEPT_WHEELS), self._wheels)
         self._versions |= _highest_versions(wheels_in(self._patches))
 
@@ -100,6 +101,7 @@ class Dependencies:
         if package == "quorumlog":
             raise SetupFailed("--with is for dependencies: name a clone or a wheel of quorumlog")
         tested = _tested_versions(self._wheel)
+        # A release before 0.7 lists no tested versions, so the name cannot be checked.
         if tested and package not in (*tested, "shtab"):  # shtab belongs to an optional extra
             raise SetupFailed(f"{package} is no dependency of quorumlog: check its name")
         options = "--no-deps", f"--wheel-dir={self._patches}", *software.index_options(self._wheels)
@@ -138,11 +140,10 @@ class Dependencies:
         _copy(self._other_wheels(), release / _KEPT_WHEELS)
         _copy(wheels_in(self._patches), release / _KEPT_PATCHES)
         tested = _tested_versions(self._wheel)
-        # A package without a tested version is not reported.
         untested = [
             f"{name} {version}"
             for name, version in sorted(self._versions.items())
-            if tested.get(name, version) != version
+            if name in tested and tested[name] != version
         ]
         if untested:
             say(f"note: this release was not tested with {', '.join(untested)}")
@@ -165,7 +166,7 @@ class Dependencies:
 def _tested_versions(wheel: Path) -> dict[str, str]:
     """The versions with which a wheel of quorumlog was tested, by package. Releases before 0.7 name none."""
     with zipfile.ZipFile(wheel) as archive:
-        text = archive.read(_TESTED).decode() if _TESTED in archive.namelist() else ""
+        text = archive.read(_TESTED_VERSIONS_FILE).decode() if _TESTED_VERSIONS_FILE in archive.namelist() else ""
     return dict(re.findall(r"(?m)^([\w.-]+)==(\S+)", text))
 
 

@@ -13,7 +13,7 @@ def python_of(environment: Path) -> Path:
 
 
 def site_of(environment: Path) -> Path:
-    """The environment's site-packages folder, which need not exist."""
+    """The environment's site-packages folder. If it has none, a path that does not exist."""
     return next(environment.glob("lib/python*/site-packages"), environment / "lib/python/site-packages")
 
 
@@ -24,8 +24,12 @@ def python_series(environment: Path) -> str:
 
 def installed_versions(environment: Path) -> dict[str, str]:
     """The version of each installed package, except pip and setuptools, which every new environment has."""
-    names = (path.stem.rpartition("-") for path in site_of(environment).glob("*-*.dist-info"))
-    return {normalized(package): number for package, _, number in names if package not in ("pip", "setuptools")}
+    versions = {}
+    for path in site_of(environment).glob("*-*.dist-info"):
+        package, _, number = path.stem.rpartition("-")
+        if package not in ("pip", "setuptools"):
+            versions[normalized(package)] = number
+    return versions
 
 
 def version(environment: Path) -> str:
@@ -34,8 +38,8 @@ def version(environment: Path) -> str:
 
 
 def changed_versions(before: Path, after: Path) -> Iterator[str]:
-    """Describe each package that both have, in different versions."""
+    """Describe each package that two environments have in different versions."""
     old = installed_versions(before)
     for package, new in sorted(installed_versions(after).items()):
-        if old.get(package, new) != new:
+        if package in old and old[package] != new:
             yield f"{package} {old[package]} -> {new}"

@@ -20,7 +20,8 @@ from quorumlog.proto.text import printable
 
 USER: Final = "quorumlog"
 UNITS: Final = ("quorumlog.service", "quorumlog@.service")
-_CLOCK_WAITERS: Final = ("systemd-time-wait-sync.service", "chrony-wait.service", "ntpsec-wait.service")
+"""The systemd unit of a host's first node, and the template for those of further nodes."""
+_CLOCK_WAIT_UNITS: Final = ("systemd-time-wait-sync.service", "chrony-wait.service", "ntpsec-wait.service")
 _SHOWN_LINES: Final = 15
 """How many of a failed program's last lines go into the error."""
 
@@ -102,24 +103,26 @@ class Machine:
         self.current = root / "opt/quorumlog"
         """A link to the release that runs. After an installation by hand, it is that release's folder."""
         self.releases = root / "opt/quorumlog-releases"
+        """Holds the installed *releases*. Each is a virtual environment with quorumlog."""
         self.command = root / "usr/local/bin/quorumlog"
         self.installer = root / "usr/local/sbin/quorumlog-host"
         self.python = Path(sys.executable).resolve()
+        """The Python that runs this installer. New releases are created with it."""
 
-    def lacks(self) -> Iterator[str]:
-        """Describe each missing prerequisite."""
+    def missing_prerequisites(self) -> Iterator[str]:
+        """Describe each thing that the installer needs and this machine lacks, with its fix."""
         if os.geteuid():
             yield "it needs root: run it with sudo"
         if not (importlib.util.find_spec("ensurepip") and importlib.util.find_spec("venv")):
             yield f"Python lacks its venv module: apt install python3.{sys.version_info.minor}-venv"
         if self.python.parts[1] in ("home", "root", "tmp"):  # the node's systemd unit hides these folders
             yield f"the service cannot see {self.python}: run this with /usr/bin/python3 (apt install python3)"
-        if not self._program("useradd"):
+        if not self._find_program("useradd"):
             yield "useradd is missing: apt install passwd"
-        if not (self._program("systemctl") and (self.root / "run/systemd/system").is_dir()):
+        if not (self._find_program("systemctl") and (self.root / "run/systemd/system").is_dir()):
             yield "systemd is not running: apt install systemd-sysv, and reboot"
 
-    def _program(self, name: str) -> str | None:
+    def _find_program(self, name: str) -> str | None:
         search_path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin"  # after `su`, the PATH lacks /usr/sbin
         return shutil.which(name, path=search_path)
 
@@ -128,9 +131,10 @@ class Machine:
         with suppress(KeyError):
             pwd.getpwnam(name)
             return
-        group = f"--gid={name}" if any(one.gr_name == name for one in grp.getgrall()) else "--user-group"
+        group_exists = any(entry.gr_name == name for entry in grp.getgrall())
+        group = f"--gid={name}" if group_exists else "--user-group"
         options = "--system", group, f"--home-dir={self.state.with_name(name)}", "--shell=/usr/sbin/nologin"
-        run(f"cannot create the user {name}", self._program("useradd") or "useradd", *options, name)
+        run(f"cannot create the user {name}", self._find_program("useradd") or "useradd", *options, name)
 
     @property
     def group(self) -> int:
@@ -169,7 +173,7 @@ class Machine:
 
     def waits_for_clock(self) -> bool:
         """Whether a service holds time-sync.target back until the clock is set."""
-        return any(self.is_enabled(unit) for unit in _CLOCK_WAITERS)
+        return any(self.is_enabled(unit) for unit in _CLOCK_WAIT_UNITS)
 
     def reload_units(self) -> None:
         self._systemctl("daemon-reload")
@@ -188,4 +192,5 @@ class Machine:
         self._systemctl("disable", "--now", *units)
 
     def restart_mirrors_and_archivers(self) -> None:
+        """Restart those that are running, so that they use the current release too."""
         self._systemctl("try-restart", "quorumlog-mirror@*", "quorumlog-archive@*")

@@ -20,32 +20,32 @@ from quorumlog.node.setup.host.bundle import install_bundle
 from quorumlog.node.setup.host.dependencies import SoftwareChoice
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
 from quorumlog.node.setup.host.program import MANIFEST, NAME
-from quorumlog.node.setup.host.switching import Patience, repair, roll_back, upgrade
+from quorumlog.node.setup.host.switching import RunOptions, repair, roll_back, upgrade
 from quorumlog.proto.units import UnitInvalid, parse_duration
 
 TIMEOUT_SECONDS: Final = 600.0
 _SOURCES_HELP: Final = "a clone, a wheel, or a folder of wheels; with the wheels of all dependencies, no index is used"
 
 
-def main(given: Sequence[str], machine: Machine | None = None) -> int:
-    """Run the program whose path is `given[0]`, and return its exit code."""
+def main(argv: Sequence[str], machine: Machine | None = None) -> int:
+    """Run the program whose path is `argv[0]`, and return its exit code."""
     machine = machine or Machine()
-    path = Path(given[0])
+    path = Path(argv[0])
     parser = _bundle_parser(path) if _is_bundle(path) else _parser()
-    arguments = parser.parse_args(given[1:])
-    patience = Patience(arguments.timeout, arguments.force)
+    arguments = parser.parse_args(argv[1:])
+    options = RunOptions(arguments.timeout, arguments.force)
     try:
-        if lacking := list(machine.lacks()):  # prerequisites, such as running as root
-            raise SetupFailed("\n  ".join(["nothing was changed, because", *lacking]))
+        if missing := list(machine.missing_prerequisites()):
+            raise SetupFailed("\n  ".join(["nothing was changed, because", *missing]))
         with _installation_lock(machine):
             if arguments.command == "upgrade":
-                upgrade(machine, _choice(arguments), patience)
+                upgrade(machine, _choice(arguments), options)
             elif arguments.command == "repair":
-                repair(machine, _choice(arguments), patience)
+                repair(machine, _choice(arguments), options)
             elif arguments.command == "rollback":
-                roll_back(machine, patience)
+                roll_back(machine, options)
             else:
-                install_bundle(machine, path, _choice(arguments), patience, rejoin=arguments.rejoin)
+                install_bundle(machine, path, _choice(arguments), options, rejoin=arguments.rejoin)
     except (SetupFailed, OSError) as error:
         say(f"{NAME}: {error}", error=True)
         return 1
@@ -102,6 +102,7 @@ def _bundle_parser(path: Path) -> argparse.ArgumentParser:
 
 
 def _parser() -> argparse.ArgumentParser:
+    """The arguments of `quorumlog-host`."""
     help_text = "Change the quorumlog release on this host. It never raises the cluster's feature level."
     parser = argparse.ArgumentParser(prog=NAME, description=help_text)
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)

@@ -1,4 +1,7 @@
-"""Finds the nodes that are set up on this host, reads their settings, and checks that a release can run them."""
+"""Finds the nodes that are set up on this host, reads their settings, and checks that a release can run them.
+
+A *release* is a virtual environment with quorumlog. A *unit* is a node's systemd service.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from quorumlog.node.setup.host.environments import python_of, version
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, write
 from quorumlog.proto.text import TextInvalid, read_text
 
-_RECORD: Final = "bundle.json"
+_RECORD_FILE: Final = "bundle.json"
 _CHECK_DATA_SCRIPT: Final = """
 import sys
 try:
@@ -46,14 +49,14 @@ def read_record(machine: Machine) -> Any:
     """Return the record of the last bundle (the installer from `quorumlog setup create`) that ran on this host.
 
     It has the bundle's serial "number", and under "nodes" the settings that it gave each node, by file name.
-    A setting that now differs from this record was changed by the operator.
+    A setting that now differs from this record was changed by the operator. "backup", if present, is for backups.py.
     """
-    path = machine.settings / _RECORD
+    path = machine.settings / _RECORD_FILE
     return json.loads(path.read_text()) if path.exists() else {"number": 0, "nodes": {}}
 
 
 def write_record(machine: Machine, record: object) -> None:
-    write(machine.settings / _RECORD, json.dumps(record, indent=2).encode(), 0o644)
+    write(machine.settings / _RECORD_FILE, json.dumps(record, indent=2).encode(), 0o644)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,9 +77,13 @@ class Node:
         return f"node {self.setting('node_id')}"
 
     def setting(self, name: str) -> Any:
-        """The value that the node uses; None for a default. Variables win, unless `environment = false`."""
+        """The value that the node uses; None for a default.
+
+        As in the node, a variable overrides the settings file, unless that file says `environment = false`.
+        """
         table = tomllib.loads(read_settings(self.file))
-        variable = self.variables.get(f"QUORUMLOG_{name.upper()}") if table.get("environment") is not False else None
+        ignores_variables = table.get("environment") is False
+        variable = None if ignores_variables else self.variables.get(f"QUORUMLOG_{name.upper()}")
         return variable or table.get(name)
 
     def path(self, name: str) -> Path | None:
@@ -92,7 +99,8 @@ class Node:
 
     @property
     def is_member(self) -> bool:
-        """Whether it belongs to a cluster."""
+        """Whether its data belongs to a cluster. That stays true after the cluster has removed the node."""
+        # The identity file has a null id until the node joins. The installer cannot import that file's parser.
         return self.identity is not None and b'"cluster_id": null' not in self.identity.read_bytes()
 
 
@@ -115,20 +123,21 @@ def check_runs(machine: Machine, release: Path, node: Node, text: str) -> None:
 
     The checks run in the release's own Python, as the service's user.
     """
-    if node.file.exists() and text == read_settings(node.file):  # the service must also be able to read that file
-        _check_runs(machine, release, node)
+    # If the text is unchanged, check the real file, which also shows that the service can read it. Otherwise a copy.
+    if node.file.exists() and text == read_settings(node.file):
+        _check_data_and_settings(machine, release, node)
         return
     with tempfile.NamedTemporaryFile(dir=machine.settings, prefix=f".{node.file.name}") as file:
         Path(file.name).write_text(text, "utf-8")
         os.chown(file.name, -1, machine.group)
         os.chmod(file.name, 0o640)
         try:
-            _check_runs(machine, release, Node(Path(file.name), node.variables))
+            _check_data_and_settings(machine, release, Node(Path(file.name), node.variables))
         except SetupFailed as error:  # the copy is gone when the operator reads this
             raise SetupFailed(str(error).replace(file.name, str(node.file))) from error
 
 
-def _check_runs(machine: Machine, release: Path, node: Node) -> None:
+def _check_data_and_settings(machine: Machine, release: Path, node: Node) -> None:
     python = python_of(release)
     name = f"quorumlog {version(release)}"
     if node.identity is not None:

@@ -20,6 +20,9 @@ from quorumlog.node.setup.host.nodes import Node
 
 POLL_SECONDS: Final = 0.25
 ANSWER_SECONDS: Final = 5.0
+"""The timeout of an HTTP request to a node."""
+NOTICE_SECONDS: Final = 5.0
+"""The least time before `wait` prints a reason, and between two of them."""
 TURN_SECONDS: Final = 3.0
 """Hosts take turns of this length by the wall clock, so that two which are upgraded at once do not both stop."""
 RESTARTS_MAX: Final = 1
@@ -28,7 +31,8 @@ _DOCTOR: Final = "run `quorumlog doctor` on your own machine"
 """The hint says "your own machine", because a host has no administrator's certificate."""
 _UNINITIALIZED: Final = "belongs to no cluster"
 """What /readyz says for a node that has yet to join."""
-_UNHEALTHY: Final = re.compile(r"(?m)^quorumlog_raft_(?:underreplicated|repairing)(?:\{.*\})? [1-9]")
+_LACKING_REPLICAS: Final = re.compile(r"(?m)^quorumlog_raft_(?:underreplicated|repairing)(?:\{.*\})? [1-9]")
+"""Matches a line of /metrics that counts more than zero under-replicated or repairing partitions."""
 # Prints each member's client address by node id. Its arguments are a node's address and TLS folder. It logs in with
 # that node's own certificate, which is allowed to list the members. It runs in the Python of an installed quorumlog
 # (a `release` folder), because that has grpcio, and it works with every release.
@@ -61,12 +65,12 @@ def wait(obstacle: Callable[[], str | None], seconds: float, fix: str) -> None:
     said = ""
     began = clock.now()
     said_at = began
-    while (found := obstacle()) is not None:
+    while (reason := obstacle()) is not None:
         if clock.now() - began > seconds:
-            raise SetupFailed(f"gave up after {seconds:g} s: {found}; {fix}")
-        if found != said and clock.now() - said_at > ANSWER_SECONDS:
-            say(f"waiting: {found}")
-            said = found
+            raise SetupFailed(f"gave up after {seconds:g} s: {reason}; {fix}")
+        if reason != said and clock.now() - said_at > NOTICE_SECONDS:
+            say(f"waiting: {reason}")
+            said = reason
             said_at = clock.now()
         pause(POLL_SECONDS)
 
@@ -86,13 +90,13 @@ def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seco
     The caller must then stop `nodes` at once, before the turn ends.
     """
     serving = [node for node in nodes if node.is_member and machine.is_serving(node.unit)]
-    if not serving:
+    if not serving:  # stopping them takes nothing from the cluster
         return
     # Find the HTTP addresses of the members that stay up: all but `nodes`.
-    members = _probe_addresses(release, serving[0])
+    members = _member_http_addresses(release, serving[0])
     own_ports = {_port(str(node.setting("http_address"))) for node in nodes}
     own_host = _host(members[0])
-    others = [address for address in members if _host(address) != own_host or _port(address) not in own_ports]
+    others = [address for address in members if not (_host(address) == own_host and _port(address) in own_ports)]
     if not others:
         return
     hosts = sorted({_host(address) for address in members})
@@ -104,13 +108,14 @@ def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seco
 
     def obstacle() -> str | None:
         with ThreadPoolExecutor() as pool:
-            problems = [*pool.map(_not_ready, others), *pool.map(_under_replicated, local + others)]
+            problems = [*pool.map(_why_not_ready, others), *pool.map(_why_under_replicated, local + others)]
             if problem := _first(problems):
                 return problem
+            # All is well, so wait for this host's turn.
             while (turn := own_turn()) is None:
                 pause(POLL_SECONDS / 5)
             # Ask again, because another host may have stopped its nodes in its own turn.
-            problem = _first(pool.map(_not_ready, others))
+            problem = _first(pool.map(_why_not_ready, others))
         if problem:
             return problem
         # The answers count only if this host's turn has not ended while it waited for them.
@@ -130,18 +135,18 @@ def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float) ->
             earlier_restarts[node.unit] = min(earlier_restarts[node.unit], restarts)  # systemd may reset the count
             if restarts - earlier_restarts[node.unit] > RESTARTS_MAX or not machine.is_running(node.unit):
                 raise NodeExited(f"{node.name} has exited: see journalctl -u {node.unit}")
-        found = (_not_ready(_local_http_address(node)) for node in nodes if node.setting("http_address"))
-        return next((one for one in found if one and _UNINITIALIZED not in one), None)
+        reasons = (_why_not_ready(_local_http_address(node)) for node in nodes if node.setting("http_address"))
+        return next((reason for reason in reasons if reason and _UNINITIALIZED not in reason), None)
 
     wait(obstacle, seconds, f"the nodes keep running. Run this again to wait longer, or {_DOCTOR}")
 
 
 def is_ready(node: Node) -> bool:
     """Whether the node says that it serves its cluster. A removed one never does."""
-    return bool(node.setting("http_address")) and _not_ready(_local_http_address(node)) is None
+    return bool(node.setting("http_address")) and _why_not_ready(_local_http_address(node)) is None
 
 
-def _probe_addresses(release: Path, node: Node) -> list[str]:
+def _member_http_addresses(release: Path, node: Node) -> list[str]:
     """The HTTP address of each member, this node's first.
 
     Only the members' client addresses (or, failing that, their peer addresses) can be looked up. So this assumes that
@@ -163,15 +168,15 @@ def _probe_addresses(release: Path, node: Node) -> list[str]:
         if own not in addresses[1:]:  # a setting that lacks this node is not a list of all members
             problem = f"{node.name} does not name the other nodes, and its setting `peers` does not list them all"
             raise SetupFailed(f"{problem}: {_DOCTOR}, and pass --force") from None
-    shift = _port(str(node.setting("http_address"))) - _port(addresses[0])
-    return list(dict.fromkeys(f"{host}:{port + shift}" for host, port in map(_split, addresses)))
+    http_port_shift = _port(str(node.setting("http_address"))) - _port(addresses[0])
+    return list(dict.fromkeys(f"{host}:{port + http_port_shift}" for host, port in map(_split, addresses)))
 
 
 def _first(problems: Iterable[str | None]) -> str | None:
     return next(filter(None, problems), None)
 
 
-def _not_ready(address: str) -> str | None:
+def _why_not_ready(address: str) -> str | None:
     """Why the node at this HTTP address is not ready, or None if it is."""
     try:
         status, text = _get(address, "/readyz")
@@ -180,13 +185,13 @@ def _not_ready(address: str) -> str | None:
     return None if status == http.HTTPStatus.OK else text.strip()[:300]
 
 
-def _under_replicated(address: str) -> str | None:
+def _why_under_replicated(address: str) -> str | None:
     """Report a node whose partitions lack replicas. /readyz does not show replicas that fell behind after the start."""
     try:
         _, metrics = _get(address, "/metrics")
     except (OSError, http.client.HTTPException):
         return None
-    return f"the node at {address} has under-replicated partitions" if _UNHEALTHY.search(metrics) else None
+    return f"the node at {address} has under-replicated partitions" if _LACKING_REPLICAS.search(metrics) else None
 
 
 def _get(address: str, path: str) -> tuple[int, str]:

@@ -19,11 +19,12 @@ from quorumlog.node.setup.host.readiness import is_ready
 _PREFIX: Final = "removed-node-"
 
 
-def former_nodes(machine: Machine, wanted: Mapping[Path, int]) -> list[Node]:
-    """The host's nodes that are not in the bundle. `wanted` has the bundle's node ids, by settings file."""
-    files = {node.file for node in nodes_of(machine)} | {file for file in wanted if file.exists()}
+def former_nodes(machine: Machine, bundled_ids: Mapping[Path, int]) -> list[Node]:
+    """The host's nodes that are not in the bundle. `bundled_ids` has the bundle's node ids, by settings file."""
+    files = {node.file for node in nodes_of(machine)} | {file for file in bundled_ids if file.exists()}
     nodes = (Node(file, unit_variables(machine)) for file in sorted(files))
-    return [node for node in nodes if str(node.setting("node_id")) != str(wanted.get(node.file))]
+    # Ids are compared as text, because one from an environment variable is a string.
+    return [node for node in nodes if str(node.setting("node_id")) != str(bundled_ids.get(node.file))]
 
 
 def check_may_set_aside(
@@ -34,18 +35,18 @@ def check_may_set_aside(
     `members` are the cluster's node ids as the bundle lists them. `force` skips the check of membership.
     """
     for node in nodes:
-        found = f"this machine has {node.name} in {node.file}, but this bundle does not"
+        mismatch = f"this machine has {node.name} in {node.file}, but this bundle does not"
         is_listed = str(node.setting("node_id")) in map(str, members)
-        # `is_member` only reads the node's own data. `is_ready` asks the running node; a removed one never is.
+        # `is_member` only reads the node's own data, so it is true of a removed node too. But that is never ready.
         if node.is_member and not force and (is_listed or is_ready(node)):
             raise SetupFailed(
-                f"{found}, and that node is still a member: write the bundle again while the cluster answers, and "
-                "check that it is this host's"
+                f"{mismatch}, and that node is still a member: write the bundle again while the cluster answers, "
+                "and check that it is this host's"
             )
         if not asked:
             raise SetupFailed(
-                f"{found}. If that node was removed from the cluster, or never joined it, this moves its settings and "
-                f"data aside: sudo python3 {shlex.quote(str(bundle))} --rejoin"
+                f"{mismatch}. If that node was removed from the cluster, or never joined it, this moves its settings "
+                f"and data aside: sudo python3 {shlex.quote(str(bundle))} --rejoin"
             )
         data = node.path("data")
         if data is not None and data.is_mount():

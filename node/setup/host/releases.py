@@ -1,8 +1,10 @@
 """Installs releases of quorumlog side by side on a host, so that an upgrade or a rollback only changes a link.
 
 A *release* here is a virtual environment with quorumlog, its dependencies and a Python. Its folder's name has a hash of
-all three, and it never changes once it is complete. A *unit* is a systemd unit file. The *program*, or installer, is
-the command `quorumlog-host`: a zip archive that Python runs.
+all three, and it never changes once it is complete. One link names the *current* release, which the nodes run, and
+another the *previous* one, to which a rollback goes. A *unit* is a systemd unit file.
+
+The *host command* is `quorumlog-host`: this package as a zip application, which `program()` builds.
 """
 
 from __future__ import annotations
@@ -25,20 +27,21 @@ EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3", "arrow")
 """The extras (groups of optional dependencies) of quorumlog that every host gets."""
 _OPTIONAL_EXTRAS: Final = {"schemas": "confluent_kafka", "zmq": "zmq", "completion": "shtab"}
 """Further extras, each with a module that it brings. One is installed if the release being replaced has that module."""
-_COMPLETE: Final = "complete"
+_COMPLETE_MARKER: Final = "complete"
 """An empty file in a release's folder, written when its installation has finished."""
-_RELEASED_UNITS: Final = frozenset(
+_OLD_UNIT_HASHES: Final = frozenset(
     "7ca2bccd084ec6e6 911c3d4c65f75b41 98976ab6f52dc12f 6e1b427f7b8f2433 3bc53bf7a2e0609c d55f4b7deb84cb3e".split()  # noqa: SIM905
 )
-"""SHA-256 prefixes of the units of releases up to 0.5, which were copied by hand."""
-_WRITE_INSTALLER_SCRIPT: Final = (
+"""SHA-256 prefixes of the units of releases up to 0.5. Operators copied those by hand, so the folder of
+releases may have no original to compare with."""
+_WRITE_HOST_COMMAND_SCRIPT: Final = (
     "import sys; from quorumlog.node.setup.host.program import program; open(sys.argv[1], 'wb').write(program())"
 )
 _LAUNCHER: Final = """#!/bin/sh
 {python} -c '' 2>/dev/null && exec {python} "$0" "$@"
 exec python3 "$0" "$@"
 """
-"""The shell script before the installer's archive. It prefers the nodes' Python, as the host's may be too old."""
+"""The shell script before the host command's archive. It prefers the nodes' Python, as the host's may be too old."""
 
 
 def works(release: Path) -> bool:
@@ -57,12 +60,12 @@ def _check_loads(release: Path) -> None:
 
 
 def _is_usable(release: Path) -> bool:
-    return (release / _COMPLETE).exists() and works(release)
+    return (release / _COMPLETE_MARKER).exists() and works(release)
 
 
 def _extras(base: Path | None) -> list[str]:
     """The extras to install: the standard ones, and the optional ones that the release `base` has."""
-    kept = (extra for extra, package in _OPTIONAL_EXTRAS.items() if base and (site_of(base) / package).exists())
+    kept = (extra for extra, module in _OPTIONAL_EXTRAS.items() if base and (site_of(base) / module).exists())
     return [*EXTRAS, *kept]
 
 
@@ -75,7 +78,7 @@ class Releases:
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        self._previous = machine.releases / "previous"
+        self._previous_link = machine.releases / "previous"
 
     @property
     def current(self) -> Path | None:
@@ -84,7 +87,7 @@ class Releases:
     @property
     def previous(self) -> Path | None:
         """The release that ran before the last upgrade."""
-        return _release_at(self._previous)
+        return _release_at(self._previous_link)
 
     def install(self, choice: SoftwareChoice, base: Path | None = None) -> Path:
         """Install a release without using it, and return its folder. A failure leaves nothing of it.
@@ -93,7 +96,7 @@ class Releases:
         one.
         """
         base = base or self.current
-        keeps_quorumlog = not software.has_release(choice.sources)
+        keeps_quorumlog = not software.has_quorumlog(choice.sources)
         with tempfile.TemporaryDirectory() as scratch:
             tools = Path(scratch, "tools")  # a temporary environment, to run pip in
             wheels = Path(scratch, "wheels")
@@ -103,7 +106,7 @@ class Releases:
             # Get a wheel of quorumlog: from the sources, or by packing the files of `base` again.
             software.gather(choice.sources, wheels, python_of(tools))
             if keeps_quorumlog:
-                assert base is not None
+                assert base is not None, "callers check that a first installation names quorumlog"
                 software.repack(site_of(base), wheels)
                 for unit in base.glob("units/*"):
                     shutil.copyfile(unit, wheels / unit.name)
@@ -136,10 +139,12 @@ class Releases:
         The current or previous release is never overwritten, even if it is broken, because its replacement may fail.
         So there are three candidates: the name itself, and the name with -2 or -3.
         """
-        needed = self.current, self.previous
+        protected = self.current, self.previous
         folders = [self._machine.releases / f"{name}{suffix}" for suffix in ("", "-2", "-3")]
-        usable = filter(_is_usable, folders)
-        return next(usable, None) or next(folder for folder in folders if folder.resolve() not in needed)
+        for folder in folders:
+            if _is_usable(folder):
+                return folder
+        return next(folder for folder in folders if folder.resolve() not in protected)
 
     def create_environment(self, folder: Path) -> None:
         run(f"cannot create a virtual environment in {folder}", self._machine.python, "-I", "-m", "venv", folder)
@@ -148,7 +153,7 @@ class Releases:
         name = f"quorumlog {software.version_of(wheel)}"
         say(f"installing {name} into {release}")
         units = software.units_of(wheel)
-        if not (units or self.current):  # an upgrade can keep the installed units, but a first installation has none
+        if not units and self.current is None:  # an upgrade can keep the installed units, but a new host has none
             raise SetupFailed(f"the wheel of {name} has no systemd units: install that release from a clone")
         self.create_environment(release)
         dependencies.install(release)
@@ -156,16 +161,20 @@ class Releases:
         for unit, content in units.items():
             write(release / "units" / unit, content, 0o644)
         os.sync()
-        (release / _COMPLETE).touch()
+        (release / _COMPLETE_MARKER).touch()
 
-    def adopt(self) -> None:
-        """Move a release that was installed by hand into the folder of releases. No node may be running."""
+    def adopt_manual_installation(self) -> None:
+        """If the current release was installed by hand, move it among the others. No node may be running.
+
+        Such a release is a real folder where the link to the current release belongs.
+        """
         current = self._machine.current
         if current.is_symlink() or not current.is_dir():
             return
         release = Path(tempfile.mkdtemp(prefix=f"{version(current)}-", dir=self._machine.releases))
         current.rename(release)
         link(current, release)
+        # Keep its units with it, for a rollback, unless the operator has changed them.
         for unit in UNITS:
             path = self._machine.units / unit
             if path.exists() and _is_unit_of_old_release(content := path.read_bytes()):
@@ -197,25 +206,26 @@ class Releases:
         known = (one.read_bytes() for one in self._machine.releases.glob(f"*/units/{unit.name}"))
         return not unit.is_symlink() and (unit.read_bytes() in known or _is_unit_of_old_release(unit.read_bytes()))
 
-    def remember(self, previous: Path) -> None:
-        """Set the release to go back to."""
-        link(self._previous, previous)
+    def set_previous(self, release: Path) -> None:
+        """Set the release to which a rollback goes."""
+        link(self._previous_link, release)
 
-    def tidy(self) -> None:
+    def delete_unused(self) -> None:
         """Delete all releases but the current and the previous one."""
         for folder in self._machine.releases.iterdir():
             if folder.is_dir() and folder.resolve() not in (self.current, self.previous):
                 shutil.rmtree(folder, ignore_errors=True)
 
-    def install_program(self, release: Path) -> None:
+    def install_host_command(self, release: Path) -> None:
         """Install the command `quorumlog-host` from this release.
 
-        Before release 0.7, that program has no `repair` command. A copy of the running program is installed instead.
+        Before release 0.7, that has no `repair` subcommand. A copy of the running program is installed instead.
         """
         path = self._machine.installer
-        if (site_of(release) / "quorumlog/node/setup/host/dependencies.py").exists():  # since release 0.7
+        has_repair = (site_of(release) / "quorumlog/node/setup/host/dependencies.py").exists()  # a file new in 0.7
+        if has_repair:
             with tempfile.NamedTemporaryFile() as file:
-                run(f"cannot write {path}", python_of(release), "-I", "-c", _WRITE_INSTALLER_SCRIPT, file.name)
+                run(f"cannot write {path}", python_of(release), "-I", "-c", _WRITE_HOST_COMMAND_SCRIPT, file.name)
                 content = file.read()
         else:
             content = program()
@@ -224,15 +234,16 @@ class Releases:
         write(path, os.fsencode(launcher) + archive, 0o755)
 
     @property
-    def has_program(self) -> bool:
+    def has_host_command(self) -> bool:
         """Whether `quorumlog-host` is installed and begins with _LAUNCHER. Release 0.6 installed it without that."""
         path = self._machine.installer
         return path.exists() and path.read_bytes().startswith(b"#!/bin/sh\n")
 
 
 def _release_at(path: Path) -> Path | None:
+    """The real folder of the release that `path` leads to; None if there is no release."""
     return path.resolve() if (path / "bin/quorumlog").exists() else None
 
 
 def _is_unit_of_old_release(unit: bytes) -> bool:
-    return hashlib.sha256(unit).hexdigest()[:16] in _RELEASED_UNITS
+    return hashlib.sha256(unit).hexdigest()[:16] in _OLD_UNIT_HASHES

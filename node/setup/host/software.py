@@ -19,6 +19,7 @@ from typing import Final
 from quorumlog.node.setup.host.machine import UNITS, SetupFailed, run
 
 OWN_WHEELS: Final = "quorumlog-*.whl"
+"""Matches the wheels of quorumlog itself."""
 QUIET: Final = ("--quiet", "--disable-pip-version-check")
 _BUILT_FROM: Final = "pyproject.toml setup.py README.md LICENSE chaos client node proto raft deploy/systemd"
 """The parts of a clone that building a wheel needs."""
@@ -30,13 +31,13 @@ def is_clone(path: Path) -> bool:
     return (path / "pyproject.toml").is_file() and (path / "raft").is_dir()
 
 
-def has_release(sources: Sequence[Path]) -> bool:
+def has_quorumlog(sources: Sequence[Path]) -> bool:
     """Whether the sources hold quorumlog itself, and not only wheels of other packages."""
     return any(is_clone(source) or any(one.match(OWN_WHEELS) for one in wheels_in(source)) for source in sources)
 
 
-def check_sources(sources: Sequence[Path], *, needs_release: bool = True) -> None:
-    """Raise SetupFailed unless these are clones, wheels and folders of wheels with at most one release."""
+def check_sources(sources: Sequence[Path], *, needs_quorumlog: bool = True) -> None:
+    """Raise SetupFailed unless these are clones, wheels and folders of wheels with at most one version of quorumlog."""
     for source in sources:
         if not (is_clone(source) or wheels_in(source)):
             problem = "has no clone of quorumlog and no wheel" if source.exists() else "does not exist"
@@ -44,10 +45,11 @@ def check_sources(sources: Sequence[Path], *, needs_release: bool = True) -> Non
     clones = [source for source in sources if is_clone(source)]
     versions = {version_of(one) for source in sources for one in wheels_in(source) if one.match(OWN_WHEELS)}
     named = " and ".join(map(str, sources))
-    if needs_release and not has_release(sources):
+    if needs_quorumlog and not has_quorumlog(sources):
         raise SetupFailed(f"there is no wheel of quorumlog in {named}: add it, or name a clone too")
-    # Each clone counts as a release. Wheels of quorumlog count only without a clone, as `gather` then uses them.
-    if len(clones or versions) > 1:
+    # Beside a clone, wheels of quorumlog do not count, because `gather` ignores them.
+    release_count = len(clones) if clones else len(versions)
+    if release_count > 1:
         raise SetupFailed(f"there are several releases in {named}: keep only the one to install")
 
 
@@ -58,8 +60,9 @@ def gather(sources: Sequence[Path], folder: Path, python: Path) -> None:
         if not (clone and wheel.match(OWN_WHEELS)):  # a clone takes the place of any wheel of quorumlog
             shutil.copyfile(wheel, folder / wheel.name)
     # The wheels of releases up to 0.5 hold no units. So copy those of the clone, or else those in the source folders.
+    unit_folders = [clone / "deploy/systemd"] if clone else sources
     for unit in UNITS:
-        for place in (clone / "deploy/systemd",) if clone else sources:
+        for place in unit_folders:
             if (place / unit).is_file():
                 shutil.copyfile(place / unit, folder / unit)
     if clone:
@@ -101,14 +104,14 @@ def repack(site: Path, folder: Path) -> None:
         raise SetupFailed(f"the installed quorumlog lacks {error.filename}: {fix}") from error
 
 
-def has_dependencies(folder: Path) -> bool:
+def has_all_dependencies(folder: Path) -> bool:
     """Whether the folder is meant to hold all dependencies, judged by two essential ones."""
     return {"grpcio", "rocksdict"} <= set(map(package_of, wheels_in(folder)))
 
 
 def index_options(folder: Path) -> list[str]:
     """pip's options to use the wheels in `folder`. If it has all dependencies, pip uses no index."""
-    offline = ["--no-index"] if has_dependencies(folder) else []
+    offline = ["--no-index"] if has_all_dependencies(folder) else []
     return [*QUIET, f"--find-links={folder}", *offline]
 
 
@@ -155,6 +158,7 @@ def units_of(wheel: Path) -> dict[str, bytes]:
 
 
 def wheels_in(source: Path) -> list[Path]:
+    """The wheels in a folder, or the source itself if it is a wheel. A clone has none."""
     if source.is_dir():
         return [] if is_clone(source) else sorted(source.glob("*-*.whl"))
     return [source] if source.is_file() and source.match("*-*.whl") else []
