@@ -39,11 +39,12 @@ def read_device_ca(path: Path, other_authorities: bytes) -> DeviceCa:
 
 @lru_cache(maxsize=1)
 def _check(pem: bytes, other_authorities: bytes) -> DeviceCa:
+    """Cached, because a node reads the file again and again to notice a change, and checking signatures is slow."""
     certificates = parse_certificates(pem, "the file")
-    for one in certificates:
-        if other_authorities and is_issued_by(one.public_bytes(Encoding.PEM), other_authorities):
+    for certificate in certificates:
+        if other_authorities and is_issued_by(certificate.public_bytes(Encoding.PEM), other_authorities):
             raise CertificateUnusable(
-                f"ca.crt has the CA {common_name(one.subject)!r} or its issuer, so its devices could log in at every "
-                "port: take it out of one of the two files"
+                f"ca.crt has the CA {common_name(certificate.subject)!r} or its issuer, so its devices could log in "
+                "at every port: take it out of one of the two files"
             )
-    return DeviceCa(pem, frozenset(one.public_bytes(Encoding.DER) for one in certificates))
+    return DeviceCa(pem, frozenset(certificate.public_bytes(Encoding.DER) for certificate in certificates))

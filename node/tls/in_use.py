@@ -20,6 +20,7 @@ of the same program may still have the old one."""
 NAMES_MAX: Final = 4096
 """The most clients that are remembered, in all pools together. A client is known by its certificate's common name."""
 CERTIFICATES_PER_NAME_MAX: Final = 4
+"""A client has several certificates in use while a renewed one has not reached all its instances."""
 
 
 class ClientPool(NamedTuple):
@@ -62,6 +63,7 @@ class _Clients:
         new_end = uses[0].certificate.ends if uses else None
         if uses:
             self.uses[name] = uses
+        # Move the name within `order`, if its earliest end has changed.
         if old_end is not None and old_end != new_end:
             del self.order[bisect_left(self.order, (old_end, name))]
         if new_end is not None and new_end != old_end:
@@ -82,6 +84,7 @@ class CertificatesInUse:
         certificate = use.certificate
         clients = self._pools.setdefault(certificate.pool, _Clients())
         known = clients.uses.get(certificate.name, [])
+        # Replace an earlier use of the same certificate. Those of one client are told apart by their ends.
         uses = [one for one in known if one.certificate.ends != certificate.ends]
         insort(uses, use, key=lambda one: one.certificate.ends)
         if len(uses) > CERTIFICATES_PER_NAME_MAX:
@@ -91,8 +94,8 @@ class CertificatesInUse:
             self.name_count += 1
         if self.name_count > NAMES_MAX:
             largest = max(self._pools, key=lambda pool: len(self._pools[pool].uses))
-            _, last_name = self._pools[largest].order[-1]
-            self._forget(largest, last_name)
+            _, name_ending_last = self._pools[largest].order[-1]
+            self._forget(largest, name_ending_last)
 
     def forget_unused(self, now: datetime) -> None:
         """Forget the certificates that were last noted more than UNUSED_TIME_MAX ago."""

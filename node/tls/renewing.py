@@ -1,4 +1,7 @@
-"""Finds the certificates that an authority has issued into its folder, and issues them again."""
+"""Finds the certificates that a cluster's CA (its *authority*) has issued, and issues them again.
+
+They lie in the `pki` folder, which has a subfolder with the key and certificate of each node and client.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +45,14 @@ def renew(issued: Issued, authority: Authority, now: datetime, lifetime: timedel
     certificate = issued.certificate
     lifetime = max(lifetime, certificate.not_valid_after_utc - now)
     node_id = node_of(certificate)
-    if node_id is None:
+    if node_id is None:  # a client's certificate
         return authority.issue_to_client(issued.folder, common_name(certificate.subject), lifetime)
     return authority.issue_to_node(issued.folder, node_id, list(map(check_host, hosts_in(certificate))), lifetime)
 
 
 def renewal_notice(authority: Authority) -> str:
     """What operators must do if the authority has renewed its own certificate; otherwise empty."""
+    # `former_end` is set only if it has done so just now, and says when its old certificate expires.
     if authority.former_end is None:
         return ""
     return (

@@ -23,12 +23,12 @@ def two_replicas_finding(topics: Sequence[str], *, has_third_node: bool = True) 
     if len(topics) == 1:
         separator = " --" if topics[0].startswith("-") else ""  # or the name would be taken for an option
         command += f"{separator} {shlex.quote(topics[0])}"
-    first = "" if has_third_node else "add a node (quorumlog cluster add), then "
+    prerequisite = "" if has_third_node else "add a node (quorumlog cluster add), then "
     return finding(
         pb.WARNING,
         "TWO_REPLICAS",
         "replication",
         f"two replicas in {topics_named(topics)}: a majority is both, so a partition stops when either of its nodes "
         "does, twice as often as with one replica",
-        f"{first}add a third: {command}",
+        f"{prerequisite}add a third: {command}",
     )

@@ -1,4 +1,8 @@
-"""Health findings about the copying of data to new replicas. Only the leader of `__cluster` has the figures."""
+"""Health findings about the copying of data to new replicas. Only the leader of `__cluster` has the figures.
+
+A *move* gives a partition replicas on other nodes, to which its data is then copied. The copying to a node is *paused*
+while that node is short of disk space.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,9 @@ def _how_to_give_up(copy: PartitionCopy) -> str:
     """The advice for ending a paused move. It avoids `--cancel` where that would leave too few replicas."""
     partition = copy.partition
     command = f"quorumlog cluster reassign {copy.topic.name} {partition.partition}"
-    if len(partition.voted) < len(partition.placed):  # it had fewer voters before the move than it is to have
+    # `voted` are the replicas that were voters before the move, and `placed` those that it is to have afterwards.
+    adds_replica = len(partition.voted) < len(partition.placed)
+    if adds_replica:
         return f"choose another node for the new replica: {command} --to NODE_ID,..."
     return f"delete the partial replica: {command} --cancel"
 
@@ -63,4 +69,5 @@ def _name(copy: PartitionCopy) -> str:
 
 
 def _described(copies: Sequence[PartitionCopy]) -> str:
-    return f"{some([_name(copy) for copy in copies])}, with {size(sum(copy.left_bytes for copy in copies))} left"
+    first_names = some([_name(copy) for copy in copies])  # as in "a, b and 3 more"
+    return f"{first_names}, with {size(sum(copy.left_bytes for copy in copies))} left"

@@ -31,6 +31,7 @@ class GrowthWarnings(Service):
     def findings(self) -> Iterator[pb.Finding]:
         """The current warnings."""
         context = self._context
+        # Each `use` says how many things of one kind exist, such as topics, and their limit, if any.
         for use in count_uses(context.catalogue, context.multi):
             if use.limit is not None and use.used > NEAR_SHARE * use.limit:
                 # No exact count: nodes estimate some counts differently, and only equal findings are merged.

@@ -1,4 +1,7 @@
-"""Reports the disk space that deleted records still take."""
+"""Reports the disk space that deleted records still take.
+
+The database frees that space only later, by copying the remaining records out of their files. That is *reclaiming*.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +14,16 @@ from quorumlog.proto import client_pb2
 from quorumlog.proto.findings import finding
 
 _REPORTED_BYTES_MIN: Final = 4 << 20
+"""Less than this is not worth a finding."""
 
 
 def reclaimable_bytes(storage: Storage, replicas: Iterable[Replica]) -> int:
     """About how many bytes of this node's database belong to none of its `replicas` any more."""
     logs = [replica.log for replica in replicas]
-    live_entries = sum(log.last_index() + 1 - log.first_index() for log in logs)
-    return storage.reclaimable_bytes(sum(log.size_bytes for log in logs), live_entries)
+    # The storage derives the figure from what is still in use: the size and number of the entries in the logs.
+    live_bytes = sum(log.size_bytes for log in logs)
+    live_entries = sum(log.last_index() - log.first_index() + 1 for log in logs)  # both indexes are inclusive
+    return storage.reclaimable_bytes(live_bytes, live_entries)
 
 
 def reclaimable_findings(

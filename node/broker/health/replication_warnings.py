@@ -19,7 +19,7 @@ from quorumlog.proto.findings.replication import topics_named, two_replicas_find
 
 log = logging.getLogger(__name__)
 
-LOOK_SECONDS = 1.0
+CHECK_SECONDS = 1.0
 """The least time between two checks in `tick`, because each visits all partitions."""
 
 
@@ -29,6 +29,7 @@ def has_two_replicas(topic: Topic, partition: Partition) -> bool:
 
 
 def _understates_majority(topic: Topic) -> bool:
+    """Whether the topic sets `min.insync.replicas` below the majority of one of its partitions."""
     if MIN_IN_SYNC not in topic.configs:
         return False
     return any(int(topic.configs[MIN_IN_SYNC]) < majority_of(one.replicas_wanted) for one in topic.partitions)
@@ -40,10 +41,10 @@ class ReplicationWarnings(Service):
     def __init__(self, context: BrokerContext) -> None:
         self._catalogue = context.catalogue
         self._logged: set[str] = set()
-        """The topics that had two replicas at the last look."""
+        """The topics that had two replicas at the last check."""
         self._has_changed = True
-        """Whether the metadata has changed since the last look."""
-        self._next_look_at = 0.0
+        """Whether the metadata has changed since the last check."""
+        self._next_check_at = 0.0
 
     def on_metadata(self, change: CatalogueChange) -> None:
         """Have a later `tick` check the topics again."""
@@ -51,22 +52,22 @@ class ReplicationWarnings(Service):
 
     def tick(self, now: float) -> None:
         """Log each topic with two replicas once: when it gets them, and after a restart."""
-        if not self._has_changed or now < self._next_look_at:
+        if not self._has_changed or now < self._next_check_at:
             return
         self._has_changed = False
-        self._next_look_at = now + LOOK_SECONDS
-        topics = self._with_two_replicas()
+        self._next_check_at = now + CHECK_SECONDS
+        topics = self._topics_with_two_replicas()
         for name in topics:
             if name not in self._logged:
-                found = self._two_replicas([name])
-                log.warning("%s; %s", found.message, found.fix)
+                warning = self._two_replicas_warning([name])
+                log.warning("%s; %s", warning.message, warning.fix)
         self._logged = set(topics)
 
     def findings(self) -> Iterator[pb.Finding]:
         """Report topics with two replicas, and those whose `min.insync.replicas` is below their majority."""
-        with_two_replicas = self._with_two_replicas()
+        with_two_replicas = self._topics_with_two_replicas()
         if with_two_replicas:
-            yield self._two_replicas(with_two_replicas)
+            yield self._two_replicas_warning(with_two_replicas)
         topics = sorted(name for name, topic in self._catalogue.topics.items() if _understates_majority(topic))
         if topics:
             yield finding(
@@ -78,10 +79,10 @@ class ReplicationWarnings(Service):
                 f"quorumlog topic alter {topics[0] if len(topics) == 1 else 'TOPIC'} --reset {MIN_IN_SYNC}",
             )
 
-    def _with_two_replicas(self) -> list[str]:
+    def _topics_with_two_replicas(self) -> list[str]:
         topics = self._catalogue.topics.values()
         return sorted(topic.name for topic in topics if any(has_two_replicas(topic, one) for one in topic.partitions))
 
-    def _two_replicas(self, topics: Sequence[str]) -> pb.Finding:
+    def _two_replicas_warning(self, topics: Sequence[str]) -> pb.Finding:
         usable_nodes = self._catalogue.nodes.keys() - self._catalogue.draining
         return two_replicas_finding(topics, has_third_node=len(usable_nodes) >= 3)
