@@ -27,6 +27,10 @@ def named(items, name):
 
 
 def test_describe_says_that_only_other_workers_get_the_backoff(cluster, site):
+    def has_note(name):
+        lines = run_cli(["queue", "describe", name, "-b", cluster.bootstrap]).stdout.splitlines()
+        return any(line.startswith("note ") for line in lines)
+
     channel = site.channel()
     queue = site.name(site.queues)
     channel.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
@@ -39,9 +43,11 @@ def test_describe_says_that_only_other_workers_get_the_backoff(cluster, site):
     assert cluster.native.queues.describe(queue).delayed == 1
     plain = f"{queue}-plain"
     cluster.native.queues.create(plain)
-    for name, has_note in (queue, True), (plain, False):
-        lines = run_cli(["queue", "describe", name, "-b", cluster.bootstrap]).stdout.splitlines()
-        assert any(line.startswith("note ") for line in lines) == has_note
+    assert has_note(queue)
+    assert not has_note(plain)
+    tag = channel.basic_consume(plain, lambda *_: None)
+    until(lambda: has_note(plain), "the note for a queue with an AMQP consumer")
+    channel.basic_cancel(tag)
     cluster.native.queues.delete(plain)
 
 

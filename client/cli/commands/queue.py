@@ -36,7 +36,6 @@ from quorumlog.cli.people import labels_of
 from quorumlog.cli.queue_names import add_vhost, look_up
 from quorumlog.core.queues.settings import QueueChanges
 from quorumlog.errors import QuorumlogError, UnknownQueue
-from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.queues.backoff import retry_seconds
 from quorumlog.proto.text import printable
 from quorumlog.sync import Client
@@ -220,13 +219,18 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
         print_json(found)
         return
     _print_counts([found])
+    consumers: list[ConsumerInfo] = []
+    if queue is not None and queue.consumers:
+        with suppress(QuorumlogError):  # the rest is worth showing without them
+            consumers = client.activity.consumers(queue.name, vhost=queue.vhost, timeout=arguments.timeout)
     names = (*QueueChanges.__annotations__, "priorities", "ordered_by", "partitions")
     rows = {name.replace("_", "-"): _setting(found[name]) for name in names if queue is None or is_work_queue(queue)}
     if owner := found["owner"]:
         rows["owner"] = _setting(labels_of(client, [owner], arguments.timeout)[owner])
     if "max-attempts" in rows:
         rows["retries-last"] = "no retries" if found["max_attempts"] == 1 else _roughly(found["retry_seconds"])
-        if (queue is not None and queue.amqp is not None) or found["topic"] == MQTT_MESSAGES:
+        is_declared_by_amqp = queue is not None and queue.amqp is not None
+        if is_declared_by_amqp or any(one.protocol in ("amqp", "mqtt") for one in consumers):
             rows["note"] = "AMQP and MQTT consumers have no lease, and retry at once, without the backoff"
     if found["follow_retention"]:
         rows |= {"follow-retention": "yes", "group": _setting(found["group"])}
@@ -240,9 +244,7 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
     if found["totals"]:
         print()
         print_table(("since creation", "messages"), list(found["totals"].items()))
-    if queue is not None and queue.consumers:
-        with suppress(QuorumlogError):  # the rest is worth showing without them
-            _print_workers(client.activity.consumers(queue.name, vhost=queue.vhost, timeout=arguments.timeout))
+    _print_workers(consumers)
 
 
 def _print_workers(consumers: list[ConsumerInfo]) -> None:
