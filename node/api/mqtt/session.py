@@ -203,6 +203,7 @@ class MqttSession:
         self._is_claimed = answer.outcome in (mq.DONE, mq.RESUMED)
         if not self._is_claimed:
             raise client.error or (_no_room_error() if answer.outcome == mq.FULL else taken_over())
+        self._raise_if_ended()  # the next wait could keep a connection that takes over from getting the session
         stored = answer.session
         if stored is not None:
             # A resumed session refers to offsets of the log, which this node may not have read yet.
