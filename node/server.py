@@ -190,6 +190,8 @@ class NodeServer:
         self._opened = opened
         if self._oidc is not None:
             self._tasks.append(asyncio.create_task(self._oidc.run()))
+        if self._security_io.audit_file is not None:
+            self._tasks.append(asyncio.create_task(self._security_io.audit_file.watch()))
         for finding in findings_of_opening(opened, config.node_id):
             log.warning("%s; %s", finding.message, finding.fix)
         await asyncio.to_thread(self._scratch_copies.drop_scratch_copies)

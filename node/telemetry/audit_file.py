@@ -5,6 +5,7 @@ The node never rotates or shortens the file, because only the operator knows how
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ log = logging.getLogger(__name__)
 
 LARGE_BYTES: Final = 1 << 30
 """Above this size, the node warns. The alert `QuorumlogAuditLog` has the same threshold."""
+WATCH_SECONDS: Final = 1.0
 
 
 class AuditFile(WatchedFileHandler):
@@ -35,7 +37,7 @@ class AuditFile(WatchedFileHandler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             self.reopenIfNeeded()
-            if self.stream is None:  # an earlier attempt to reopen has failed
+            if self.stream is None:  # the file was deleted, or an earlier attempt to reopen has failed
                 self._open_again()
             assert self.stream is not None
             self.stream.write(f"{self.format(record)}\n")
@@ -53,11 +55,22 @@ class AuditFile(WatchedFileHandler):
             super().reopenIfNeeded()
         except OSError:
             # On a full disk, the old file cannot be flushed. Close it anyway: while open, it keeps the disk full.
-            if self.stream is not None:
-                with suppress(OSError):
-                    self.stream.close()
-                self.stream = None
+            self._close_stream()
             self._open_again()
+
+    async def watch(self) -> None:
+        """Close the file once it is deleted. Until then it takes its space, and the next event may be days away."""
+        while True:
+            await asyncio.sleep(WATCH_SECONDS)
+            with suppress(OSError):  # the next event reports a failing disk
+                if self.stream is not None and os.fstat(self.stream.fileno()).st_nlink == 0:
+                    self._close_stream()
+
+    def _close_stream(self) -> None:
+        if self.stream is not None:
+            with suppress(OSError):
+                self.stream.close()
+            self.stream = None
 
     def _open_again(self) -> None:
         self.stream = self._open()

@@ -1,10 +1,13 @@
 """The file `audit_log` of a real node, when it grows large or fills its disk."""
 
 import os
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from tests.harness.ports import free_ports
+from tests.harness.waiting import until
 from tests.integration.collector import Scrape
 
 pytestmark = pytest.mark.slow
@@ -12,6 +15,12 @@ pytestmark = pytest.mark.slow
 
 def audit_codes(node):
     return {one.code for one in node.status().findings if "AUDIT" in one.code}
+
+
+def open_files(node):
+    for link in Path(f"/proc/{node.pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            yield str(link.readlink())
 
 
 def test_a_large_file_is_reported_until_it_is_rotated(make_cluster, tmp_path):
@@ -27,6 +36,7 @@ def test_a_large_file_is_reported_until_it_is_rotated(make_cluster, tmp_path):
 
     audit.unlink()
     assert audit_codes(node) == set()
+    until(lambda: not any("audit.log" in path for path in open_files(node)), "its space is freed without an event")
     cluster.create_topic("later", 1, 1)
     assert "later" in audit.read_text()
     assert Scrape(http).sum("quorumlog_audit_size_bytes") == audit.stat().st_size
