@@ -19,7 +19,6 @@ from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE, program
 from quorumlog.node.setup.host.software import OWN_WHEELS, version_of
 from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.node.tls.issuing import Authority, check_host
-from quorumlog.proto.text import read_password
 from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 
 
@@ -71,7 +70,7 @@ class BundleWriter:
             "location": self._plan.backup,
             "bootstrap": ",".join(self._plan.addresses("client").values()),
             "tls": _tls_files(folder.backup_tls),
-            "password": read_password(folder.backup_password) if self._plan.passwords else None,
+            "password": folder.read_backup_password() if self._plan.passwords else None,
         }
 
 

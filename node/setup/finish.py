@@ -156,7 +156,7 @@ class _Finishing:
         self._call(lambda client: client.acls.add(Acl.for_role(BACKUP_USER, "admin")))
         if not self._plan.passwords:
             return
-        password = read_password(self._folder.backup_password)
+        password = self._folder.read_backup_password()
         if self._call(lambda client: client.users.create(BACKUP_USER, password, if_not_exists=True)):
             return
         # The user exists. Set its password only if a login fails: setting the same one would end a running backup.

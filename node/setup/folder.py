@@ -118,7 +118,11 @@ class Folder:
         """The administrator's password."""
         if not self.password.exists():
             raise SetupFailed(f"{self.password} is missing: write the password of the user {ADMIN} into it")
-        return read_password(self.password)
+        return _read_password(self.password)
+
+    def read_backup_password(self) -> str:
+        """The password of the backup timer's user."""
+        return _read_password(self.backup_password)
 
     def first_password(self) -> str:
         """The password that nodes accept until the user `admin` exists.
@@ -126,6 +130,13 @@ class Folder:
         Bundles carry it. It is a hash of the real password, so that no host learns that one.
         """
         return hmac.digest(self.read_password().encode(), b"first password", "sha256").hex()
+
+
+def _read_password(path: Path) -> str:
+    try:
+        return read_password(path)
+    except TextInvalid as error:
+        raise SetupFailed(f"{path} cannot be used: {error}; it must have the password on one line") from None
 
 
 def _create_password(path: Path) -> None:

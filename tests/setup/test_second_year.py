@@ -134,6 +134,15 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
     assert not finish_warns_of_password()
 
 
+@pytest.mark.usefixtures("machine")
+def test_an_empty_password_file_is_named(setup, wheel, capsys):
+    assert setup("create", "127.0.0.1", "--passwords", "--from", wheel) == 0
+    Path("prod/admin-password").write_text("")
+    capsys.readouterr()
+    assert setup("finish") == 1
+    assert "prod/admin-password" in capsys.readouterr().err
+
+
 def test_a_dependency_is_patched_and_a_lost_python_is_replaced(setup, machine, wheel, tmp_path):
     def upgrade(*arguments):
         assert host.do("quorumlog-host", "upgrade", *arguments) == 0
