@@ -55,6 +55,7 @@ class _Finishing:
         for node_id in joining:
             self._add(node_id)
         self._wait(self._why_cluster_is_unready, fix=f"see `quorumlog doctor`; {self._rerun}")
+        self._complete_init_by_hand()  # only now, because a node that is catching up may not know the users
         leaving = [host for host in plan.hosts if host.leaving]
         for host in leaving:
             self._remove([node_id for node_id in host.node_ids if node_id in plan.joined])
@@ -125,7 +126,7 @@ class _Finishing:
                 "the nodes do not have the data of the cluster that they had joined: mount their "
                 "volumes, or see docs/recovery/recovery.md. For a new cluster, use a new folder"
             )
-        if plan.cluster_id:  # it is set last, so an earlier run has done all of this
+        if plan.cluster_id:  # an earlier run has set it last, or `correct_plan` for a folder without a password
             return
         if not access.bootstrap:  # every node has answered, and none has a cluster
             self._folder.create_admin_password()
@@ -140,6 +141,20 @@ class _Finishing:
             self._call(lambda client: client.acls.enable(ADMIN))
         plan.cluster_id = self._status().cluster_id.hex()
         self._folder.save(plan)
+
+    def _complete_init_by_hand(self) -> None:
+        """Give an administrator and permissions to a cluster that `quorumlog cluster init` has formed.
+
+        `_initialize` skips it if the folder has no password yet, because a rebuilt folder looks the same.
+        """
+        if self._folder.password.exists():
+            return
+        if ADMIN in self._call(lambda client: client.users.list()) or self._call(lambda client: client.acls.enabled()):
+            return
+        self._plan.cluster_id = ""
+        self._folder.save(self._plan)  # first, so that an interrupted run is taken up again
+        self._folder.create_admin_password()
+        self._initialize()
 
     def _add(self, node_id: int) -> None:
         address = self._plan.addresses("peer")[node_id]

@@ -134,6 +134,24 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
     assert not finish_warns_of_password()
 
 
+def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel):
+    assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
+    assert machine("host").do("prod/127.0.0.1.pyz") == 0
+    options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
+    assert main(["cluster", "init", "--expect=1", *options]) == setup("finish") == 0
+    assert main(["user", "list", "--user=admin", "--password-file=prod/admin-password", *options]) == 0
+    with administrator() as client:
+        assert client.acls.enabled()
+        client.acls.disable()
+
+    # A rebuilt folder does not overrule the operator.
+    Path("prod/admin-password").unlink()
+    assert setup("finish") == 0
+    assert not Path("prod/admin-password").exists()
+    with administrator() as client:
+        assert not client.acls.enabled()
+
+
 @pytest.mark.usefixtures("machine")
 def test_an_empty_password_file_is_named(setup, wheel, capsys):
     assert setup("create", "127.0.0.1", "--passwords", "--from", wheel) == 0
