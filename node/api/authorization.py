@@ -303,15 +303,23 @@ class Authorizer(Service):
             self.check(context, *step)
 
     def check_none_denied(self, context: RequestContext, operation: str) -> None:
-        """Raise AccessDenied if an ACL denies the caller the operation on any name, whether or not that exists."""
+        """Raise AccessDenied if an ACL denies the caller the operation on any name, whether or not that exists.
+
+        Only the audit log gets the name, since the ACL is there to hide it from the caller.
+        """
         policy = self.state.policy
+        kind = RULES[operation].resource_type
         denied = [
             acl.name
             for principal in policy.names_and_wildcard(context.principal or "")
             for acl in policy.by_principal.get(principal, ())
-            if acl.deny and acl.resource_type == RULES[operation].resource_type
+            if acl.deny and acl.resource_type == kind and not self.allows(context, operation, acl.name)
         ]
-        self.check(context, operation, *sorted(denied))
+        if denied:
+            self.refuse(context, [(operation, min(denied))])  # for the audit log
+            message = f"an ACL denies user {context.principal!r} `describe` or `all` on some {kind}s"
+            hint = "an administrator can find it with quorumlog acl list, and deny the other operations in its place"
+            raise AccessDenied(make_error(pb.NOT_AUTHORIZED, message, hint=hint))
 
     def allows(self, context: RequestContext, operation: str, name: str = WILDCARD, *, needs: str = "") -> bool:
         """Whether it is permitted, for a caller that has passed `check`. `needs` replaces the rule's. Logs nothing."""

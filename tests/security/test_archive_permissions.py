@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from quorumlog.cli.main import main
-from quorumlog.proto.acls import acl_command
 from tests.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import until
 from tests.integration.programs import Program
@@ -118,14 +117,16 @@ def test_a_service_that_can_no_longer_see_all_groups_stops_trimming(site, topic,
 
 
 @pytest.mark.parametrize("deny", ["!describe group {topic}-readers", "!all group {topic}*", "!all topic {topic}-jobs"])
-def test_a_deny_that_could_hide_a_reader_is_named_before_anything_changes(site, topic, run_as, user_with, deny, capfd):
+def test_a_deny_that_could_hide_a_reader_stops_trimming_but_stays_hidden(site, topic, run_as, user_with, deny, capfd):
     user = user_with(COPY, TRIM, SEE_READERS)
     hiding = acl_of(user, deny.format(topic=topic))
     site.native.acls.add([hiding, acl_of(user, "!read topic salaries"), acl_of(user, "!read group payroll")])
     command = "archive run lake logs --local 0s --until-idle"
     capfd.readouterr()
     assert run_as(user, command) == 1
-    assert acl_command("remove", [hiding]) in capfd.readouterr().err
+    told = capfd.readouterr().err
+    assert "quorumlog acl list" in told
+    assert hiding.name not in told
     assert values(site, topic) == [b"kept"]
     assert "retention.ms" not in site.native.topics.describe(topic).configs
 
