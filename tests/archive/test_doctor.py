@@ -61,3 +61,6 @@ def test_a_healthy_archive_is_no_refused_client(make_cluster, tmp_path):
     archive.run("logs", "--local", "0s")
     archive.status()
     assert "refused" not in archive.program.run("doctor").stdout
+    archive.program.run("group", "reset", "audit", "-t", "logs", "--to", "start", "--archive", archive.folder)
+    read = archive.program.lines("consume", "logs", "-g", "audit", "--archive", archive.folder, "--until", "end")
+    assert read == ["0"]

@@ -27,6 +27,10 @@ _WEB: Final = frozenset(one.name for one in WEB_LISTENERS)
 _OF_LOGINS: Final = ("UNAUTHENTICATED", "TOKEN_EXPIRED")
 _PROBING: Final = ContextVar("probing", default=False)
 _ANSWERS_TO_PROBES: Final = (pb.DIVERGED, pb.OUT_OF_RANGE, pb.UNKNOWN_QUEUE)
+_NORMAL_ANSWERS: Final = frozenset(
+    (("Fetch", pb.OUT_OF_RANGE), ("Subscribe", pb.OUT_OF_RANGE), ("DescribeGroup", pb.UNKNOWN_GROUP))
+)
+"""Errors that are no refusal in these calls: they tell a consumer to read its archive, and that a group is new."""
 
 
 class RefusalWatch:
@@ -66,7 +70,9 @@ class RefusalWatch:
         self._log.add(Refusal(self._protocol, CONNECT, reason), caller, "", message, self._clock)
 
     def _on_error(self, method: str, context: Context, error: pb.Error) -> None:
-        if error.code not in ROUTINE_ERRORS and not (error.code in _ANSWERS_TO_PROBES and _PROBING.get()):
+        if error.code in ROUTINE_ERRORS or (error.code in _ANSWERS_TO_PROBES and _PROBING.get()):
+            return
+        if (method.rpartition("/")[2], error.code) not in _NORMAL_ANSWERS:
             self._add(method, kind_of(error.code).name, context, error.message)
 
     def _add(self, method: str, reason: str, context: Context, message: str) -> None:
