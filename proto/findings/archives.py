@@ -18,6 +18,10 @@ FAILING: Final = "failing"
 FINISHED: Final = "finished"
 """It has ended by itself, as a daily job does."""
 
+# The codes of the nodes' findings.
+ARCHIVE_STALLED: Final = "ARCHIVE_STALLED"
+ARCHIVE_BEHIND: Final = "ARCHIVE_BEHIND"
+
 _RUNNING_SILENCE_SECONDS_MAX: Final = 120.0
 _FINISHED_SILENCE_SECONDS_MAX: Final = 26 * 3600.0
 

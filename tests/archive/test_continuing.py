@@ -49,7 +49,7 @@ def test_a_restored_topic_continues_at_its_first_new_record_and_a_new_one_is_unr
         assert continued(archive, "logs", "--dry-run") == [20]
         assert continued(archive, "logs", "--dry-run", "--at", "0=15") == [15]
         archive.command("continue", "logs", "--at", "0=31", code=2)
-        assert [problem["code"] for problem in archive.problems()] == ["ARCHIVE_UNDECIDED"]
+        assert [problem["code"] for problem in archive.problems()] == ["ARCHIVE_UNDECIDED", "ARCHIVE_STALLED"]
         assert continued(archive, "logs") == [20]
         assert continued(archive, "logs") == []
         archive.run("logs", "--local", "0s")

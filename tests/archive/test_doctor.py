@@ -35,8 +35,13 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         assert findings_of_groups() == ["ARCHIVE_STALLED"]
 
         assert archive("accept-gap") == 0
+        capfd.readouterr()
+        assert archive("status", "--output", "json") == 1  # nothing is wrong with the files, but nobody writes any
+        assert [one["code"] for one in json.loads(capfd.readouterr().out)["problems"]] == ["ARCHIVE_STALLED"]
+
         assert archive("run", "--until-idle") == 0
         assert findings_of_groups() == []
+        assert archive("status") == 0
 
 
 def test_a_group_whose_offset_is_archived_is_not_told_to_reset(make_cluster, tmp_path):
@@ -60,7 +65,7 @@ def test_a_healthy_archive_is_no_refused_client(make_cluster, tmp_path):
         send(client, "logs", [0])
     archive.run("logs", "--local", "0s")
     archive.status()
-    assert "refused" not in archive.program.run("doctor").stdout
     archive.program.run("group", "reset", "audit", "-t", "logs", "--to", "start", "--archive", archive.folder)
     read = archive.program.lines("consume", "logs", "-g", "audit", "--archive", archive.folder, "--until", "end")
     assert read == ["0"]
+    assert "refused" not in archive.program.run("doctor").stdout

@@ -166,7 +166,7 @@ def test_a_gap_stops_its_partition_until_it_is_accepted(client, archive):
     assert "accept-gap" in archive.run("gappy", "--local", "0s", code=1)
     assert (archive.values("gappy"), read(client, "gappy")) == ([2, 3, 4, 10], [7, 8, 9])
     archive.command("accept-gap", "gappy", "--dry-run")
-    assert [problem["code"] for problem in archive.problems()] == ["ARCHIVE_GAP"]
+    assert [problem["code"] for problem in archive.problems()] == ["ARCHIVE_GAP", "ARCHIVE_STALLED"]
     archive.command("accept-gap", "gappy")
     archive.run("gappy")
     assert archive.values("gappy") == [2, 3, 4, 7, 8, 9, 10]

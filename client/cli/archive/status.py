@@ -7,18 +7,21 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
+from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.links import read_link
 from quorumlog.archive.names import ChainId, list_chains, list_partitions, list_topics
 from quorumlog.archive.store import Store, is_archive
 from quorumlog.archive.survey import ChainSurvey, Surveyor
 from quorumlog.archiver.progress import ArchiveGroup, group_at
+from quorumlog.archiver.source import Source
 from quorumlog.archiver.standing import PartitionStanding, standing_of
 from quorumlog.cli.archive.place import add_connection, add_place, open_source, store_of, topic_name
 from quorumlog.cli.arguments import add_output
 from quorumlog.cli.errors import FAILED, CommandFailed
 from quorumlog.cli.output import Cell, Progress, print_json, print_table
-from quorumlog.errors import ArchiveDamaged, QuorumlogError, UnknownTopic
+from quorumlog.errors import ArchiveDamaged, NotAuthorized, QuorumlogError, UnknownTopic
+from quorumlog.proto.findings.archives import ARCHIVE_BEHIND, ARCHIVE_STALLED
 from quorumlog.proto.text import printable, size
 from quorumlog.util.clock import wall_ms
 
@@ -89,8 +92,9 @@ def add_status(verbs: Any) -> None:
         "status",
         help="show files, lag, gaps and damage; exits with 1 if there is a problem",
         description="Show what each partition's files hold, and name damaged and missing files. If the cluster "
-        "answers, also show the lag, what holds a trim back, and why archiving has stopped. It reads every file's "
-        f"footer, and the first {size(VERIFY_BYTES)} of files in full. Exits with 1 if there is a problem.",
+        "answers, also show the lag, what holds a trim back, and whether archiving has stopped or falls behind. It "
+        f"reads every file's footer, and the first {size(VERIFY_BYTES)} of files in full. Exits with 1 if there is a "
+        "problem.",
     )
     add_place(parser)
     parser.add_argument("topics", type=topic_name, nargs="*", default=[], metavar="topic", help="default: all")
@@ -173,8 +177,24 @@ async def _compare_with_cluster(arguments: argparse.Namespace, store: Store, top
                     chain = status.chain(partition.chain)
                     chain.current = True
                     _add_standing(chain.partitions.setdefault(number, PartitionStatus(number)), partition)
+            await _add_findings(source, group.name, status)
     except QuorumlogError as error:
         status.warnings.append(f"the lag is unknown, because the cluster did not answer: {error}")
+
+
+async def _add_findings(source: Source, group: str, status: Status) -> None:
+    """Add what `doctor` says of the archiver. Only the nodes know when it last reported."""
+    try:
+        cluster = await ClusterAdmin(source.cluster).status(timeout=source.timeout)
+    except NotAuthorized as error:
+        status.warnings.append(f"it is unknown whether an archiver runs: {error}")
+        return
+    status.problems += [
+        QuorumlogError(f"{finding.subject}: {finding.message}", hint=finding.fix, code=finding.code)
+        for node in cluster.nodes
+        for finding in node.findings
+        if finding.subject == f"group {group}" and finding.code in (ARCHIVE_STALLED, ARCHIVE_BEHIND)
+    ]
 
 
 def _add_standing(partition: PartitionStatus, standing: PartitionStanding) -> None:

@@ -18,7 +18,7 @@ from quorumlog.node.broker.health.placement_findings import some
 from quorumlog.node.groups.group import Group
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.archives import BEHIND, Report
+from quorumlog.proto.findings.archives import ARCHIVE_BEHIND, ARCHIVE_STALLED, BEHIND, Report
 
 
 class ArchiveHealth(NamedTuple):
@@ -66,7 +66,7 @@ class ArchiveWarnings(Service):
             if archive.stalled_partitions:
                 yield finding(
                     pb.WARNING,
-                    "ARCHIVE_STALLED",
+                    ARCHIVE_STALLED,
                     f"group {archive.group}",
                     f"its archiver has stopped, or cannot archive or trim {some(sorted(archive.stalled_partitions))}: "
                     "with --local the disks fill up, and without it retention deletes what is not archived",
@@ -76,7 +76,7 @@ class ArchiveWarnings(Service):
             if archive.behind_partitions:
                 yield finding(
                     pb.WARNING,
-                    "ARCHIVE_BEHIND",
+                    ARCHIVE_BEHIND,
                     f"group {archive.group}",
                     f"records of {some(sorted(archive.behind_partitions))} arrive faster than its archiver stores "
                     "them: with --local the disks fill up, and without it retention may delete what is not archived",
