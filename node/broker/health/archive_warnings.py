@@ -14,7 +14,7 @@ from typing import NamedTuple
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.groups import GroupsHandler
-from quorumlog.node.broker.health.placement_findings import some
+from quorumlog.node.broker.health.placement_findings import first_few
 from quorumlog.node.groups.group import Group
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
@@ -50,7 +50,8 @@ class ArchiveWarnings(Service):
             topic = self._catalogue.topic_by_id(partition.topic_id)
             if topic is None:
                 continue
-            # A standby has copies of its source's groups, and needs no archiver until it is promoted.
+            # A *standby* topic is a mirror's copy of a topic in another cluster. Its commits are copies too, made by
+            # an archiver of that cluster, so it needs none of its own until it is promoted to take writes.
             is_standby = topic.mirror is not None and not topic.mirror.promoted
             if is_standby:
                 continue
@@ -64,21 +65,23 @@ class ArchiveWarnings(Service):
     def findings(self) -> Iterator[pb.Finding]:
         for archive in self.health():
             if archive.stalled_partitions:
+                topics = first_few(sorted(archive.stalled_partitions))
                 yield finding(
                     pb.WARNING,
                     ARCHIVE_STALLED,
                     f"group {archive.group}",
-                    f"its archiver has stopped, or cannot archive or trim {some(sorted(archive.stalled_partitions))}: "
+                    f"its archiver has stopped, or cannot archive or trim {topics}: "
                     "with --local the disks fill up, and without it retention deletes what is not archived",
                     "start `quorumlog archive run` again, or read its log; if the archive is no longer wanted, set "
                     f"the topics' retention.ms again, then: quorumlog group delete {shlex.quote(archive.group)}",
                 )
             if archive.behind_partitions:
+                topics = first_few(sorted(archive.behind_partitions))
                 yield finding(
                     pb.WARNING,
                     ARCHIVE_BEHIND,
                     f"group {archive.group}",
-                    f"records of {some(sorted(archive.behind_partitions))} arrive faster than its archiver stores "
+                    f"records of {topics} arrive faster than its archiver stores "
                     "them: with --local the disks fill up, and without it retention may delete what is not archived",
                     "none if a burst of records is over; otherwise raise a small --file-size, run one archiver for "
                     "each topic, or check the store's speed. `quorumlog archive status` shows the lag",

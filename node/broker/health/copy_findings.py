@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from math import ceil
 
 from quorumlog.node.broker.core.cluster.copy_progress import CopyProgress, PartitionCopy
-from quorumlog.node.broker.health.placement_findings import WAIT, some
+from quorumlog.node.broker.health.placement_findings import WAIT, first_few
 from quorumlog.node.metadata.copy_space import SMALL_BYTES
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
@@ -69,5 +69,5 @@ def _name(copy: PartitionCopy) -> str:
 
 
 def _described(copies: Sequence[PartitionCopy]) -> str:
-    first_names = some([_name(copy) for copy in copies])  # as in "a, b and 3 more"
+    first_names = first_few([_name(copy) for copy in copies])  # as in "a, b and 3 more"
     return f"{first_names}, with {size(sum(copy.left_bytes for copy in copies))} left"

@@ -18,7 +18,7 @@ from quorumlog.node.broker.core.resources.loop_lag import LAGGING_MS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.health.copy_findings import copy_findings
 from quorumlog.node.broker.health.failures import failure_findings
-from quorumlog.node.broker.health.placement_findings import placement_findings, some
+from quorumlog.node.broker.health.placement_findings import first_few, placement_findings
 from quorumlog.node.broker.health.reclaimable import reclaimable_findings
 from quorumlog.node.broker.produce.handler import PRESSURE_MAX
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
@@ -220,8 +220,8 @@ class Findings(Service):
                 client_pb2.PROBLEM,
                 "REPLICAS_LOST",
                 self._node_id,
-                f"{_count(len(lost), 'replica was', 'replicas were')} lost from the database: {some(lost)}; recreated "
-                "in repair, without voting or leading",
+                f"{_count(len(lost), 'replica was', 'replicas were')} lost from the database: {first_few(lost)}; "
+                "recreated in repair, without voting or leading",
                 REPAIR_FIX,
             )
         # A replica that was added to an existing Raft group is only catching up.
@@ -233,7 +233,7 @@ class Findings(Service):
                 "REPLICAS_IN_REPAIR",
                 self._node_id,
                 f"{len(repaired)} of its {len(replicas)} replicas are in repair (they lost durable state, and cannot "
-                f"vote or lead until they catch up): {some(_names(repaired))}",
+                f"vote or lead until they catch up): {first_few(_names(repaired))}",
                 REPAIR_FIX,
             )
 
@@ -245,7 +245,7 @@ class Findings(Service):
                 client_pb2.PROBLEM,
                 "REPLICAS_STOPPED",
                 self._node_id,
-                f"{_count(len(stopped), 'replica has', 'replicas have')} stopped: {some(reasons)}",
+                f"{_count(len(stopped), 'replica has', 'replicas have')} stopped: {first_few(reasons)}",
                 "start the release that wrote the entry, or a newer one",
             )
 
@@ -258,7 +258,7 @@ class Findings(Service):
                 client_pb2.PROBLEM,
                 "ENTRIES_UNREPAIRABLE",
                 self._node_id,
-                f"{entries} damaged, with no other replica to repair from: {some(_names(alone))}",
+                f"{entries} damaged, with no other replica to repair from: {first_few(_names(alone))}",
                 f"{CHECK_DISK}; quorumlog cluster reassign gives a topic more replicas",
             )
         elsewhere = [one for one in damaged if len(one.members) > 1]
@@ -268,7 +268,7 @@ class Findings(Service):
                 client_pb2.WARNING,
                 "ENTRIES_DAMAGED",
                 self._node_id,
-                f"{entries} damaged and being fetched from other replicas: {some(_names(elsewhere))}",
+                f"{entries} damaged and being fetched from other replicas: {first_few(_names(elsewhere))}",
                 CHECK_DISK,
             )
         elif self._entry_repair.repaired:
@@ -294,7 +294,7 @@ class Findings(Service):
                 "TOO_FEW_VOTERS",
                 self._node_id,
                 "recovered partitions have fewer voters than replicas, so writes are less durable: "
-                f"{some(internal_last(few))}",
+                f"{first_few(internal_last(few))}",
                 "wait for the other replicas to catch up; start the nodes that are down, or drain those that "
                 "are permanently lost",
             )
@@ -326,7 +326,7 @@ class Findings(Service):
                 "TIMESTAMPS_AHEAD",
                 self._node_id,
                 f"a wrong clock left timestamps in {_count(len(ahead), 'log', 'logs')} led here up to "
-                f"{longest} ahead, which delays deletion by retention.ms by as much: {some(ahead)}",
+                f"{longest} ahead, which delays deletion by retention.ms by as much: {first_few(ahead)}",
                 "limit these topics by retention.bytes, or switch to new topics",
             )
 
@@ -356,7 +356,7 @@ class Findings(Service):
                 client_pb2.PROBLEM,
                 "MAJORITY_LOST",
                 guilty,
-                f"unreachable from {self._me}, and without a majority {len(dead)} {total}: {some(_names(dead))}",
+                f"unreachable from {self._me}, and without a majority {len(dead)} {total}: {first_few(_names(dead))}",
                 f"start {nodes} again, or check the network between them and {self._me}, and its peer_advertised; if "
                 "all nodes have new addresses, register each: quorumlog cluster add PEER_ADDRESS; only if they are "
                 "permanently lost: quorumlog cluster recover shows what can be saved",
@@ -366,7 +366,8 @@ class Findings(Service):
                 client_pb2.PROBLEM,
                 "NO_LEADER",
                 self._node_id,
-                f"{len(electing)} {total}, although a majority of the voters is reachable: {some(_names(electing))}",
+                f"{len(electing)} {total}, although a majority of the voters is reachable: "
+                f"{first_few(_names(electing))}",
                 "check again shortly; if this persists, see the node logs: if a majority of replicas is in repair, or "
                 "the only good copies of a damaged entry are on unreachable nodes, recovery is not automatic, and "
                 "quorumlog cluster recover shows what can be saved",
@@ -390,7 +391,8 @@ class Findings(Service):
                 client_pb2.PROBLEM,
                 "NEW_REPLICAS_NO_LEADER",
                 missed,
-                f"unreachable from {self._me}, whose new replicas have no leader to copy from: {some(_names(waiting))}",
+                f"unreachable from {self._me}, whose new replicas have no leader to copy from: "
+                f"{first_few(_names(waiting))}",
                 f"start {nodes} again, or check the network; only if permanently lost: quorumlog cluster recover "
                 "shows what can be saved",
             )
@@ -415,7 +417,7 @@ class Findings(Service):
                 node_id,
                 f"its replicas lag, so {self._me} delays retention on "
                 f"{sum(held.size_bytes for held in logs)} bytes of {_count(len(logs), 'log', 'logs')}: "
-                f"{some(places)}",
+                f"{first_few(places)}",
                 f"wait while node {node_id} catches up; if this persists, check its disk and network",
             )
 

@@ -58,7 +58,7 @@ def placement_findings(
             client_pb2.WARNING,
             "ASSIGNMENTS_UNCONFIRMED",
             "placement",
-            f"assignments {IN_DOUBT}: {_some(in_doubt)}; any node may have the only copy, so drains cannot finish and "
+            f"assignments {IN_DOUBT}: {_names(in_doubt)}; any node may have the only copy, so drains cannot finish and "
             "no node can be removed",
             "recover the partitions that have no leader (quorumlog cluster recover) or delete their topics, and drain "
             "the nodes that are permanently lost; the others are confirmed automatically",
@@ -71,12 +71,12 @@ def placement_findings(
                 client_pb2.WARNING,
                 "REASSIGNMENT_BLOCKED",
                 node_id,
-                f"unreachable, which blocks the reassignment of {_some(waiting)}",
+                f"unreachable, which blocks the reassignment of {_names(waiting)}",
                 f"start node {node_id} again, or choose other nodes: quorumlog cluster reassign",
             )
     for node_id in sorted(set(stalled) - silent):
         waiting = [one for one in under_way if node_id in one[1].replicas]
-        held_up = f", and it blocks the reassignment of {_some(waiting)}" if waiting else ""
+        held_up = f", and it blocks the reassignment of {_names(waiting)}" if waiting else ""
         yield finding(
             client_pb2.WARNING,
             "NODE_STALLED",
@@ -89,7 +89,7 @@ def placement_findings(
     going_on = [one for one in under_way if {*silent, *stalled}.isdisjoint(one[1].replicas) and not one[1].in_doubt]
     if arriving := [one for one in going_on if one not in stranded]:
         yield finding(
-            client_pb2.INFO, "REASSIGNMENT_RUNNING", "placement", f"reassignment in progress: {_some(arriving)}", WAIT
+            client_pb2.INFO, "REASSIGNMENT_RUNNING", "placement", f"reassignment in progress: {_names(arriving)}", WAIT
         )
     missing = [one for one in moving if len(one[1].placed) < one[2] and one[1].settled and one not in going_on]
     yield from _too_few_replicas(catalogue, missing, silent, full)
@@ -115,7 +115,7 @@ def _too_few_replicas(
             fix = f"add a node {THEN_ADDED}"
         by_fix.setdefault(fix, []).append((topic, partition, wanted))
     for fix, found in by_fix.items():
-        message = f"fewer replicas than the replication factor: {_some(found)}"
+        message = f"fewer replicas than the replication factor: {_names(found)}"
         yield finding(client_pb2.WARNING, "TOO_FEW_REPLICAS", "placement", message, fix)
 
 
@@ -135,7 +135,7 @@ def _shared_hosts(catalogue: CatalogueState) -> Iterator[client_pb2.Finding]:
             client_pb2.WARNING,
             "REPLICAS_SHARE_HOST",
             "placement",
-            f"replicas share a host although another host has none: {_some(shared)}",
+            f"replicas share a host although another host has none: {_names(shared)}",
             "spread them with quorumlog cluster reassign --balance",
         )
 
@@ -152,7 +152,7 @@ def _draining(
                 client_pb2.WARNING,
                 "DRAIN_NO_CAPACITY",
                 node_id,
-                f"being drained, and no other node that is up has room for {_some(stuck)}",
+                f"being drained, and no other node that is up has room for {_names(stuck)}",
                 "add a node (quorumlog cluster add), start those that are down, or free space on full disks; or end "
                 f"the drain: quorumlog cluster drain {node_id} --end",
             )
@@ -170,7 +170,7 @@ def _draining(
             continue
         if left or votes:
             code = "NODE_DRAINING"
-            what = _some(left) if left else "its vote in the metadata group"
+            what = _names(left) if left else "its vote in the metadata group"
             message = f"being drained; still on it: {what}"
             fix = f"first resolve the assignments {IN_DOUBT}" if any(one[1].in_doubt for one in left) else WAIT
         else:
@@ -204,7 +204,7 @@ def _lost(catalogue: CatalogueState, moving: Sequence[Found]) -> Iterator[client
                 client_pb2.PROBLEM,
                 "ONLY_REPLICA_LOST",
                 node_id,
-                f"the only replica of {_some(lost)} was on it before it lost its data folder and was admitted as "
+                f"the only replica of {_names(lost)} was on it before it lost its data folder and was admitted as "
                 f"incarnation {node.incarnation.hex()}",
                 "if its former database is in quarantine/: quorumlog cluster recover TOPIC PARTITION --from "
                 f"{node_id} --quarantine; otherwise delete the topic if its records are not needed, or let the "
@@ -230,7 +230,7 @@ def _stranded(stranded: Sequence[Found]) -> Iterator[client_pb2.Finding]:
             client_pb2.PROBLEM,
             "REASSIGNMENT_NO_SOURCE",
             node_id,
-            f"it has lost its data folder, and no replica is left to move from: {_some(waiting)}",
+            f"it has lost its data folder, and no replica is left to move from: {_names(waiting)}",
             "if not done yet, recover from the records copied so far (possibly none): quorumlog cluster recover TOPIC "
             f"PARTITION; if its former database is in quarantine/, add --from {node_id} --quarantine",
         )
@@ -253,19 +253,19 @@ def _out_of_reach(catalogue: CatalogueState, silent: set[int]) -> Iterator[clien
             client_pb2.PROBLEM,
             "ALL_REPLICAS_UNREACHABLE",
             holders,
-            f"unreachable, and no other node has a replica of {_some(away)}",
+            f"unreachable, and no other node has a replica of {_names(away)}",
             f"start {nodes} again, or check the network; only if permanently lost: delete the topic, or let the "
             f"partition {GO_ON_EMPTY}",
         )
 
 
-def some(names: Sequence[str]) -> str:
+def first_few(names: Sequence[str]) -> str:
     """List the first few items, and the number of the others."""
     more = len(names) - EXAMPLES_MAX
     shown = ", ".join(names[:EXAMPLES_MAX])
     return f"{shown} and {more} more" if more > 0 else shown
 
 
-def _some(found: Sequence[Found | tuple[Topic, Partition]]) -> str:
+def _names(found: Sequence[Found | tuple[Topic, Partition]]) -> str:
     names = [f"{one[0].name} partition {one[1].partition}" for one in found]
-    return some(internal_last(names))
+    return first_few(internal_last(names))
