@@ -15,6 +15,7 @@ from quorumlog.aio.rpc.channels import Connection, no_answer
 from quorumlog.codecs import Codec, decode_reply_value
 from quorumlog.core.producer.batch import Headers
 from quorumlog.core.queues.job import headers_of
+from quorumlog.core.queues.settings import SECONDS_MAX
 from quorumlog.core.replies import ReplyFuture, reply_header
 from quorumlog.errors import (
     ConnectionFailed,
@@ -123,7 +124,8 @@ class Requester:
                 await self._opened.wait()
                 if not answer.done():
                     headers += (reply_header(self._node_id, self._inbox_id, request_id), (ACCEPTS_ERROR, b"1"))
-                    sent = await self._producer.send(topic, value, key=key, headers=headers, ttl=timeout)
+                    ttl = None if timeout is None else min(timeout, SECONDS_MAX)
+                    sent = await self._producer.send(topic, value, key=key, headers=headers, ttl=ttl)
                     await sent
                 result = await answer
         except TimeoutError:

@@ -23,6 +23,7 @@ from quorumlog.core.queues.settings import QueueChanges, to_policy
 from quorumlog.errors import InvalidRequest, QueueExists
 from quorumlog.sql import Outbox
 from quorumlog.sync import Client
+from quorumlog.util.clock import wall_seconds
 from quorumlog.util.durations import limit
 
 _OUTBOX = Outbox(value_codec=JSON)
@@ -145,7 +146,8 @@ class Backend(BaseTaskBackend):
         """Delete a batch of the results that are older than `keep_results`, and return their number."""
         if self._keep_seconds is None:
             return 0
-        old = self.results.filter(finished_at__lt=timezone.now() - timedelta(seconds=self._keep_seconds))
+        age = timedelta(seconds=min(self._keep_seconds, wall_seconds()))  # a datetime cannot go back without limit
+        old = self.results.filter(finished_at__lt=timezone.now() - age)
         return int(old.filter(id__in=list(old.values_list("id", flat=True)[:_PRUNED_AT_ONCE])).delete()[0])
 
 

@@ -330,6 +330,11 @@ def test_a_worker_prunes_only_old_finished_results(tasks, folder):
     assert set(results.in_bulk(ids)) == {recent, waiting}
 
 
+def test_results_may_be_kept_for_longer_than_the_calendar(client):
+    backend = Backend("default", {"OPTIONS": {"name": "default", "keep_results": 1e12}})
+    assert backend.prune_results() == 0
+
+
 def test_changed_options_reach_the_queue_but_do_not_resume_it(client):
     for attempts in (3, 4):
         options = {"name": "limited", "max_attempts": attempts, "rate": "5/s", "max_running": 2}

@@ -1,7 +1,10 @@
 """A time limit that is too long for gRPC or the operating system works like any other."""
 
+import sys
+
 import pytest
 
+from quorumlog.errors import InvalidRequest
 from tests.harness.cluster import Cluster
 from tests.integration.programs import Program
 
@@ -30,3 +33,14 @@ def test_a_job_takes_any_time_limit(node, time_limit):
         producer.send(queue, b"input")
     done = Program(node.bootstrap).run("work", queue, "-n", "1", "--time-limit", time_limit, "--", "cat")
     assert done.stdout == "input"
+
+
+def test_the_largest_float_is_refused_as_a_messages_duration_but_may_limit_a_request(node):
+    longest = sys.float_info.max
+    with node.connect() as client, client.producer() as producer:
+        client.queues.create("echo")
+        for option in ("ttl", "delay"):
+            with pytest.raises(InvalidRequest, match=option):
+                producer.send("echo", b"", **{option: longest})
+        with Program(node.bootstrap).running("work", "echo", "--handler", "builtins:repr"):
+            client.request("echo", b"", timeout=longest)

@@ -17,6 +17,8 @@ def option_headers(priority: object, ttl: Duration | None, tag: object) -> Heade
             raise InvalidRequest(f"priority={priority!r} is not a priority", hint=hint)
         headers.append((PRIORITY, b"%d" % priority))
     if (seconds := limit("ttl", ttl)) is not None:
+        if math.isinf(seconds * 1000):
+            raise InvalidRequest(f"ttl={ttl!r} is too long", hint="give a shorter time, or None for no limit")
         headers.append((TTL, b"%d" % math.ceil(seconds * 1000)))
     if tag is not None:
         if not isinstance(tag, str) or not tag or not tag.isprintable():
