@@ -2,6 +2,7 @@
 
 That offset is the file's `name_offset`, or just its name. Expiry deletes the oldest files. A frozen writer is a
 process that was paused for a long time, and then goes on with an outdated idea of the chain's end.
+An *accepted gap* is a range of offsets that were lost before they were archived, as an operator has confirmed.
 
 Invariants:
 
@@ -70,18 +71,23 @@ class Chain:
 
     def listing(self) -> Listing:
         """List all files, without reading any."""
-        found = all_names(self._store, self._folder)
-        marks = _marks(found)
+        listed = all_names(self._store, self._folder)
+        marks = _marks(listed)
         first = max(marks, default=0)
-        offsets = names.name_offsets(found)
+        offsets = names.name_offsets(listed)
         expired_count = bisect_left(offsets, first)
         return Listing(first, offsets[expired_count:], offsets[:expired_count], marks)
 
     def names_below(self, offset: int) -> tuple[int, list[str]]:
-        """Return `Listing.first`, and the unparsed names from there up to `offset`. Some may be of other files."""
-        found = all_names(self._store, self._folder)
-        first = max(_marks(found), default=0)
-        return first, found[bisect_left(found, names.file_name(first)) : bisect_left(found, names.file_name(offset))]
+        """Return `Listing.first`, and the folder's names from that file up to `offset`.
+
+        The names are not parsed, which saves time in a large folder. So they may include stray files of other programs.
+        """
+        listed = all_names(self._store, self._folder)
+        first = _highest_mark(listed)
+        start = bisect_left(listed, names.file_name(first))
+        stop = bisect_left(listed, names.file_name(offset))
+        return first, listed[start:stop]
 
     def newest(self, known: int | None = None) -> ArchiveFile | None:
         """Return the file at the chain's end; None if the chain has not begun.
@@ -91,11 +97,11 @@ class Chain:
         while True:  # it repeats if the files change between the listing and the read
             page = self._page_from(known)
             name_offset = self._last_name(OFFSET_MAX, page)
-            first = max(_marks(page.names), default=0)
+            first = _highest_mark(page.names)
             if name_offset is not None and name_offset >= first:
                 if (file := self.open(name_offset)) is not None:
                     return file
-            elif known is not None or first:  # the chain has begun, so it must have a file
+            elif known is not None or first > 0:  # the chain has begun, so it must have a file
                 # A listing that ran beside a write and an expiry can miss both files, so look once more.
                 if self._page_from(known) == page:
                     raise self.missing(known or first)
@@ -112,8 +118,7 @@ class Chain:
         The file starts after `offset` if that has expired, precedes the chain, or lies in an accepted gap.
         """
         page = self._page_from(None)
-        first = max(_marks(page.names), default=0)
-        name_offset = max(first, self._last_name(offset, page) or 0)
+        name_offset = max(_highest_mark(page.names), self._last_name(offset, page) or 0)
         return next((file for file in self.walk(name_offset) if file.footer.end > offset), None)
 
     def walk(self, name_offset: int) -> Iterator[ArchiveFile]:
@@ -125,17 +130,21 @@ class Chain:
     def follow(self, name_offset: int) -> ArchiveFile | None:
         """Return the file with this name, or the oldest if it has expired. None if the chain ends at this offset."""
         while (file := self.open(name_offset)) is None:
-            # In this order: if expiry deletes the file after the listing, its mark is there already.
-            has_later = bool(names.name_offsets(self._page_from(name_offset).names))
-            first = max(_marks(self._page_from(None).names), default=0)
-            if first > name_offset:  # the file has expired
+            # There are three explanations: it has expired, the chain ends here, or it is missing.
+            # Ask in this order: if expiry deletes the file after the listing, its mark is there already.
+            has_files_from_here = bool(names.name_offsets(self._page_from(name_offset).names))
+            first = self._read_highest_mark()
+            if first > name_offset:  # it has expired
                 name_offset = first
-            # The chain ends here, unless a mark names this very file, which must then exist.
-            elif not has_later and (first == 0 or first < name_offset):
+                continue
+            is_named_by_mark = first > 0 and first == name_offset
+            must_exist = has_files_from_here or is_named_by_mark
+            if not must_exist:  # the chain ends here
                 return None
-            elif (file := self.open(name_offset)) is not None:  # it was written just now
+            # Before calling it missing, rule out that it was written, or has expired, during these calls.
+            if (file := self.open(name_offset)) is not None:
                 return file
-            elif max(_marks(self._page_from(None).names), default=0) == first:  # no new expiry explains it
+            if self._read_highest_mark() == first:
                 raise self.missing(name_offset)
         return file
 
@@ -151,13 +160,18 @@ class Chain:
         """List from this name on, or from the folder's beginning, where the marks are."""
         return self._store.page(self._folder, names.file_name(name_offset - 1) if name_offset else "")
 
+    def _read_highest_mark(self) -> int:
+        """Ask the store which name the oldest file must have now; 0 if nothing has expired."""
+        return _highest_mark(self._page_from(None).names)
+
     def _last_name(self, limit: int, page: Page) -> int | None:
-        """Return the highest name up to `limit`, on `page` or after it. Takes a logarithmic number of pages."""
+        """Return the highest name up to `limit`, on `page` or after it; None if there is none."""
         if page.is_last:
-            # Search backwards from the limit: parsing all names of a large folder would take longer than listing them.
-            last = bisect_right(page.names, names.file_name(limit)) - 1
-            found = (names.name_offsets([page.names[index]]) for index in range(last, -1, -1))
-            return next((offsets[0] for offsets in found if offsets), None)
+            return _last_name_on_page(limit, page)
+        return self._search_pages(limit, page)
+
+    def _search_pages(self, limit: int, page: Page) -> int | None:
+        """`_last_name` for a listing of several pages. A galloping search, which reads a logarithmic number of them."""
         offsets = names.name_offsets(page.names)
         # Skip pages that have only other names, such as marks.
         while not offsets and not page.is_last:
@@ -214,18 +228,19 @@ class Chain:
             return file is not None and file.footer.append_time_ms >= appended_before_ms
 
         candidates = listing.files[:-1]
-        # How many files have expired. Append times never fall along a chain, so bisection finds the first to keep.
+        # Append times never fall along a chain, so bisection finds the first file to keep.
         keeps_all = not candidates or is_kept(candidates[0])
-        due = 0 if keeps_all else bisect_left(candidates, True, lo=1, key=is_kept)
+        expiring_count = 0 if keeps_all else bisect_left(candidates, True, lo=1, key=is_kept)
+        expiring = candidates[:expiring_count]
         first = listing.first
-        if due:
-            last_due = self.open(candidates[due - 1])
-            if last_due is None:
+        if expiring:
+            last_expiring = self.open(expiring[-1])
+            if last_expiring is None:  # another archiver is expiring them
                 return 0
             # Not the next name in the listing: if the file after it is missing, that must stay visible.
-            first = last_due.footer.end
+            first = last_expiring.footer.end
             self._store.put_if_absent(f"{self._folder}/{names.expiry_mark_name(first)}", b"")
-        files = [self.path(name_offset) for name_offset in listing.expired + candidates[:due]]
+        files = [self.path(name_offset) for name_offset in listing.expired + expiring]
         old_marks = [f"{self._folder}/{names.expiry_mark_name(mark)}" for mark in listing.marks if mark < first]
         self._store.delete(files + old_marks)
         return len(files)
@@ -234,3 +249,19 @@ class Chain:
 def _marks(sorted_names: list[str]) -> list[int]:
     """Return the offsets of the expiry marks. Their names begin with a dot, and so sort before all digits."""
     return names.expiry_marks(takewhile(lambda name: name < "0", sorted_names))
+
+
+def _highest_mark(sorted_names: list[str]) -> int:
+    """Return the offset of the highest expiry mark, or 0 if there is none."""
+    return max(_marks(sorted_names), default=0)
+
+
+def _last_name_on_page(limit: int, page: Page) -> int | None:
+    """Return the highest name up to `limit` on this one page; None if there is none."""
+    # Search backwards from the limit: parsing all names of a large folder would take longer than listing them.
+    count_up_to_limit = bisect_right(page.names, names.file_name(limit))
+    for index in reversed(range(count_up_to_limit)):
+        name_offset = names.parse_file_name(page.names[index])
+        if name_offset is not None:
+            return name_offset
+    return None

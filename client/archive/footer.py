@@ -56,7 +56,8 @@ class Footer:
     @property
     def gap(self) -> range:
         """The offsets before `start` that were lost, as an operator has accepted. Empty for most files."""
-        return range(self.name_offset, self.start) if self.name_offset else range(0)
+        is_first_file = self.name_offset == 0  # it starts wherever the log did when archiving began
+        return range(0) if is_first_file else range(self.name_offset, self.start)
 
     def to_json(self) -> str:
         return json.dumps({"version": FORMAT_VERSION, **asdict(self)}, separators=(",", ":"))

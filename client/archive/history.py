@@ -15,8 +15,9 @@ from functools import cache
 from typing import NamedTuple
 
 from quorumlog.archive.chain import OFFSET_MAX, Chain
+from quorumlog.archive.footer import RowGroup
 from quorumlog.archive.lives import Stage
-from quorumlog.archive.names import name_offsets
+from quorumlog.archive.names import parse_file_name
 from quorumlog.archive.reading import ArchiveFile
 from quorumlog.archive.rows import Rows
 from quorumlog.archive.store import Store
@@ -25,6 +26,7 @@ from quorumlog.errors import ArchiveDamaged
 NO_EPOCH = 0
 """A leader epoch that nodes compare with nothing. Records of an earlier life get it, as theirs are of another log."""
 ALL_TIMES = range(2**63)
+"""Every timestamp, in milliseconds since 1970."""
 
 
 class Stretch(NamedTuple):
@@ -119,13 +121,15 @@ class History:
 
     def search(self, timestamp_ms: int, below: int) -> TimeMatch:
         """Find a time among the offsets under `below`."""
-        # With one chain, its listing leaves the expired files out, and that saves a listing here.
+        # Search only what has not expired. A single chain does so by itself, which saves asking for the first offset.
         first = 0 if len(self._spans) == 1 else (self.first_offset() or 0)
         match = TimeMatch()
         for span in self._spans:
             offsets = range(max(span.start, first), min(span.end, below))
-            if offsets and match.offset is None:
+            if offsets:
                 match = _search(span.chain, timestamp_ms, offsets)
+                if match.offset is not None:
+                    break
         return match
 
     def read(
@@ -144,14 +148,14 @@ class History:
             footer = file.footer
             if footer.start > offset:
                 # Offsets are also lost if a chain's first file starts later than where it should take over.
-                is_gap = offset in footer.gap or (footer.name_offset == 0 and span.start > 0)
-                return Absence(min(footer.start, limit), is_gap)
+                takes_over_late = footer.name_offset == 0 and span.start > 0
+                return Absence(min(footer.start, limit), is_gap=offset in footer.gap or takes_over_late)
             stretch = _read_stretch(file, offset, limit, times_ms)
             if stretch is None:  # the file was deleted just now
                 last_file = None
             elif span is self._spans[-1]:
                 return stretch
-            else:
+            else:  # an older chain, whose epochs the present log must not be compared with
                 rows = stretch.rows._replace(leader_epochs=[NO_EPOCH] * len(stretch.rows.offsets))
                 return stretch._replace(rows=rows, leader_epoch=NO_EPOCH)
 
@@ -182,11 +186,15 @@ def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -
     footer = file.footer
     groups = footer.row_groups
     number = bisect_right(groups, offset, key=lambda group: group.end)
+    group = groups[number] if number < len(groups) else None  # None if no record follows `offset` in this file
     # The last row group reaches to the file's end: transaction markers and aborted records may follow its records.
-    end = min(limit, groups[number].end if number < len(groups) - 1 else footer.end)
-    end_epoch = (footer.leader_epoch if end == footer.end else None) or NO_EPOCH
-    group = groups[number] if number < len(groups) else None
-    if group is None or group.max_timestamp_ms < times_ms.start or group.min_timestamp_ms >= times_ms.stop:
+    has_later_group = number + 1 < len(groups)
+    end = min(limit, groups[number].end if has_later_group else footer.end)
+    # The epoch before `end` is known at the file's end, and where a record directly precedes `end`.
+    end_epoch = NO_EPOCH
+    if end == footer.end and footer.leader_epoch is not None:
+        end_epoch = footer.leader_epoch
+    if group is None or not _overlaps(group, times_ms):
         return Stretch(Rows.empty(), end, end_epoch, size_bytes=0, file=file)
     all_rows = file.read_row_group(number)
     if all_rows is None:
@@ -194,24 +202,31 @@ def _read_stretch(file: ArchiveFile, offset: int, limit: int, times_ms: range) -
     rows = all_rows.between(offset, end)
     if rows.offsets and rows.offsets[-1] + 1 == end:
         end_epoch = rows.leader_epochs[-1]
-    return Stretch(rows, end, end_epoch, group.size_bytes * len(rows.offsets) // len(all_rows.offsets), file)
+    size_bytes = group.size_bytes * len(rows.offsets) // len(all_rows.offsets)
+    return Stretch(rows, end, end_epoch, size_bytes, file)
+
+
+def _overlaps(group: RowGroup, times_ms: range) -> bool:
+    return group.max_timestamp_ms >= times_ms.start and group.min_timestamp_ms < times_ms.stop
 
 
 def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
     """Find a time among `offsets`. Takes one listing, and bisects the footers."""
-    oldest_name_offset, names = chain.names_below(offsets.stop)  # some of the names may not be of the chain's files
+    oldest_name_offset, names = chain.names_below(offsets.stop)  # `names` may include stray files
     open_file = cache(chain.open)
 
     def readable_from(index: int) -> ArchiveFile | None:
-        """The first readable file from `names[index]` on. The walk below reports a damaged one if it matters."""
+        """The first readable file from `names[index]` on. The scan below reports a damaged one if it matters."""
         for later in range(index, len(names)):
-            for name_offset in name_offsets([names[later]]):
+            name_offset = parse_file_name(names[later])
+            if name_offset is not None:
                 with suppress(ArchiveDamaged):
                     if (file := open_file(name_offset)) is not None:
                         return file
         return None
 
     def reaches_time(index: int) -> bool:
+        """Whether the chain has had a record at or after the time, up to and including this file."""
         file = readable_from(index)
         return file is None or file.footer.chain_max_timestamp_ms >= timestamp_ms
 
@@ -222,10 +237,10 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
         name_offset = oldest_name_offset
     elif last_earlier.footer.records:
         name_offset = last_earlier.footer.end
-    else:  # it may record a gap
+    else:  # a file without records may record a gap, which the scan must see
         name_offset = last_earlier.footer.name_offset
     gap_start = None
-    # Walk on from there. Usually the first file has the answer, but not if the record that had set its
+    # Scan on from there. Usually the first file has the answer, but not if the record that had set its
     # `chain_max_timestamp_ms` (the largest timestamp of the chain so far) has expired.
     while name_offset < offsets.stop:
         file = open_file(name_offset) or chain.follow(name_offset)  # `follow` passes over expired files

@@ -29,9 +29,10 @@ class Lives(NamedTuple):
     """
 
     links: dict[ChainId, Link | None]
+    """Has every chain as a key, with None for one without a link. Empty if the topic was never archived."""
 
     def all(self) -> list[ChainId]:
-        """The lives, oldest first."""
+        """The lives, oldest first: all chains but those that recoveries have added."""
         return [chain for chain, link in self.links.items() if link is None or not link.recovery]
 
     def life_of(self, topic: ChainId) -> ChainId:
@@ -41,7 +42,7 @@ class Lives(NamedTuple):
         return next((life for life in reversed(self.all()) if life.topic_id == topic.topic_id), topic)
 
     def is_undecided(self, life: ChainId) -> bool:
-        """Whether an operator has yet to say how a life relates to the others."""
+        """Whether an operator has yet to say how a life relates to the others: the archive has only other chains."""
         return bool(self.links) and life not in self.links
 
     def check_links(self, store: Store) -> None:

@@ -46,6 +46,6 @@ def open_store(location: Location | str, *, timeout: float = 30.0) -> Store:
     check_installed(location)
     if isinstance(location, Path):
         return DiskStore(location)
-    from quorumlog.archive.bucket import BucketStore
+    from quorumlog.archive.bucket import BucketStore  # only now, because it needs obstore
 
     return BucketStore(location, timeout)

@@ -13,15 +13,17 @@ _EXPIRY_MARK = re.compile(r"\.expired-([0-9]{20})")
 
 
 class ChainId(NamedTuple):
-    """One life of a topic, from its creation or restore on. Each of its partitions has a chain: a sequence of files.
+    """Names a folder of a topic, in which each partition has a *chain*: a sequence of files.
 
-    A topic that is created again gets another `topic_id`. A full restore keeps that, but changes `created_ms`.
+    Each *life* of a topic, from its creation or restore on, has such a folder. A topic that is created again gets
+    another `topic_id`. A full restore keeps that, but changes `created_ms`.
+    After `cluster recover`, a life may get a further folder. Its `created_ms` is when an operator added it.
     """
 
     topic: str
     topic_id: bytes
     created_ms: int
-    """When the topic was created, in milliseconds since 1970."""
+    """When the topic was created, in milliseconds since 1970. 0 if unknown: nodes before 0.7 do not tell it."""
 
     @property
     def name(self) -> str:
@@ -47,9 +49,9 @@ def list_topics(store: Store) -> list[str]:
 
 
 def list_chains(store: Store, topic: str) -> list[ChainId]:
-    """Return the lives of a topic that the archive knows, oldest first."""
-    found = [parse_chain_id(topic, name) for name in store.folders(topic)]
-    return sorted(filter(None, found), key=lambda chain: chain.created_ms)
+    """Return the ids of all folders that a topic has in the archive, oldest first."""
+    parsed = [parse_chain_id(topic, name) for name in store.folders(topic)]
+    return sorted(filter(None, parsed), key=lambda chain: chain.created_ms)
 
 
 def list_partitions(store: Store, chain: ChainId) -> list[int]:
@@ -60,6 +62,11 @@ def list_partitions(store: Store, chain: ChainId) -> list[int]:
 def file_name(name_offset: int) -> str:
     """Return the name of the file whose predecessor ends at `name_offset`. Names sort as their offsets do."""
     return f"{name_offset:020}.parquet"
+
+
+def parse_file_name(name: str) -> int | None:
+    """The reverse of `file_name`; None for any other text."""
+    return int(name[:20]) if _FILE.fullmatch(name) else None
 
 
 def name_offsets(names: Iterable[str]) -> list[int]:

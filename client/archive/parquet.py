@@ -109,13 +109,13 @@ def decode_metadata(metadata: bytes, file_bytes: int, where: str) -> tuple[Foote
     before, _, after = metadata.rpartition(checksums)
     if checksums[-_CRC_DIGITS:] != b"%08x" % crc32(before + checksums[:-_CRC_DIGITS] + _BLANK_CRC + after):
         raise damaged(where, "its metadata does not match its checksum")
-    crcs = [int(checksums[at : at + _CRC_DIGITS], 16) for at in range(0, len(checksums), _CRC_DIGITS)]
+    *row_group_crcs, _ = [int(checksums[at : at + _CRC_DIGITS], 16) for at in range(0, len(checksums), _CRC_DIGITS)]
     bounds = _row_group_bounds(parsed, file_bytes - len(metadata))
-    if not len(footer.row_groups) == len(bounds) == len(crcs) - 1:
+    if not len(footer.row_groups) == len(bounds) == len(row_group_crcs):
         raise damaged(where, "its footer does not match its row groups")
     if any(start >= end for start, end in bounds):
         raise damaged(where, "it is shorter than its metadata says")
-    return footer, [Extent(start, end, crc) for (start, end), crc in zip(bounds, crcs, strict=False)]
+    return footer, [Extent(start, end, crc) for (start, end), crc in zip(bounds, row_group_crcs, strict=True)]
 
 
 def decode_row_group(metadata: bytes, number: int, extent: Extent, data: bytes, where: str) -> Rows:
@@ -138,9 +138,10 @@ def _parse(metadata: bytes) -> Any:
 
 
 def _row_group_bounds(parsed: Any, body_bytes: int) -> list[tuple[int, int]]:
-    """Divide all bytes before the metadata among the row groups."""
+    """Divide all bytes before the metadata among the row groups, and return the start and end of each."""
     if not parsed.num_row_groups:
         return []
+    # The first row group gets the leading magic too. Each later one begins with the first page of its first column.
     first_columns = [parsed.row_group(number).column(0) for number in range(1, parsed.num_row_groups)]
     starts = [column.dictionary_page_offset or column.data_page_offset for column in first_columns]
     return list(pairwise([0, *starts, body_bytes]))
@@ -167,7 +168,10 @@ def _decode_headers(column: Any) -> list[RecordHeaders]:
 
 
 class _Excerpt(io.BytesIO):
-    """A file of which only `data`, from position `start` on, can be read."""
+    """A file of which only `data`, from position `start` on, can be read.
+
+    pyarrow seeks to positions in the whole file, although only one row group was downloaded.
+    """
 
     def __init__(self, start: int, data: bytes) -> None:
         super().__init__(data)

@@ -1,4 +1,10 @@
-"""Reads one Parquet file of an archive, downloading only the byte ranges that are needed."""
+"""Reads one Parquet file of an archive, downloading only the byte ranges that are needed.
+
+The file's *metadata*, at its end, is Parquet's. The *footer* is the archive's own description of the file, which is
+stored within that metadata. The records are in *row groups*, which can be read one by one.
+
+`parquet` is imported only where it is used, because it needs pyarrow, which is optional.
+"""
 
 from quorumlog.archive.footer import damaged
 from quorumlog.archive.rows import Rows
@@ -7,10 +13,11 @@ from quorumlog.archive.store import Store, Tail
 TAIL_BYTES = 32 << 10
 """How much of a file's end is read first. That covers the metadata of all but the largest files."""
 _METADATA_BYTES_MAX = 64 << 20
+"""A larger size counts as damage, so that a corrupt number cannot cause a huge read."""
 
 
 class ArchiveFile:
-    """A file whose footer was read and verified. `Chain` opens it. Raises ArchiveDamaged, and what the store raises."""
+    """A file whose footer was read and verified. Use `open_file`. Raises ArchiveDamaged, and what the store raises."""
 
     def __init__(self, store: Store, path: str, tail: Tail) -> None:
         from quorumlog.archive import parquet
@@ -31,7 +38,9 @@ class ArchiveFile:
                 raise FileNotFoundError(path)
             tail = longer
         self._metadata = tail.data[-metadata_bytes:]
-        self.footer, self._extents = parquet.decode_metadata(self._metadata, tail.file_bytes, self.where)
+        self.footer, extents = parquet.decode_metadata(self._metadata, tail.file_bytes, self.where)
+        self._extents = extents
+        """For each row group, where its bytes are in the file, and their checksum."""
 
     def read_row_group(self, number: int) -> Rows | None:
         """Return the records of `footer.row_groups[number]`; None if the file was deleted since it was opened."""

@@ -1,4 +1,8 @@
-"""Picks a range of records from a partition's history, by offset and by timestamp."""
+"""Picks a range of records from a partition's history, by offset and by timestamp.
+
+A `History` reads the partition's archived files as one log. Each file has a *footer* that describes it, and holds its
+records in *row groups*, which are downloaded one by one.
+"""
 
 from collections.abc import Iterator
 from itertools import compress
@@ -41,7 +45,8 @@ def select(history: History, wanted: Selection, end: int) -> Iterator[Rows | Lac
     if 0 < wanted.offsets.start < min(first, end):
         yield Lacking(range(wanted.offsets.start, min(first, end)), is_gap=False)
     offset = max(first, wanted.offsets.start)
-    if wanted.times_ms.start > 0:
+    has_start_time = wanted.times_ms.start > 0
+    if has_start_time:
         match = history.search(wanted.times_ms.start, below=end)
         # If lost offsets directly precede the match, they may have held selected records: start there to report them.
         first_match = match.offset if match.gap_start is None else match.gap_start
@@ -54,15 +59,15 @@ def select(history: History, wanted: Selection, end: int) -> Iterator[Rows | Lac
         offset = max(offset, first_match)
     last_file = None  # passing it to the next read saves a listing of the files
     while offset < end:
-        found = history.read(offset, below=end, last_file=last_file, times_ms=wanted.times_ms)
-        if isinstance(found, Absence):
-            yield Lacking(range(offset, found.end), is_gap=True)
+        result = history.read(offset, below=end, last_file=last_file, times_ms=wanted.times_ms)
+        if isinstance(result, Absence):
+            yield Lacking(range(offset, result.end), is_gap=True)
         else:
-            last_file = found.file
-            rows = _within(found.rows, wanted.times_ms)
+            last_file = result.file
+            rows = _within(result.rows, wanted.times_ms)
             if rows.offsets:
                 yield rows
-        offset = found.end
+        offset = result.end
 
 
 def _within(rows: Rows, times_ms: range) -> Rows:

@@ -4,9 +4,9 @@ A chain is the sequence of a partition's files. Each is named by the offset at w
 The files are in Parquet, which stores records in *row groups*. A reader downloads one row group at a time.
 """
 
+import itertools
 from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import chain
 from typing import NamedTuple
 
 from quorumlog.archive.footer import NO_TIMESTAMP, Footer, RowGroup
@@ -91,7 +91,7 @@ class FileBuilder:
         Raises:
             QuorumlogError: a batch is corrupt, or the library of its compression is missing.
         """
-        from quorumlog.archive.parquet import Encoder
+        from quorumlog.archive.parquet import Encoder  # only now, because it needs pyarrow
 
         assert not self.is_empty, "the next file would need the same name"
         encoder = Encoder(self._tp)
@@ -124,7 +124,7 @@ class FileBuilder:
         next_offset = self.start
         for batch in map(pb.RecordBatch.FromString, self._batches):
             columns, offsets = read_batch(self._tp, batch)
-            if offsets[0] < next_offset:
+            if offsets[0] < next_offset:  # the batch begins with records that are already covered
                 part = slice(bisect_left(offsets, next_offset), None)
                 columns = slice_columns(columns, part)
                 offsets = offsets[part]
@@ -140,6 +140,7 @@ class FileBuilder:
 
 
 def _memory_bytes(columns: RecordColumns) -> int:
-    contents = sum(map(len, filter(None, chain(columns.values, columns.keys))))
-    headers = sum([_OBJECT_BYTES + len(name) + len(value or b"") for name, value in chain(*columns.headers)])
-    return contents + headers + _OBJECT_BYTES * len(columns.values)
+    content_bytes = sum(map(len, filter(None, itertools.chain(columns.values, columns.keys))))
+    headers = itertools.chain(*columns.headers)
+    header_bytes = sum([_OBJECT_BYTES + len(name) + len(value or b"") for name, value in headers])
+    return content_bytes + header_bytes + _OBJECT_BYTES * len(columns.values)

@@ -8,8 +8,10 @@ reported failure, of an archiver that reports falling behind, and when the commi
 from typing import Final, NamedTuple, Self
 
 GROUP_PREFIX: Final = "quorumlog-archive-"
+"""How the name of an archiver's consumer group begins. A hash of the archive's location follows."""
 REPORT_SECONDS: Final = 20.0
 
+# The states that an archiver reports of a partition.
 RUNNING: Final = "running"
 BEHIND: Final = "behind"
 """It runs, but records arrive faster than it stores them."""
@@ -23,7 +25,9 @@ ARCHIVE_STALLED: Final = "ARCHIVE_STALLED"
 ARCHIVE_BEHIND: Final = "ARCHIVE_BEHIND"
 
 _RUNNING_SILENCE_SECONDS_MAX: Final = 120.0
+"""Several times REPORT_SECONDS, so that a slow round or a restart of the archiver causes no warning."""
 _FINISHED_SILENCE_SECONDS_MAX: Final = 26 * 3600.0
+"""A day until a daily job runs again, and two hours to spare."""
 
 
 def is_archive_group(group: str) -> bool:
