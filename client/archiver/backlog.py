@@ -1,14 +1,14 @@
 """When a partition's next file is due.
 
 Records wait in the cluster, not in the archiver's memory. So a file has its full size however many partitions there
-are. The bytes that wait are estimated from samples: the first batch of each stretch of new offsets.
+are. The bytes that wait are estimated from samples: whenever the log has grown, the first of its new batches.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-RETENTION_SHARE: Final = 4
+RETENTION_DIVISOR: Final = 4
 """A file is due at the latest when the waiting records reach the topic's retention divided by this."""
 DEFAULT_RETENTION_MS: Final = 7 * 24 * 3600 * 1000
 """The `retention.ms` of a topic whose configs do not set it."""
@@ -26,9 +26,10 @@ class FileLimits(NamedTuple):
         """Lower the limits so that records are stored well before the retention in a topic's configs deletes them."""
         retention_bytes = int(configs.get("retention.bytes", "-1"))
         retention_ms = int(configs.get("retention.ms", DEFAULT_RETENTION_MS))
+        # A negative retention is unlimited.
         return FileLimits(
-            self.size_bytes if retention_bytes < 0 else min(self.size_bytes, retention_bytes // RETENTION_SHARE),
-            self.age_ms if retention_ms < 0 else min(self.age_ms, retention_ms // RETENTION_SHARE),
+            self.size_bytes if retention_bytes < 0 else min(self.size_bytes, retention_bytes // RETENTION_DIVISOR),
+            self.age_ms if retention_ms < 0 else min(self.age_ms, retention_ms // RETENTION_DIVISOR),
         )
 
 
@@ -42,7 +43,7 @@ class Backlog:
     """The estimated size of the waiting records."""
     record_bytes: float = UNSAMPLED_RECORD_BYTES
     """The size of a record in the latest sample."""
-    since_ms: int | None = None
+    oldest_appended_ms: int | None = None
     """When the oldest record was appended; None before the first sample."""
 
     def add_sample(self, end_offset: int, appended_ms: int, record_bytes: float | None) -> None:
@@ -52,13 +53,13 @@ class Backlog:
         """
         if record_bytes is not None:
             self.record_bytes = record_bytes
-        if self.since_ms is None:
-            self.since_ms = appended_ms
+        if self.oldest_appended_ms is None:
+            self.oldest_appended_ms = appended_ms
         self.size_bytes += max(0, end_offset - self.sampled_end) * self.record_bytes
         self.sampled_end = max(self.sampled_end, end_offset)
 
     def is_due(self, limits: FileLimits, now_ms: int) -> bool:
         """Whether enough waits for a file, or has waited long enough."""
-        if self.since_ms is None:
+        if self.oldest_appended_ms is None:
             return False
-        return self.size_bytes >= limits.size_bytes or now_ms - self.since_ms >= limits.age_ms
+        return self.size_bytes >= limits.size_bytes or now_ms - self.oldest_appended_ms >= limits.age_ms

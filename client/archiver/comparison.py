@@ -1,4 +1,7 @@
-"""Finds where a restored, promoted or recovered log diverges from its archive, by comparing their records."""
+"""Finds where a restored, promoted or recovered log diverges from its archive, by comparing their records.
+
+`source` reads the log from the cluster, and `history` reads the same partition from the archive.
+"""
 
 from functools import partial
 
@@ -36,16 +39,20 @@ async def _next_shared(source: Source, log: Log, history: History, offsets: rang
     while (record := await _next_record(source, log, offsets)) is not None:
         offset = record.offsets[0]
         archived = await in_thread(partial(history.read, offset, offsets.stop))
-        if isinstance(archived, Stretch):
-            return offset if archived.rows.between(offset, offset + 1).columns == record.columns else None
+        if isinstance(archived, Stretch):  # the archive covers this offset
+            is_equal = archived.rows.between(offset, offset + 1).columns == record.columns
+            return offset if is_equal else None
         offsets = range(archived.end, offsets.stop)  # the archive lacks the offsets up to there
     return None
 
 
 async def _next_record(source: Source, log: Log, offsets: range) -> Rows | None:
-    """The log's first committed record within `offsets`."""
+    """The log's first committed record within `offsets`, as a single row; None if there is none."""
     position = offsets.start
-    while position < offsets.stop and (batches := (await source.read(log, Offset(position))).batches):
+    while position < offsets.stop:
+        batches = (await source.read(log, Offset(position))).batches
+        if not batches:
+            break
         for batch in batches:
             if not batch.flags & CONTROL:  # a control batch has no committed records
                 columns, batch_offsets = read_batch(TopicPartition(log.topic, log.partition), batch)

@@ -3,7 +3,7 @@
 A chain is the sequence of files that holds one partition's records; the next file begins at its end.
 A topic that is restored, promoted or created again is a new *life* of its name, with chains of its own.
 `for_a_round` works on a few partitions at a time, and leaves those that it does not reach soon to the next round.
-`is_last_stretch` means that the run is finishing: it stores what the logs hold now, however little, and then exits.
+While a run `is_finishing`, it stores what the logs hold now, however little, and then exits.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ class Copier:
         self._store = store
         self._group = group
         self._limits = limits
-        self._large_file_turn = asyncio.Lock()
+        self._large_file_lock = asyncio.Lock()
         """Held while a large file is built, so that only one is in memory."""
         self._totals = totals
 
@@ -54,20 +54,21 @@ class Copier:
 
     async def open_chains(self, topic: TopicWork) -> None:
         """Create a PartitionArchiver, placed at the end of its chain, for each partition that has none."""
-        closed = [work for work in topic.partitions.values() if work.archiver is None and work.copying.is_due]
-        if topic.description is None or not closed:
+        unopened = [work for work in topic.partitions.values() if work.archiver is None and work.copying.is_due]
+        if topic.description is None or not unopened:
             return
         try:
             # This raises if an operator has yet to say how this life relates to older ones, or has named its successor.
             lives = await decided_lives(self._store, chain_id_of(topic.description))
         except QuorumlogError as error:
-            for work in closed:
+            for work in unopened:
                 work.copying.fail(error)
             return
         life = lives.life_of(chain_id_of(topic.description))
 
         async def open_chain(work: PartitionWork) -> None:
-            archiver = PartitionArchiver(self._source, self._store, work.log, lives.stages(life, work.log.partition))
+            stages = lives.stages(life, work.log.partition)  # the partition's present chain, and those it continues
+            archiver = PartitionArchiver(self._source, self._store, work.log, stages)
             try:
                 has_files = await archiver.find_end()
                 if not has_files:
@@ -78,45 +79,47 @@ class Copier:
             else:
                 work.archiver = archiver
 
-        await for_a_round(closed, open_chain)
+        await for_a_round(unopened, open_chain)
 
-    async def look_at_logs(self, topics: Sequence[TopicWork], is_last_stretch: bool) -> None:
+    async def look_at_logs(self, topics: Sequence[TopicWork], is_finishing: bool) -> None:
         """Learn where each log ends, and whether it still has the offset at which the next file must begin."""
         works = {log: work for topic in topics for log, work in topic.partitions.items() if work.copying.is_due}
         archivers = {log: work.archiver for log, work in works.items() if work.archiver is not None}
-        found = await self._source.bounds({log: archiver.position for log, archiver in archivers.items()})
+        answers = await self._source.bounds({log: archiver.position for log, archiver in archivers.items()})
         # The logs that refuse a fetch at the end of their chain, each with its refusal.
-        misplaced: dict[Log, OffsetOutOfRange | Diverged] = {}
+        refusals: dict[Log, OffsetOutOfRange | Diverged] = {}
         answered = []
-        for log, result in found.items():
+        for log, result in answers.items():
             if isinstance(result, OffsetOutOfRange | Diverged):
-                misplaced[log] = result
+                refusals[log] = result
             elif isinstance(result, QuorumlogError):
                 works[log].copying.fail(result)
             else:
                 archivers[log].note_bounds(result)
                 answered.append(archivers[log])
-                if is_last_stretch and works[log].final_offset is None:
+                if is_finishing and works[log].final_offset is None:
                     works[log].final_offset = result.last_stable_offset
 
         async def reposition(log: Log) -> None:
             """Move on if no record is lost, as when another archiver was faster. Otherwise record a failure."""
             with works[log].copying.attempt():
-                await archivers[log].reposition(misplaced[log])
-                await archivers[log].begin_if_emptied(misplaced[log])
-                works[log].note_move()
+                await archivers[log].reposition(refusals[log])
+                await archivers[log].begin_if_emptied(refusals[log])
+                works[log].request_upkeep()
 
-        await for_a_round(misplaced, reposition)
+        await for_a_round(refusals, reposition)
         await self._take_samples(answered)
         for archiver in answered:
             # An answer from the log clears an earlier error, unless a file that has failed is still to be written.
-            if not archiver.lag or not works[archiver.log].owes_file:
-                works[archiver.log].copying.succeed()
+            work = works[archiver.log]
+            must_retry_file = work.owes_file and archiver.lag > 0
+            if not must_retry_file:
+                work.copying.succeed()
         self._count_lag(topics)
 
     async def _take_samples(self, archivers: Sequence[PartitionArchiver]) -> None:
         """Fetch one batch of each log that has grown, to estimate how many bytes wait for a file."""
-        grown = {one.log: one for one in archivers if one.backlog.sampled_end < (one.log_end or 0)}
+        grown = {archiver.log: archiver for archiver in archivers if archiver.has_unsampled_offsets}
         positions = {log: Offset(archiver.backlog.sampled_end) for log, archiver in grown.items()}
         for log, result in (await self._source.first_batches(positions)).items():
             if isinstance(result, pb.FetchedPartition):
@@ -133,19 +136,19 @@ class Copier:
                     due.append(work)
                 elif work.is_caught_up(limits, now_ms):
                     work.pace.note_caught_up()
-        due.sort(key=lambda work: work.last_write_at)
+        due.sort(key=lambda work: work.last_write_at)  # the round may not reach all, so the longest wait goes first
         await for_a_round(due, partial(self._write_file, topics))
 
     async def _write_file(self, topics: Sequence[TopicWork], work: PartitionWork) -> None:
-        assert work.archiver is not None
+        assert work.archiver is not None, "only a partition with an archiver wants a file"
         work.last_write_at = monotonic()
         work.owes_file = True
         with work.copying.attempt():
             await decided_lives(self._store, work.log.life)  # raises if another life has taken over meanwhile
-            footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_turn)
+            footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_lock)
             work.owes_file = False
             work.pace.note_file(work.archiver.lag, monotonic())
-            work.note_move()
+            work.request_upkeep()
             if footer is not None:
                 self._totals.files += 1
                 self._totals.records += footer.records

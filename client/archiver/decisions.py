@@ -3,6 +3,7 @@
 A chain is the sequence of files that holds a partition's records. A topic that is restored, promoted or created again
 is a new *life* of its name, with chains of its own. A *link* is a stored file that says which older life it continues,
 and from which offsets. A recovery (`cluster recover`) uses offsets again, so it too needs a new chain and a link.
+A partition's *stages* are the chains that hold its records, newest first.
 """
 
 from collections.abc import Mapping
@@ -21,7 +22,7 @@ from quorumlog.archiver.source import Log, Source, logs_of
 from quorumlog.archiver.topic import chain_id_of, decided_lives
 from quorumlog.backup.remote import for_each
 from quorumlog.descriptions import TopicDescription
-from quorumlog.errors import ArchiveError, Diverged, InvalidRequest, OffsetOutOfRange, QuorumlogError
+from quorumlog.errors import ArchiveError, Diverged, InvalidRequest, OffsetOutOfRange
 from quorumlog.util.clock import wall_ms
 from quorumlog.util.threads import in_thread
 
@@ -50,6 +51,20 @@ class Gap(NamedTuple):
 
     archiver: PartitionArchiver
     lost: range
+
+
+class _Refusal(NamedTuple):
+    """A partition whose leader refuses a fetch at the end of its chain, which is `archiver.position`."""
+
+    archiver: PartitionArchiver
+    error: OffsetOutOfRange | Diverged
+
+    @property
+    def lost(self) -> range:
+        """The offsets that the cluster has deleted before they were archived. Empty if a recovery is the cause."""
+        if isinstance(self.error, OffsetOutOfRange):
+            return range(self.archiver.position.offset, self.error.log_start_offset)
+        return range(0)
 
 
 class Decisions:
@@ -93,7 +108,7 @@ class Decisions:
             return Continuation(life, Link(older, _offsets(joints)), joints)
         # The archive knows this life, so only a recovery can need a decision. Gaps are left to `accept`.
         refusals = await self._refusals(lives, life)
-        diverged = [archiver.log for archiver, refusal in refusals if not _is_overtaken(archiver, refusal)]
+        diverged = [refusal.archiver.log for refusal in refusals if not refusal.lost]
         if not diverged:
             return None
         joints = await self._joints(lives, life, diverged, chosen)
@@ -112,11 +127,7 @@ class Decisions:
         """The gaps at which partitions have stopped."""
         lives = await decided_lives(self._store, chain_id_of(self._topic))
         refusals = await self._refusals(lives, lives.life_of(chain_id_of(self._topic)))
-        return [
-            Gap(archiver, range(archiver.position.offset, refusal.log_start_offset))
-            for archiver, refusal in refusals
-            if isinstance(refusal, OffsetOutOfRange) and _is_overtaken(archiver, refusal)
-        ]
+        return [Gap(refusal.archiver, refusal.lost) for refusal in refusals if refusal.lost]
 
     async def accept(self, gap: Gap) -> None:
         """Store a file without records, which tells readers of the gap."""
@@ -142,6 +153,7 @@ class Decisions:
         return lives, lives.life_of(chain_id_of(self._topic))
 
     def _find_life(self, lives: Lives, name: str | None) -> ChainId:
+        """The life of this name, or the newest without a name."""
         by_name = {life.name: life for life in lives.all()}
         if name is None:
             return lives.all()[-1]
@@ -151,26 +163,24 @@ class Decisions:
             )
         return by_name[name]
 
-    async def _refusals(
-        self, lives: Lives, life: ChainId
-    ) -> list[tuple[PartitionArchiver, OffsetOutOfRange | Diverged]]:
-        """The partitions whose leader refuses a fetch at the end of their chain, each with that error."""
+    async def _refusals(self, lives: Lives, life: ChainId) -> list[_Refusal]:
+        """Fetch from each log at the end of its chain, and return the refusals in the order of the partitions."""
         refusals = []
 
         async def check(log: Log) -> None:
             archiver = PartitionArchiver(self._source, self._store, log, lives.stages(life, log.partition))
             await archiver.find_end()
-            while archiver.position.offset:  # at offset 0, nothing is archived that the log could contradict
+            while archiver.position.offset > 0:  # at offset 0, nothing is archived that the log could contradict
                 try:
                     await self._source.batch_at(log, archiver.position)
-                except (OffsetOutOfRange, Diverged) as refusal:
+                except (OffsetOutOfRange, Diverged) as error:
                     if await archiver.find_end():
                         continue  # a running archiver has extended the chain meanwhile, so ask at its new end
-                    refusals.append((archiver, refusal))
+                    refusals.append(_Refusal(archiver, error))
                 return
 
         await for_each(logs_of(self._topic), check)
-        return sorted(refusals, key=lambda pair: pair[0].log)
+        return sorted(refusals, key=lambda refusal: refusal.archiver.log)
 
     async def _joints(self, lives: Lives, older: ChainId, logs: list[Log], chosen: Mapping[int, int]) -> list[Joint]:
         """Find where each log takes over from the life `older`: at its `chosen` offset, or where the two differ."""
@@ -184,16 +194,16 @@ class Decisions:
         async def find(log: Log) -> None:
             history = History(self._store, lives.stages(older, log.partition), log.partition)
             archived_end = await in_thread(history.end_offset)
-            local = await self._source.offsets(log)
-            highest = min(archived_end, local.stop)  # the joint can lie beyond neither the archive nor the log
+            in_cluster = await self._source.offsets(log)
+            highest = min(archived_end, in_cluster.stop)  # the joint can lie beyond neither the archive nor the log
             offset = chosen.get(log.partition)
             if offset is None:
-                comparable = range(min(local.start, highest), highest)
+                comparable = range(min(in_cluster.start, highest), highest)
                 offset = await shared_end(self._source, log, history, comparable)
             elif offset > highest:
                 raise InvalidRequest(
                     f"{log} cannot go on at offset {offset}: "
-                    f"the archive ends at {archived_end}, and the cluster's log at {local.stop}",
+                    f"the archive ends at {archived_end}, and the cluster's log at {in_cluster.stop}",
                     hint=f"give an offset of at most {highest}",
                 )
             joints.append(Joint(log.partition, offset, archived_end))
@@ -204,8 +214,3 @@ class Decisions:
 
 def _offsets(joints: list[Joint]) -> dict[int, int]:
     return {joint.partition: joint.offset for joint in joints}
-
-
-def _is_overtaken(archiver: PartitionArchiver, refusal: QuorumlogError) -> bool:
-    """Whether the cluster has deleted records that were not archived yet: the log starts after the chain's end."""
-    return isinstance(refusal, OffsetOutOfRange) and refusal.log_start_offset > archiver.position.offset

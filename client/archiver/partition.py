@@ -1,6 +1,8 @@
 """Archives one partition, by adding files to its chain: the sequence of files in which each begins where one ends.
 
 A file is named after the offset at which the previous one ends, or 0 if it is the first: its `name_offset`.
+After a restore, a promotion or a recovery, a partition goes on in a new chain, which may continue an older one.
+To *trim* is to delete archived records from the cluster.
 
 Invariants:
 
@@ -33,13 +35,14 @@ from quorumlog.records import Offset
 from quorumlog.util.threads import in_thread
 
 SMALL_FILE_BYTES: Final = 4 << 20
-"""Several files may be built at once up to this size. A larger one waits for its turn, which bounds the memory."""
+"""Several files may be built at once up to this size. A larger one needs a lock, which bounds the memory."""
 
 
 class PartitionArchiver:
     """Extends the chain of one log. Call `find_end` first. Methods raise QuorumlogError, and may be called again.
 
-    `stages` are the chains that hold the log's records, newest first. The first is the one to extend.
+    `stages` are the chains that hold the log's records, newest first, each with the offset at which it takes over.
+    The first is the one to extend. The older ones are only checked, before their records are trimmed.
     """
 
     def __init__(self, source: Source, store: Store, log: Log, stages: Iterable[Stage]) -> None:
@@ -49,13 +52,14 @@ class PartitionArchiver:
         self._history = History(store, [stage, *older_stages], log.partition)
         self._source = source
         self.location = store.location
-        self._linked_start = stage.start
-        """Where the chain must begin, because an older one ends there. 0: wherever the log begins."""
+        self._continues_older_chain = stage.start > 0
+        """If so, the first file must begin where the older chain is left. Otherwise it begins wherever the log does."""
         self.newest: Footer | None = None
         """The footer of the chain's newest file, as last seen; None if it had none."""
         self.position = Offset(stage.start)
         """Where the next file begins."""
         self.backlog = Backlog(stage.start)
+        """Estimates the size and age of the records after `position`, from batches that are fetched as samples."""
         self.log_start = 0
         """The first offset that the cluster had when last seen."""
         self.log_end: int | None = None
@@ -65,6 +69,11 @@ class PartitionArchiver:
     def lag(self) -> int:
         """How many offsets wait for a file."""
         return max(0, (self.log_end or 0) - self.position.offset)
+
+    @property
+    def has_unsampled_offsets(self) -> bool:
+        """Whether the log has grown beyond what `backlog` has counted."""
+        return self.backlog.sampled_end < (self.log_end or 0)
 
     @property
     def newest_path(self) -> str:
@@ -94,7 +103,7 @@ class PartitionArchiver:
         self.log_end = fetched.last_stable_offset
 
     def note_sample(self, fetched: pb.FetchedPartition) -> None:
-        """Update the estimate of the waiting bytes from the answer to a fetch at `backlog.sampled_end`."""
+        """Update the estimate of the waiting bytes from a fetch at the first offset that `backlog` has not counted."""
         if fetched.batches:
             batch = fetched.batches[0]
             record_bytes = None if batch.flags & CONTROL else len(batch.payload) / max(1, batch.count)
@@ -102,14 +111,17 @@ class PartitionArchiver:
 
     async def reposition(self, refusal: OffsetOutOfRange | Diverged) -> None:
         """Find out why the log lacks `position`, and move on if nothing is lost. Otherwise raise ArchivingStopped."""
-        if await self.find_end():
+        has_grown = await self.find_end()
+        if has_grown:  # another archiver has stored the records that the log lacks, or some of them
             return
         if isinstance(refusal, Diverged):
             raise stops.diverged(self.location, self.log, refusal.end_offset)
         # If `position` is not before the log's start, it is beyond its end: the log has lost archived records.
         if refusal.log_start_offset <= self.position.offset:
             raise stops.diverged(self.location, self.log, refusal.log_end_offset)
-        if self.newest is not None or self._linked_start:
+        # The log starts after `position`. That leaves a hole if earlier records are archived.
+        has_earlier_files = self.newest is not None or self._continues_older_chain
+        if has_earlier_files:
             raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
         self._move_to(Offset(refusal.log_start_offset))  # a first file begins with what the log still has
 
@@ -124,15 +136,17 @@ class PartitionArchiver:
             await in_thread(lambda: self.chain.append(empty.build()))
             await self.find_end()
 
-    async def write_file(self, size_bytes: int, large_file_turn: asyncio.Lock) -> Footer | None:
+    async def write_file(self, size_bytes: int, large_file_lock: asyncio.Lock) -> Footer | None:
         """Store the waiting records, up to about `size_bytes`. None if none wait, or another archiver was first."""
-        if await self.find_end():
+        has_grown = await self.find_end()
+        if has_grown:
             return None
         builder = FileBuilder(self.chain.id, self.log.partition, previous=self.newest, start=self.position.offset)
-        async with AsyncExitStack() as turn:
+        async with AsyncExitStack() as stack:
             await self._fill(builder, min(size_bytes, SMALL_FILE_BYTES))
-            if SMALL_FILE_BYTES <= builder.size_bytes < size_bytes:
-                await turn.enter_async_context(large_file_turn)
+            may_grow_large = SMALL_FILE_BYTES <= builder.size_bytes < size_bytes
+            if may_grow_large:
+                await stack.enter_async_context(large_file_lock)  # held until the file is stored
                 await self._fill(builder, size_bytes)
             if builder.end == self.position.offset:
                 return None
@@ -148,8 +162,11 @@ class PartitionArchiver:
         return file.footer
 
     async def _fill(self, builder: FileBuilder, size_bytes: int) -> None:
+        """Fetch batches into the builder, until it has `size_bytes` or reaches `log_end`."""
         while builder.size_bytes < size_bytes and builder.end < (self.log_end or 0):
-            position = Offset(builder.end, builder.leader_epoch or self.position.leader_epoch)
+            # The epoch of the preceding record lets the leader notice a recovery. An empty builder has none yet.
+            preceding_epoch = builder.leader_epoch or self.position.leader_epoch
+            position = Offset(builder.end, preceding_epoch)
             try:
                 fetched = await self._source.read(self.log, position)
             except OffsetOutOfRange:
@@ -176,7 +193,7 @@ class PartitionArchiver:
             builder.append_time_ms = max(builder.append_time_ms, last.append_time_ms)
 
     async def trimmable_end(self, appended_before_ms: int | None) -> int:
-        """The offset before which records are stored, and were appended before that time (None: at any time)."""
+        """The offset before which records are archived, and were appended before that time (None: at any time)."""
         if self.newest is None:
             return self.log_start
         if appended_before_ms is None or self.newest.append_time_ms <= appended_before_ms:
@@ -188,12 +205,12 @@ class PartitionArchiver:
     async def trim(self, before_offset: int) -> None:
         """Delete records from the cluster, up to at most `trimmable_end`."""
         if before_offset > self.log_start:
-            assert self.newest is not None, "only stored records may be trimmed"
+            assert self.newest is not None, "only archived records may be trimmed"
             await self.find_end()  # raises if the newest file is gone
             if self.log_start < self.newest.start:  # some of the records are in older files, or older chains
                 await in_thread(partial(self._check_files, range(self.log_start, before_offset)))
-            await in_thread(self.chain.make_durable)
-            self.log_start = await self._source.trim(self.log, before_offset, stored=self.position)
+            await in_thread(self.chain.make_durable)  # another archiver may not have synced its file yet
+            self.log_start = await self._source.trim(self.log, before_offset, archived_end=self.position)
 
     def _check_files(self, offsets: range) -> None:
         """Raise ArchiveDamaged if a file with these offsets is missing, or its footer is damaged. Blocks."""

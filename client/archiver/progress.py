@@ -37,7 +37,7 @@ class ChainEnd(NamedTuple):
 class Commit(NamedTuple):
     """What the archiver reports of one partition.
 
-    `state` is that of a `Report`. `end` is None if it is not known; the end committed earlier then stays.
+    `state` is RUNNING, BEHIND, FAILING or FINISHED. `end` is None if it is not known; the end committed earlier stays.
     """
 
     state: str
@@ -51,7 +51,7 @@ class ArchiveGroup:
         self.name = name
         self._timeout = source.timeout
         self._coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=name))
-        self._stored: dict[Log, Commit] = {}
+        self._sent: dict[Log, Commit] = {}
         """What was committed since all commits were last repeated."""
         self._renew_at = 0.0
         """When to repeat all commits, in monotonic seconds."""
@@ -60,8 +60,8 @@ class ArchiveGroup:
         """Store those that have changed, and every REPORT_SECONDS all of them, as a sign of life."""
         if monotonic() >= self._renew_at:
             self._renew_at = monotonic() + REPORT_SECONDS
-            self._stored = {}
-        changed = {log: commit for log, commit in commits.items() if self._stored.get(log) != commit}
+            self._sent = {}
+        changed = {log: commit for log, commit in commits.items() if self._sent.get(log) != commit}
         if not changed:
             return
         earlier = await self.committed([log for log, commit in changed.items() if commit.end is None])
@@ -75,12 +75,12 @@ class ArchiveGroup:
                 metadata=Report(commit.state, end.path).to_metadata(),
             )
         response: pb.CommitOffsetsResponse = await self._coordinator.ask(
-            lambda to, t: to.groups.CommitOffsets(request, timeout=t), self._timeout
+            lambda node, seconds: node.groups.CommitOffsets(request, timeout=seconds), self._timeout
         )
         for result in response.results:
             if result.error.code:
                 raise from_wire(result.error)
-        self._stored |= changed
+        self._sent |= changed
 
     async def committed(self, logs: Collection[Log]) -> dict[Log, ChainEnd]:
         """What archivers have committed. A partition without a commit gets offset 0."""
@@ -90,15 +90,14 @@ class ArchiveGroup:
         request = pb.FetchOffsetsRequest(group=self.name, partitions=map(_partition, logs))
         try:
             response: pb.FetchOffsetsResponse = await self._coordinator.ask(
-                lambda to, t: to.groups.FetchOffsets(request, timeout=t), self._timeout
+                lambda node, seconds: node.groups.FetchOffsets(request, timeout=seconds), self._timeout
             )
         except UnknownGroup:
             return ends
-        for log, one in zip(logs, response.offsets, strict=True):
-            if one.offset >= 0:
-                ends[log] = ChainEnd(
-                    Offset(one.offset, one.leader_epoch or None), Report.from_metadata(one.metadata).path
-                )
+        for log, commit in zip(logs, response.offsets, strict=True):
+            if commit.offset >= 0:  # negative if there is no commit
+                position = Offset(commit.offset, commit.leader_epoch or None)
+                ends[log] = ChainEnd(position, Report.from_metadata(commit.metadata).path)
         return ends
 
 

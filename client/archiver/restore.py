@@ -24,6 +24,7 @@ from quorumlog.archiver import restore_target
 from quorumlog.archiver.source import Log, Source, logs_of
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import ArchiveError, InvalidRequest, NotAuthorized, QuorumlogError, UnknownTopic
+from quorumlog.proto.batch import RecordColumns
 from quorumlog.util.threads import in_thread
 
 PARTITIONS_AT_ONCE: Final = 4
@@ -55,7 +56,7 @@ class RestoreResult:
     partitions: int = 0
     written: int = 0
     """Records that this run has appended."""
-    found: int = 0
+    written_earlier: int = 0
     """Records that an earlier run had appended."""
     notes: list[str] = field(default_factory=list)
     """What the range may lack, for the operator."""
@@ -97,8 +98,13 @@ class Restore:
             target = await restore_target.create_target(self._source, request.target, len(partitions), request.replicas)
         else:
             # Partitions that the topic has gained since the first run matter only if they have files.
-            partitions = [one for one in partitions if one.archived_end or one.number < len(target.partitions)]
-            restore_target.check_target(target, max([one.number + 1 for one in partitions], default=0))
+            partitions = [
+                partition
+                for partition in partitions
+                if partition.archived_end > 0 or partition.number < len(target.partitions)
+            ]
+            needed_count = max([partition.number + 1 for partition in partitions], default=0)
+            restore_target.check_target(target, needed_count)
             await _for_each(partitions, partial(self._resume, logs_of(target)))
         self._result.partitions = len(target.partitions)
         await _for_each(partitions, partial(self._copy, logs_of(target)))
@@ -145,6 +151,7 @@ class Restore:
             return None
 
     def _choose_life(self, lives: Lives, present: ChainId | None) -> ChainId:
+        """The life that the request names. By default the `present` one if it is archived, or else the newest."""
         by_name = {life.name: life for life in lives.all()}
         name = self._request.chain
         if name is None:
@@ -210,26 +217,30 @@ class Restore:
     async def _resume(self, logs: Sequence[Log], partition: _Partition) -> None:
         """Pass over as many records as the target has, and make sure that the last of them is the same."""
         log = logs[partition.number]
-        stored = await self._source.offsets(log)
-        if stored.stop == 0:
+        in_target = await self._source.offsets(log)
+        count = in_target.stop
+        if count == 0:
             return
-        # A target that has lost its first records is refused below, like one whose last record differs.
-        last_stored = await restore_target.record_at(self._source, log, stored.stop - 1) if stored.start == 0 else None
-        # The position of the target's last record among the selected ones, counted from the start of `rows`.
-        index = stored.stop - 1
-        if last_stored is not None:
-            async for rows in self._remaining_rows(partition):
-                if index >= len(rows.offsets):
-                    index -= len(rows.offsets)
-                    continue
-                if slice_columns(rows.columns, slice(index, index + 1)) != last_stored:
-                    break
-                later_offsets = range(rows.offsets[index] + 1, partition.remaining.offsets.stop)
-                partition.remaining = partition.remaining._replace(offsets=later_offsets)
-                partition.target_end = stored.stop
-                self._result.found += stored.stop
-                return
-        raise restore_target.unfit(log.topic, f"has other records in partition {log.partition} than this range")
+        archived_offset = None
+        if in_target.start == 0:  # a target that has lost its first records is refused too
+            last_record = await restore_target.record_at(self._source, log, count - 1)
+            if last_record is not None:
+                archived_offset = await self._offset_if_equal(partition, count - 1, last_record)
+        if archived_offset is None:
+            raise restore_target.unfit(log.topic, f"has other records in partition {log.partition} than this range")
+        later_offsets = range(archived_offset + 1, partition.remaining.offsets.stop)
+        partition.remaining = partition.remaining._replace(offsets=later_offsets)
+        partition.target_end = count
+        self._result.written_earlier += count
+
+    async def _offset_if_equal(self, partition: _Partition, index: int, record: RecordColumns) -> int | None:
+        """The archive's offset of the selected record at `index`; None if that is not `record`, or there are fewer."""
+        async for rows in self._remaining_rows(partition):
+            if index < len(rows.offsets):
+                is_equal = slice_columns(rows.columns, slice(index, index + 1)) == record
+                return rows.offsets[index] if is_equal else None
+            index -= len(rows.offsets)
+        return None
 
     async def _copy(self, logs: Sequence[Log], partition: _Partition) -> None:
         async for rows in self._remaining_rows(partition):
@@ -248,18 +259,18 @@ def _count_partitions(store: Store, lives: Lives, life: ChainId) -> int:
     numbers = list_partitions(store, life)
     for chain, link in lives.links.items():
         if link is not None and (chain == life or (link.recovery and link.continues == life)):
-            numbers += link.offsets  # its keys are partition numbers
+            numbers += link.offsets.keys()
     return max(numbers, default=-1) + 1
 
 
 async def _for_each(items: Sequence[_T], step: Callable[[_T], Awaitable[_R]]) -> list[_R]:
     """Run `step` for a few items at a time. After a failure no more begin, and it is raised once the others end."""
-    places = asyncio.Semaphore(PARTITIONS_AT_ONCE)
+    slots = asyncio.Semaphore(PARTITIONS_AT_ONCE)
     results: dict[int, _R] = {}
     failures: list[QuorumlogError] = []
 
     async def run(index: int, item: _T) -> None:
-        async with places:
+        async with slots:
             try:
                 if not failures:
                     results[index] = await step(item)

@@ -24,7 +24,7 @@ PLAIN_BYTES_MAX: Final = 1 << 20
 A larger one is compressed: its record may have fitted into the original topic only in that form.
 """
 _ITEM_BYTES: Final = 16
-"""More than encoding adds to a record, or to a header."""
+"""An upper bound on the bytes that encoding adds to a record, or to a header."""
 
 _CREATION_CONFIGS: Final = {"retention.ms": "-1", "max.message.bytes": str(BATCH_BYTES_MAX)}
 _NEEDED_CONFIGS: Final = {"cleanup.policy": "delete", "message.timestamp.type": "CreateTime"}

@@ -3,7 +3,7 @@
 Tidying up is trimming (deleting archived records from the cluster) and expiring (deleting old files).
 A chain is the sequence of files of one partition. A `Duty` holds the latest error and the next due time of one kind
 of recurring work. `with duty.attempt()` records a block's QuorumlogError there, instead of raising it.
-`is_last_stretch` means that the run is finishing: it stores what waits, and then returns.
+While a run `is_finishing`, it stores what waits, however little, and then returns.
 """
 
 import asyncio
@@ -33,6 +33,7 @@ from quorumlog.util.timeouts import within
 PAUSE_SECONDS: Final = 2.0
 """Between two rounds, if the first had nothing to do."""
 PAUSE_SECONDS_MIN: Final = 0.1
+"""Even a run that is finishing pauses this long, so that it does not spin while it waits to retry."""
 
 
 class Options(NamedTuple):
@@ -71,6 +72,7 @@ class ArchiveRun:
         self._describing = Duty()
         """Asking the cluster for the topics' descriptions. Nothing is archived while that fails."""
         self._committing = Duty()
+        """Reporting the progress to the consumer group, by which nodes know that the archiver works."""
         self._failure_log = FailureLog(note)
         self._told_behind: set[str] = set()
         """The topics of which the user was last told that they fall behind."""
@@ -80,7 +82,7 @@ class ArchiveRun:
         for topic in (await self._source.topics(self._options.topics)).values():
             if isinstance(topic, QuorumlogError):
                 raise topic
-            await self._check_kind(topic)
+            await self._check_archivable(topic)
         await check_may_report(self._source, self._group.name)
         if self._trimmer is not None:
             await check_sees_all_readers(self._source)
@@ -92,19 +94,20 @@ class ArchiveRun:
         With `until_idle`, or once `terminated` is set, store the records that wait, however few, and return.
         """
         while True:
-            is_last_stretch = self._options.until_idle or terminated.is_set()
-            has_moved = await self._round(is_last_stretch)
-            if all(topic.has_stopped for topic in self._topics) or (is_last_stretch and self._is_finished()):
+            is_finishing = self._options.until_idle or terminated.is_set()
+            has_grown = await self._round(is_finishing)
+            all_need_operator = all(topic.has_stopped for topic in self._topics)
+            if all_need_operator or (is_finishing and self._is_finished()):
                 if self._options.until_idle and self._describing.error is None:
                     await self._commit(FINISHED)
                 return self._failures()
             self._failure_log.update(self._failures())
-            if not has_moved:
-                await self._pause(terminated, is_last_stretch)
+            if not has_grown:
+                await self._pause(terminated, is_finishing)
 
-    async def _pause(self, terminated: asyncio.Event, is_last_stretch: bool) -> None:
+    async def _pause(self, terminated: asyncio.Event, is_finishing: bool) -> None:
         await asyncio.sleep(PAUSE_SECONDS_MIN)
-        if not is_last_stretch:
+        if not is_finishing:
             file_age_seconds = min(self._copier.limits_of(topic).age_ms for topic in self._topics) / 1000
             with suppress(TimeoutError):
                 async with within(min(PAUSE_SECONDS, file_age_seconds / 2)):
@@ -128,7 +131,9 @@ class ArchiveRun:
         may_recover = any(duty.error is not None and not duty.has_failed_for(patience) for _, duty in self._duties())
         if may_recover:
             return False
-        if not all(work.is_finished or work.copying.error is not None for work in self._partitions()):
+        # Any error that is left will not be waited for.
+        is_copying = any(not work.is_finished and work.copying.error is None for work in self._partitions())
+        if is_copying:
             return False
         upkeep = [work.trimming for work in self._open_partitions() if self._trimmer]
         upkeep += [work.expiring for work in self._open_partitions() if self._expirer]
@@ -141,7 +146,7 @@ class ArchiveRun:
         """The partitions for which the end of the chain has been found."""
         return [work for work in self._partitions() if work.archiver is not None]
 
-    async def _round(self, is_last_stretch: bool) -> bool:
+    async def _round(self, is_finishing: bool) -> bool:
         """Return whether a chain has grown, so that more may be waiting."""
         await self._follow_topics()
         if self._describing.error is not None:
@@ -149,7 +154,7 @@ class ArchiveRun:
         before = self._positions()
         for topic in self._topics:
             await self._copier.open_chains(topic)
-        await self._copier.look_at_logs(self._topics, is_last_stretch)
+        await self._copier.look_at_logs(self._topics, is_finishing)
         await self._commit()
         await self._copier.write_files(self._topics)
         for work in self._partitions():
@@ -179,7 +184,7 @@ class ArchiveRun:
                         await self._follow(topic, described[topic.name])
                 if topic.checking.error is not None:
                     topic.refuse(described[topic.name])  # nothing of it is archived until a check succeeds
-        if isinstance(self._describing.error, WrongCluster):
+        if isinstance(self._describing.error, WrongCluster):  # another cluster answers at the address: end the run
             raise self._describing.error
 
     async def _follow(self, topic: TopicWork, described: TopicDescription | QuorumlogError) -> None:
@@ -192,7 +197,7 @@ class ArchiveRun:
             return
         check_not_compacted(described)
         if known is None or chain_id_of(known) != chain_id_of(described):  # it is new, or needs another chain
-            await self._accept(described)
+            await self._prepare_new_topic(described)
         elif self._trimmer and _has_retention(described) and not _has_retention(known):
             self._note(
                 f"warning: topic {topic.name!r} has a retention again, which may delete records before they are "
@@ -200,16 +205,16 @@ class ArchiveRun:
             )
         topic.accept(described)
 
-    async def _check_kind(self, topic: TopicDescription) -> None:
+    async def _check_archivable(self, topic: TopicDescription) -> None:
         """Raise QuorumlogError if the topic is compacted, or belongs to a queue."""
         check_not_compacted(topic)
         for queue in await list_queues(self._source.cluster, name="", deadline=self._source.deadline()):  # all queues
             if queue.owns_topic and queue.topic_id == topic.topic_id:
                 raise stops.owned_by_queue(topic.name, queue.name)
 
-    async def _accept(self, topic: TopicDescription) -> None:
+    async def _prepare_new_topic(self, topic: TopicDescription) -> None:
         """Check a topic that is new to this run, and turn its retention off if the archiver is to trim it."""
-        await self._check_kind(topic)
+        await self._check_archivable(topic)
         await decided_lives(self._store, chain_id_of(topic))  # raises if the operator must act first
         if not topic.created_at_ms:
             self._note(f"warning: nodes before 0.7 do not tell whether topic {topic.name!r} was restored; upgrade them")
@@ -223,6 +228,7 @@ class ArchiveRun:
         return {(archiver.log, archiver.position) for topic in self._topics for archiver in topic.archivers()}
 
     async def _commit(self, healthy_state: str = RUNNING) -> None:
+        """Report each partition's progress. Those without trouble get `healthy_state`."""
         commits = {log: commit for topic in self._topics for log, commit in topic.commits(healthy_state)}
         with self._committing.attempt():
             await self._group.commit(commits)

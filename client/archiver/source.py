@@ -15,6 +15,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset
 
 FETCH_BYTES: Final = 4 << 20
+_ONE_BATCH_BYTES: Final = 1
+"""As the size limit of a fetch, it gives just the first batch, which a node sends even if it is larger."""
 RETENTION_CONFIGS: Final = ("retention.ms", "retention.bytes")
 
 
@@ -36,11 +38,12 @@ class Log(NamedTuple):
 
 
 Fetched = dict[Log, pb.FetchedPartition | QuorumlogError]
+"""For each log, its leader's answer to a fetch, or why there is none."""
 
 
 def logs_of(topic: TopicDescription) -> list[Log]:
     """The logs of all partitions of a topic."""
-    return [Log(topic.name, one.partition, topic.topic_id, topic.created_at_ms) for one in topic.partitions]
+    return [Log(topic.name, described.partition, topic.topic_id, topic.created_at_ms) for described in topic.partitions]
 
 
 def end_of(batch: pb.RecordBatch) -> int:
@@ -55,8 +58,9 @@ class Source:
         self.cluster = cluster
         self.timeout = timeout
         self._topics: dict[str, TopicDescription | QuorumlogError] = {}
+        """By name, the latest description of each topic that was asked for, or why there is none."""
         self._metadata_version = -1
-        """The version of the cluster's metadata at which `_topics` was read."""
+        """The version of the cluster's metadata at which `_topics` was read; -1 before the first read."""
 
     async def topics(self, names: Collection[str]) -> dict[str, TopicDescription | QuorumlogError]:
         """Describe topics as they are now. That takes one small call, unless the cluster's metadata has changed."""
@@ -65,11 +69,13 @@ class Source:
             failed = await self.cluster.refresh(names, self.timeout)
             for name in names:
                 self._topics[name] = failed.get(name) or self._described(name)
+            # The descriptions may be from a node that is behind `version`. Then the next call asks again.
             self._metadata_version = min(version, self.cluster.cache.catalogue_version)
         return {name: self._topics[name] for name in names}
 
     async def topic(self, name: str) -> TopicDescription:
         """Describe one topic. Raises UnknownTopic."""
+        # Ask for the known topics too, because `_metadata_version` stands for all of them.
         described = (await self.topics({name, *self._topics}))[name]
         if isinstance(described, QuorumlogError):
             raise described
@@ -91,7 +97,7 @@ class Source:
 
     async def bounds(self, positions: Mapping[Log, Offset]) -> Fetched:
         """Ask each leader once where its logs begin and end, and whether these positions are in them."""
-        return await self._ask_leaders(positions, size_bytes=1)
+        return await self._ask_leaders(positions, size_bytes=_ONE_BATCH_BYTES)
 
     async def first_batches(self, positions: Mapping[Log, Offset]) -> Fetched:
         """Ask each leader once for the batch at each position. Those that exceed the response's size are left out."""
@@ -111,13 +117,15 @@ class Source:
                 results[log] = NoLeader(f"{log} has no leader", hint="run quorumlog doctor")
 
         async def ask(address: str, logs: list[Log]) -> None:
-            # A limit of one byte gives just the first batch, which a node sends even if it is larger.
-            wanted = [_wanted(log, positions[log], size_bytes=1) for log in logs]
+            wanted = [_request_for(log, positions[log], size_bytes=_ONE_BATCH_BYTES) for log in logs]
             request = pb.FetchRequest(partitions=wanted, max_bytes=size_bytes, kafka_batches=True)
             # With `awaited=False`, a slow node is not reported as something that the user waits for.
             try:
                 response: pb.FetchResponse = await self.cluster.ask(
-                    address, lambda to, t: to.log.Fetch(request, timeout=t), ATTEMPT_SECONDS, awaited=False
+                    address,
+                    lambda node, seconds: node.log.Fetch(request, timeout=seconds),
+                    ATTEMPT_SECONDS,
+                    awaited=False,
                 )
             except QuorumlogError as error:
                 self.cluster.cache.forget_node(address)
@@ -133,7 +141,7 @@ class Source:
         return results
 
     def _likely_leader(self, log: Log) -> str:
-        """The known leader's address, or else that of a replica, which will name the leader."""
+        """The known leader's address, or else that of a replica, which will name the leader. Empty without any."""
         if leader := self.cluster.cache.leader(log.topic, log.partition):
             return leader
         replicas = self.cluster.cache.replicas(log.topic, log.partition)
@@ -141,16 +149,17 @@ class Source:
 
     async def read(self, log: Log, position: Offset) -> pb.FetchedPartition:
         """Fetch committed batches from a position on. Small ones are merged, and keep the first one's append time."""
-        wanted = _wanted(log, position, FETCH_BYTES)
+        wanted = _request_for(log, position, FETCH_BYTES)
         wanted.merging = pb.MERGE_SMALL
         return await self._fetch(log, wanted)
 
     async def batch_at(self, log: Log, position: Offset) -> pb.RecordBatch | None:
         """Fetch the stored batch at a position; None at the end of the log."""
-        fetched = await self._fetch(log, _wanted(log, position, size_bytes=1))
+        fetched = await self._fetch(log, _request_for(log, position, size_bytes=_ONE_BATCH_BYTES))
         return fetched.batches[0] if fetched.batches else None
 
     async def _fetch(self, log: Log, wanted: pb.FetchPartition) -> pb.FetchedPartition:
+        # With `kafka_batches`, the node does not convert the batches that Kafka clients have written.
         request = pb.FetchRequest(partitions=[wanted], max_bytes=wanted.max_bytes, kafka_batches=True)
 
         async def call(connection: Connection, seconds: float) -> pb.FetchedPartition:
@@ -167,21 +176,21 @@ class Source:
         offset = 0
         while True:
             try:
-                fetched = await self._fetch(log, _wanted(log, Offset(offset), size_bytes=1))
+                fetched = await self._fetch(log, _request_for(log, Offset(offset), size_bytes=_ONE_BATCH_BYTES))
             except OffsetOutOfRange as error:
                 offset = error.log_start_offset
             else:
                 return range(fetched.log_start_offset, fetched.last_stable_offset)
 
-    async def trim(self, log: Log, before_offset: int, stored: Offset) -> int:
+    async def trim(self, log: Log, before_offset: int, archived_end: Offset) -> int:
         """Delete the records before an offset, and return the log's new start.
 
-        `stored` is where the archived records end, with the leader epoch of the last one. The leader compares it with
-        its log, and refuses if a restore or a recovery has replaced those records.
+        `archived_end` is where the archived records end, with the leader epoch of the last one. The leader compares it
+        with its log, and refuses if a restore or a recovery has replaced those records.
         """
-        assert before_offset <= stored.offset
+        assert before_offset <= archived_end.offset
         copied = pb.CopiedLog(
-            created_at_ms=log.created_at_ms, end_offset=stored.offset, leader_epoch=stored.leader_epoch or 0
+            created_at_ms=log.created_at_ms, end_offset=archived_end.offset, leader_epoch=archived_end.leader_epoch or 0
         )
         request = pb.DeleteRecordsRequest(
             topic_id=log.topic_id, partition=log.partition, before_offset=before_offset, copied=copied
@@ -192,13 +201,16 @@ class Source:
             if error.code != "UNSUPPORTED_VERSION":
                 raise
         # A node before 0.7 cannot compare, so a fetch must show that the log has not diverged.
-        await self.batch_at(log, stored)
+        await self.batch_at(log, archived_end)
         request.ClearField("copied")
         return await self._delete_records(log, request)
 
     async def _delete_records(self, log: Log, request: pb.DeleteRecordsRequest) -> int:
         response: pb.DeleteRecordsResponse = await self.cluster.ask_partition_leader(
-            log.topic, log.partition, lambda to, t: to.admin.DeleteRecords(request, timeout=t), self.timeout
+            log.topic,
+            log.partition,
+            lambda node, seconds: node.admin.DeleteRecords(request, timeout=seconds),
+            self.timeout,
         )
         return response.log_start_offset
 
@@ -206,14 +218,16 @@ class Source:
         """Make the cluster keep a topic's records until the archiver deletes them."""
         configs = dict.fromkeys(RETENTION_CONFIGS, "-1")
         request = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, set=configs)
-        await self.cluster.ask_cluster_leader(lambda to, t: to.admin.AlterTopic(request, timeout=t), self.timeout)
+        await self.cluster.ask_cluster_leader(
+            lambda node, seconds: node.admin.AlterTopic(request, timeout=seconds), self.timeout
+        )
 
     def deadline(self) -> Deadline:
         """The deadline for a step that begins now."""
         return Deadline(self.timeout)
 
 
-def _wanted(log: Log, position: Offset, size_bytes: int) -> pb.FetchPartition:
+def _request_for(log: Log, position: Offset, size_bytes: int) -> pb.FetchPartition:
     return pb.FetchPartition(
         topic_id=log.topic_id,
         topic=log.topic,

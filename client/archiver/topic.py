@@ -43,6 +43,7 @@ class PartitionWork:
     owes_file: bool = False
     """Whether the latest attempt to write a file has failed. The write is then retried, even if no file is due."""
     pace: Pace = field(default_factory=Pace)
+    """Tells whether the files keep up with the arriving records."""
     copying: Duty = field(default_factory=Duty)
     trimming: Duty = field(default_factory=Duty)
     expiring: Duty = field(default_factory=Duty)
@@ -60,11 +61,11 @@ class PartitionWork:
         if self.archiver is None:
             return False
         backlog = self.archiver.backlog
-        is_sampled = backlog.since_ms is not None
+        is_sampled = backlog.oldest_appended_ms is not None
         return not self.archiver.lag or (is_sampled and not backlog.is_due(limits, now_ms))
 
-    def note_move(self) -> None:
-        """The chain has grown, so more may be trimmed, and its former newest file may expire."""
+    def request_upkeep(self) -> None:
+        """Call it when the chain has grown: more may be trimmed, and its former newest file may expire."""
         self.trimming.request()
         self.expiring.request()
 
@@ -104,7 +105,10 @@ class TopicWork:
         self.refused_logs = logs_of(described) if isinstance(described, TopicDescription) else []
 
     def commits(self, healthy_state: str) -> Iterator[tuple[Log, Commit]]:
-        """Yield each partition's progress to commit. `healthy_state` is RUNNING or FINISHED."""
+        """Yield each partition's progress for the archive's consumer group, from which nodes learn of trouble.
+
+        `healthy_state` is the state of a partition without any: RUNNING or FINISHED.
+        """
         # A running archiver does not report a brief failure, as during an election. A finished one will not retry.
         patience_seconds = 0 if healthy_state == FINISHED else REPORT_SECONDS
         for log in self.refused_logs:

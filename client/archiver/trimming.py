@@ -1,4 +1,4 @@
-"""How far a log may be trimmed: records stay while they are young, or while a reader needs them.
+"""How far a log may be trimmed: archived records stay in the cluster while they are young, or a reader needs them.
 
 Readers are queues, groups with members, and other archives of the same topic.
 Each archiver commits its progress to a consumer group, so another archive is found by its group.
@@ -20,10 +20,11 @@ from quorumlog.records import Offset
 
 
 class Hold(NamedTuple):
-    """A queue or group needs a log from `offset` on. `reason` says which and why, for the operator."""
+    """A queue or group needs a log from `offset` on."""
 
     offset: int
     reason: str
+    """For the operator. It completes "archived records stay in the cluster, because ...", so "them" are the records."""
 
 
 class Readers:
@@ -36,7 +37,7 @@ class Readers:
 
     async def hold(self, log: Log) -> Hold | None:
         """The lowest offset of a log that one of them needs; None if none reads its topic."""
-        holds = [await self._hold_of_group(group, log) for group in self._groups if _reads(group, log.topic)]
+        holds = [await self._hold_of_group(group, log) for group in self._groups if _reads_topic(group, log.topic)]
         holds += [await self._hold_of_queue(queue, log) for queue in self._queues if queue.topic_id == log.topic_id]
         return min(holds, default=None)
 
@@ -50,16 +51,21 @@ class Readers:
             f"if it was moved or is no longer wanted, run {shlex.join(['quorumlog', 'group', 'delete', group.group])}"
         )
         try:
-            await self._source.batch_at(log, position)
+            await self._source.batch_at(log, position)  # only to see whether the log accepts that position
         except (Diverged, OffsetOutOfRange):
             # A recovery has replaced records that the archive has stored, or it is behind the log's start.
+            # Trim nothing until that archive goes on.
             return Hold(0, reason)
         return Hold(position.offset, reason)
 
     async def _hold_of_queue(self, queue: pb.Queue, log: Log) -> Hold:
+        """A queue needs the log from its *floor* on: the offset from which the leader keeps the log for it."""
         request = pb.QueuePartition(queue=queue.name, queue_id=queue.queue_id, partition=log.partition)
         stats: pb.QueueStats = await self._source.cluster.ask_partition_leader(
-            log.topic, log.partition, lambda to, t: to.queues.DescribeQueue(request, timeout=t), self._source.timeout
+            log.topic,
+            log.partition,
+            lambda node, seconds: node.queues.DescribeQueue(request, timeout=seconds),
+            self._source.timeout,
         )
         reader = f"{queue.group_type} group {queue.group!r}" if queue.group else f"queue {queue.name!r}"
         return Hold(stats.floor_offset, f"{reader} has not settled them")
@@ -70,7 +76,7 @@ async def find_readers(source: Source, own_group: str) -> Readers:
     queues = await list_queues(source.cluster, name="", deadline=source.deadline())  # all of them
     answers = await ask_all_coordinators(
         source.cluster,
-        lambda to, t: to.groups.ListGroups(pb.ListGroupsRequest(), timeout=t),
+        lambda node, seconds: node.groups.ListGroups(pb.ListGroupsRequest(), timeout=seconds),
         what="groups",
         deadline=source.deadline(),
     )
@@ -81,19 +87,21 @@ async def find_readers(source: Source, own_group: str) -> Readers:
         coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=name))
         try:
             groups.append(
-                await coordinator.ask(lambda to, t: to.groups.DescribeGroup(request, timeout=t), source.timeout)
+                await coordinator.ask(
+                    lambda node, seconds: node.groups.DescribeGroup(request, timeout=seconds), source.timeout
+                )
             )
         except UnknownGroup:
             return  # deleted meanwhile
 
     listed = [group for answer in answers for group in answer.groups]
-    reading = {group.group for group in listed if group.members or is_archive_group(group.group)}
+    reading_groups = {group.group for group in listed if group.members or is_archive_group(group.group)}
     share_groups = {queue.group for queue in queues}  # they have queues in place of commits
-    await for_each(reading - share_groups - {own_group}, describe)
+    await for_each(reading_groups - share_groups - {own_group}, describe)
     return Readers(source, queues, groups)
 
 
-def _reads(group: pb.DescribeGroupResponse, topic: str) -> bool:
+def _reads_topic(group: pb.DescribeGroupResponse, topic: str) -> bool:
     if is_archive_group(group.group):
         return _has_topic([commit.partition for commit in group.offsets], topic)
     return any(topic in member.topics or _has_topic(member.owned, topic) for member in group.members)

@@ -27,9 +27,15 @@ CHECK_SECONDS_MIN: Final = 5.0
 TRIM_SECONDS_MAX: Final = 300.0
 EXPIRY_SECONDS_MAX: Final = 3600.0
 
+_OPEN_ONLY: Final = "a run passes only partitions whose chain it has opened"
+
 
 class Trimmer:
-    """Deletes the records from the cluster that are stored, older than `local_ms`, and not needed by a reader."""
+    """Deletes the records from the cluster that are archived, older than `local_ms`, and not needed by a reader.
+
+    `own_group` is the consumer group to which this archiver commits its progress; it does not count as a reader.
+    `note` shows a message to the user.
+    """
 
     def __init__(self, source: Source, own_group: str, local_ms: int, note: Callable[[str], None]) -> None:
         self._source = source
@@ -44,7 +50,7 @@ class Trimmer:
         """Trim these partitions, or as many as `for_a_round` reaches within its time limit."""
         trimmable = []
         for work in due:
-            assert work.archiver is not None
+            assert work.archiver is not None, _OPEN_ONLY
             newest_file = work.archiver.newest
             cluster_has_archived_records = newest_file is not None and work.archiver.log_start < newest_file.end
             if cluster_has_archived_records:
@@ -63,10 +69,11 @@ class Trimmer:
         await for_a_round(trimmable, partial(self._trim, readers))
 
     async def _trim(self, readers: Readers, work: PartitionWork) -> None:
-        assert work.archiver is not None
+        assert work.archiver is not None, _OPEN_ONLY
         with work.trimming.attempt(self._interval_seconds):
             # With `--local 0`, compare no times: if our clock is behind the cluster's, that would hold records back.
-            end = await work.archiver.trimmable_end(wall_ms() - self._local_ms if self._local_ms else None)
+            appended_before_ms = None if self._local_ms == 0 else wall_ms() - self._local_ms
+            end = await work.archiver.trimmable_end(appended_before_ms)
             hold = await readers.hold(work.log)  # the lowest offset that a queue or group still needs
             if hold is not None and hold.offset < end:
                 end = hold.offset
@@ -89,7 +96,7 @@ class Expirer:
 
     async def expire(self, work: PartitionWork) -> None:
         """Expire the chain that a partition extends."""
-        assert work.archiver is not None
+        assert work.archiver is not None, _OPEN_ONLY
         with work.expiring.attempt(self._interval_seconds):
             await in_thread(partial(work.archiver.chain.expire, wall_ms() - self._keep_ms))
 

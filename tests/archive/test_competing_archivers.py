@@ -95,7 +95,7 @@ class ModelLog:
     def check_unchanged(self, _):
         pass
 
-    def trim(self, _, before_offset, stored):
+    def trim(self, _, before_offset, archived_end):
         self.start = max(self.start, before_offset)
         return self.start
 

@@ -66,7 +66,7 @@ def test_doctor_warns_only_while_records_arrive_faster_than_they_are_stored(make
             """Each round writes one file at most."""
             for count in arrivals:
                 await asyncio.to_thread(send, count)
-                await run._round(is_last_stretch=False)
+                await run._round(is_finishing=False)
             return await asyncio.to_thread(findings)
 
         assert await rounds(40, 1, 1) == []  # it catches up with an old topic

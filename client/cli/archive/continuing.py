@@ -32,7 +32,7 @@ def add_continue(verbs: Any) -> None:
     add("topic", type=topic_name, help="the topic, which must exist in the cluster")
     add(
         "--at",
-        type=argument_type(_joint),
+        type=argument_type(_partition_and_offset),
         action="append",
         default=[],
         metavar="PARTITION=OFFSET",
@@ -46,7 +46,7 @@ def add_continue(verbs: Any) -> None:
     parser.set_defaults(run=lambda arguments: asyncio.run(_continue(arguments)))
 
 
-def _joint(text: str) -> tuple[int, int]:
+def _partition_and_offset(text: str) -> tuple[int, int]:
     partition, equals, offset = text.partition("=")
     if not equals:
         raise ValueError(f"{text!r} is not PARTITION=OFFSET, such as 0=1500")
@@ -95,5 +95,8 @@ def _print(arguments: argparse.Namespace, planned: Continuation | None) -> None:
     relation = "unrelated to older ones" if older is None else f"after {older.name}"
     print(f"topic {arguments.topic} {verb} in chain {planned.chain.name}, {relation}")
     if planned.joints:
-        rows = [(one.partition, one.offset, one.archived_end, one.archived_end - one.offset) for one in planned.joints]
+        rows = [
+            (joint.partition, joint.offset, joint.archived_end, joint.archived_end - joint.offset)
+            for joint in planned.joints
+        ]
         print_table(("partition", "goes on at", "archived up to", "offsets left out"), rows)

@@ -58,7 +58,7 @@ def add_restore(verbs: Any) -> None:
 
 
 def _bound(text: str) -> Position:
-    """A position as `consume` takes it. A date needs no @."""
+    """Parse `--from` or `--to`: an offset, "earliest", "latest", or a time after @. A date or "now" needs no @."""
     is_date = text[:4].isdecimal() and not text.isdecimal()
     return parse_position(f"@{text}" if is_date or text == "now" else text)
 
@@ -92,8 +92,7 @@ async def _restore(arguments: argparse.Namespace) -> int:
     progress = Progress()
 
     def show(result: RestoreResult) -> None:
-        # An earlier run has stored the records that were `found`, and this one those that are `written`.
-        progress.show(f"{counted(result.found + result.written, 'record')} restored")
+        progress.show(f"{counted(result.written_earlier + result.written, 'record')} restored")
 
     try:
         async with open_source(arguments) as source:
@@ -105,7 +104,7 @@ async def _restore(arguments: argparse.Namespace) -> int:
 
 
 def _print(request: RestoreRequest, result: RestoreResult, *, as_json: bool) -> None:
-    records = result.found + result.written
+    records = result.written_earlier + result.written
     if as_json:
         print_json(
             {
@@ -121,5 +120,5 @@ def _print(request: RestoreRequest, result: RestoreResult, *, as_json: bool) -> 
         note(text)
     if len(result.notes) > NOTES_MAX:
         note(f"--output json has {len(result.notes) - NOTES_MAX} more notes")
-    earlier = f", {result.found} of them from an earlier run" if result.found else ""
+    earlier = f", {result.written_earlier} of them from an earlier run" if result.written_earlier else ""
     print(f"topic {request.target} has {counted(records, 'record')} of {request.topic}{earlier}")

@@ -76,7 +76,7 @@ def add_run(verbs: Any) -> None:
 
 
 def _period(text: str) -> float:
-    """Elsewhere a bare number is seconds. Here, `--keep 365` would then delete a year of files."""
+    """Parse a duration into seconds. It needs a unit: if `--keep 365` meant seconds, a year of files would go."""
     seconds = parse_duration(text)
     if seconds and not text.strip()[-1].isalpha():
         raise ValueError(f"{text!r} has no unit: write {text.strip()}d for days, or use s, m, h or w")
@@ -118,6 +118,7 @@ async def _until_stopped(arguments: argparse.Namespace) -> int:
     failures = [] if running.cancelled() else running.result()
     _print_failures(failures)
     note(_summary(totals) if failures else _progress(totals))
+    # After SIGTERM, failures are no reason to fail: what is not stored stays in the cluster for the next run.
     return FAILED if failures and not terminated.is_set() else 0
 
 
