@@ -1,7 +1,8 @@
 """The fetcher of a consumer that has an archive: a copy of its topics' records in files outside the cluster.
 
 A *cursor* is the consumer's state of one partition. A *lookup* asks a node for the offsets at which cursors start and
-stop, when these are given as "earliest", "latest" or a time.
+stop, when these are given as "earliest", "latest" or a time. A cursor's *generation* rises when it is moved or given
+up, which makes the results of earlier requests outdated.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from quorumlog.aio.cluster import Cluster
-from quorumlog.aio.consuming.archive_source import ArchiveSource, Brought
+from quorumlog.aio.consuming.archive_source import ArchivedRecords, ArchiveSource
 from quorumlog.aio.consuming.fetcher import Fetcher, list_offsets
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.archive.names import ChainId
@@ -32,6 +33,7 @@ WARNING_SECONDS = 30.0
 STOP_SECONDS = 2.0
 """How long a close waits for the threads. One that is inside pyarrow when Python exits could crash the process."""
 _METADATA_SECONDS = 10.0
+"""The timeout for asking the cluster about a topic."""
 
 _T = TypeVar("_T")
 _log = logging.getLogger("quorumlog")
@@ -49,9 +51,11 @@ class ArchiveFetcher(Fetcher):
         self._reads = ArchiveReads(core)
         self._last_files: dict[Cursor, ArchiveFile] = {}
         """The file that each partition is in, while it is being read from the archive."""
-        self._thread_places = asyncio.Semaphore(THREADS_MAX)
+        self._thread_slots = asyncio.Semaphore(THREADS_MAX)
         self._threads: set[asyncio.Task[Any]] = set()
+        """A task for each running thread, so that `stop` can wait for them."""
         self._warned_at = -math.inf
+        """When the latest warning about the store was logged, in monotonic seconds."""
 
     async def stop(self) -> None:
         await super().stop()
@@ -66,9 +70,11 @@ class ArchiveFetcher(Fetcher):
     def _start_requests(self, now: float) -> None:
         super()._start_requests(now)
         # Forget the files of the partitions that are no longer read from the archive.
-        for cursor in [one for one in self._last_files if not one.active or one.fetch_offset >= one.archived_below]:
-            del self._last_files[cursor]
-        for read in self._reads.due(now):
+        for cursor in list(self._last_files):
+            has_reached_log = cursor.fetch_offset >= cursor.archived_below
+            if has_reached_log or not cursor.active:
+                del self._last_files[cursor]
+        for read in self._reads.begin_due(now):
             self._spawn(read, self._read(read))
 
     async def _read(self, read: ArchiveRead) -> None:
@@ -77,15 +83,15 @@ class ArchiveFetcher(Fetcher):
             topic = await self._life_of(cursor)
             offsets = range(read.offset, read.below)
             last_file = self._last_files.pop(cursor, None)
-            found = await self._in_thread(partial(self._source.read, topic, cursor.tp.partition, offsets, last_file))
+            result = await self._in_thread(partial(self._source.read, topic, cursor.tp.partition, offsets, last_file))
         except Exception as error:  # noqa: BLE001 - nobody awaits this task, so the next read raises it
-            self._reads.failed(read, self._reported(error), monotonic())
+            self._reads.failed(read, self._error_for_cursor(error), monotonic())
         else:
-            if isinstance(found, Brought):
-                self._last_files[cursor] = found.file
-                self._reads.brought(read, found.batches, found.end)
+            if isinstance(result, ArchivedRecords):
+                self._last_files[cursor] = result.file
+                self._reads.found_records(read, result.batches, result.end)
             else:
-                self._reads.found_nothing(read, found.end, is_gap=found.is_gap)
+                self._reads.found_nothing(read, result.end, is_gap=result.is_gap)
         self.news.set()  # wakes the consumer, if it waits for records
         self.wake()  # starts the next reads and fetches
 
@@ -96,11 +102,14 @@ class ArchiveFetcher(Fetcher):
     ) -> pb.ListOffsetsResponse:
         """Ask the node first and the archive second: what is trimmed in between is in the archive by then."""
         response = await list_offsets(connection, request)
-        questions = [question for question in request.partitions if not question.latest]
+        questions = [question for question in request.partitions if not question.latest]  # only the log has "latest"
         # The archive is searched below each log's start. An answer to "earliest" is that start; for a time, ask for it.
         log_starts = response
         if any(not question.earliest for question in questions):
-            earliest = [list_offsets_partition(one.topic_id, one.topic, one.partition, "earliest") for one in questions]
+            earliest = [
+                list_offsets_partition(question.topic_id, question.topic, question.partition, "earliest")
+                for question in questions
+            ]
             log_starts = await list_offsets(connection, pb.ListOffsetsRequest(partitions=earliest))
         answer_of = {(listed.topic_id, listed.partition): listed for listed in response.offsets}
         log_start_of = {(listed.topic_id, listed.partition): listed for listed in log_starts.offsets}
@@ -110,11 +119,11 @@ class ArchiveFetcher(Fetcher):
         for question in questions:
             key = (question.topic_id, question.partition)
             if key in answer_of and key in log_start_of and answer_of[key].error.code == pb.OK:
-                corrections.append(self._correct(lookup, question, answer_of[key], log_start_of[key], is_start))
+                corrections.append(self._lower_answer(lookup, question, answer_of[key], log_start_of[key], is_start))
         await asyncio.gather(*corrections)
         return response
 
-    async def _correct(
+    async def _lower_answer(
         self,
         lookup: Lookup,
         question: pb.ListOffsetsPartition,
@@ -131,29 +140,35 @@ class ArchiveFetcher(Fetcher):
         # The partition may have been given up meanwhile, or the lookup's first request may have failed for it.
         if cursor is None or cursor not in lookup.generations:
             return
-        if log_start.error.code == pb.OK and log_start.offset == 0:
+        if log_start.error.code == pb.OK and log_start.offset == 0:  # the log still has all its records
             return
         try:
             if log_start.error.code != pb.OK:
                 raise from_wire(log_start.error)
-            # Both searches take the topic, the partition and the start of the log.
-            where = (await self._life_of(cursor), tp.partition, log_start.offset)
+            topic = await self._life_of(cursor)
             if question.earliest:
-                offset = await self._in_thread(partial(self._source.first_offset, *where))
+                search = partial(self._source.first_offset, topic, tp.partition, log_start.offset)
             else:
                 search = partial(
-                    self._source.offset_at, *where, question.timestamp_ms, answer.offset, is_start=is_start
+                    self._source.offset_at,
+                    topic,
+                    tp.partition,
+                    log_start.offset,
+                    question.timestamp_ms,
+                    local_offset=answer.offset,
+                    is_start=is_start,
                 )
-                offset = await self._in_thread(search)
+            offset = await self._in_thread(search)
         except Exception as error:  # noqa: BLE001 - the cursor gets it, and other partitions go on
             generation = lookup.generations.pop(cursor)
             # Another generation means that the cursor was moved meanwhile, so this lookup no longer matters.
             if cursor.generation == generation:
                 cursor.fetching = False
-                self._core.back_off(cursor, self._reported(error), monotonic())
+                self._core.back_off(cursor, self._error_for_cursor(error), monotonic())
             return
         if offset < answer.offset:
             answer.offset = offset
+            # The node's epochs belong to its own answer.
             answer.ClearField("leader_epoch")
             answer.ClearField("visible_end_epoch")
 
@@ -170,18 +185,18 @@ class ArchiveFetcher(Fetcher):
         return ChainId(name, topic.topic_id, topic.description.created_at_ms)
 
     async def _in_thread(self, function: Callable[[], _T]) -> _T:
-        async with self._thread_places:
+        async with self._thread_slots:
             thread = asyncio.ensure_future(in_thread(function))
             self._threads.add(thread)
             thread.add_done_callback(self._forget_thread)
-            return await asyncio.shield(thread)
+            return await asyncio.shield(thread)  # a thread cannot be cancelled, so its task must outlive the caller
 
     def _forget_thread(self, thread: asyncio.Task[Any]) -> None:
         self._threads.discard(thread)
         if not thread.cancelled():
             thread.exception()  # after a close nobody awaits it, and asyncio would log its error
 
-    def _reported(self, error: Exception) -> QuorumlogError:
+    def _error_for_cursor(self, error: Exception) -> QuorumlogError:
         """Return the error for the cursor. Warn of one that is retried, which the program would never see."""
         if not isinstance(error, QuorumlogError):
             return unexpected("reading the archive", error)

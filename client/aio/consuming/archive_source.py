@@ -29,7 +29,7 @@ LIVES_SECONDS = 10.0
 _log = logging.getLogger("quorumlog")
 
 
-class Brought(NamedTuple):
+class ArchivedRecords(NamedTuple):
     """The records of a read, the position after it, and the file to give to the next read."""
 
     batches: list[DecodedBatch]
@@ -44,9 +44,11 @@ class ArchiveSource:
         self._store = store
         self._is_consumed = is_consumed
         self._lock = threading.Lock()
+        """Guards `_lives` and `_reported_absent`."""
         self._lives: dict[str, tuple[Lives, float]] = {}
         """By topic name, each with the monotonic time at which it was read."""
         self._reported_absent: set[str] = set()
+        """The topics of which a warning has said that they are not archived."""
 
     def first_offset(self, topic: ChainId, partition: int, log_start: int) -> int:
         """Return where "earliest" is, for a log that starts above 0."""
@@ -81,7 +83,9 @@ class ArchiveSource:
             raise history.ends_early(log_start)
         return local_offset
 
-    def read(self, topic: ChainId, partition: int, offsets: range, last_file: ArchiveFile | None) -> Brought | Absence:
+    def read(
+        self, topic: ChainId, partition: int, offsets: range, last_file: ArchiveFile | None
+    ) -> ArchivedRecords | Absence:
         """Read the first records of `offsets`, which the log no longer has.
 
         Returns an `Absence` if the archive lacks them too: they have expired, were never archived, or lie in a gap.
@@ -89,11 +93,11 @@ class ArchiveSource:
         history = self._history(topic, partition)
         if history is None:
             return Absence(offsets.stop, is_gap=False)
-        found = history.read(offsets.start, offsets.stop, last_file)
-        if isinstance(found, Absence):
-            return found
+        result = history.read(offsets.start, offsets.stop, last_file)
+        if isinstance(result, Absence):
+            return result
         # An epoch of 0 means that none applies, as for the records of an earlier life.
-        return Brought(_batches(found), Offset(found.end, found.leader_epoch or None), found.file)
+        return ArchivedRecords(_batches(result), Offset(result.end, result.leader_epoch or None), result.file)
 
     def _history(self, topic: ChainId, partition: int) -> History | None:
         """None for a topic that is not archived, if the consumer has others that are."""
@@ -133,7 +137,7 @@ class ArchiveSource:
 
 
 def _batches(stretch: Stretch) -> list[DecodedBatch]:
-    """Cut the rows into batches of one leader epoch and at most LIST_RECORDS records each."""
+    """Cut the records of one read into batches of one leader epoch and at most LIST_RECORDS records each."""
     offsets, epochs, columns = stretch.rows
     batches = []
     first = 0

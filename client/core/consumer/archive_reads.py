@@ -48,16 +48,18 @@ class ArchiveReads:
     def __init__(self, core: FetchCore) -> None:
         self._core = core
         self._in_flight = 0
+        """How many reads have begun and not ended, including those whose cursor has moved since."""
 
-    def due(self, now: float) -> list[ArchiveRead]:
-        """Return the reads to begin now. End each with `brought`, `found_nothing` or `failed`."""
+    def begin_due(self, now: float) -> list[ArchiveRead]:
+        """Begin the reads that are due, and return them. End each with `found_records`, `found_nothing` or `failed`."""
         # `archived_below` is the start of the partition's log, as a node last told it.
         behind = [cursor for cursor in self._core.cursors.values() if cursor.next_offset() < cursor.archived_below]
         held_bytes = sum([cursor.buffered_bytes for cursor in behind]) + self._in_flight * READ_BYTES
         waiting = [cursor for cursor in behind if self._core.wants_archive(cursor, now)]
+        budget_bytes = self._core.settings.prefetch_bytes / 2
         reads = []
-        for cursor in sorted(waiting, key=lambda cursor: cursor.asked_at):
-            if self._in_flight >= READS_MAX or 2 * held_bytes >= self._core.settings.prefetch_bytes:
+        for cursor in sorted(waiting, key=lambda cursor: cursor.asked_at):  # the longest wait first
+            if self._in_flight >= READS_MAX or held_bytes >= budget_bytes:
                 break
             cursor.fetching = True
             cursor.asked_at = now
@@ -66,7 +68,7 @@ class ArchiveReads:
             reads.append(ArchiveRead(cursor, cursor.generation, cursor.fetch_offset, cursor.archived_below))
         return reads
 
-    def brought(self, read: ArchiveRead, batches: Sequence[Batch], end: Offset) -> None:
+    def found_records(self, read: ArchiveRead, batches: Sequence[Batch], end: Offset) -> None:
         """Take the records of a read, which has covered the offsets up to `end`."""
         if self._finish(read):
             _advance(read.cursor, batches, end)
@@ -84,8 +86,9 @@ class ArchiveReads:
         reset = self._core.settings.reset
         cause = "were lost before they were archived" if is_gap else "are older than the archive's oldest record"
         message = f"{cursor.tp}: offsets {read.offset} to {end - 1} {cause}"
+        is_looked_up_in_archive = start not in (None, "latest")
         # `cursor.position` is the offset at which reading began, or -1 until that is looked up.
-        if not is_gap and start not in (None, "latest") and read.offset == cursor.position:
+        if not is_gap and is_looked_up_in_archive and read.offset == cursor.position:
             # Nothing was delivered yet, and the offset found for `start` ("earliest" or a time) has expired since.
             # Clear the position, so that `start` is looked up again.
             cursor.move(Offset(-1))
@@ -110,7 +113,7 @@ class ArchiveReads:
             self._core.back_off(read.cursor, error, now)
 
     def _finish(self, read: ArchiveRead) -> bool:
-        """Return whether the read's result still counts."""
+        """End a read, and return whether its result still counts."""
         self._in_flight -= 1
         if read.is_current:
             read.cursor.fetching = False
@@ -119,7 +122,8 @@ class ArchiveReads:
 
 def _advance(cursor: Cursor, batches: Sequence[Batch], end: Offset) -> None:
     """Queue the batches for delivery, and make the partition's next read or fetch begin at `end`."""
-    if not batches or batches[-1].base_offset + batches[-1].last_offset_delta + 1 < end.offset:
+    reaches_end = bool(batches) and batches[-1].base_offset + batches[-1].last_offset_delta + 1 >= end.offset
+    if not reaches_end:
         # A marker moves the position past offsets without records, so that a stop or a commit reaches `end`.
         marker = pb.RecordBatch(flags=CONTROL, base_offset=end.offset - 1, leader_epoch=end.leader_epoch or 0)
         batches = [*batches, marker]
