@@ -24,6 +24,7 @@ from quorumlog.records import Record
 FEATURE_LEVEL: Final = 13
 """The lowest level at which a cluster can seal and replace a topic."""
 SHARE_PREFIX: Final = "mqtt.share."
+"""How the name of a shared subscription's queue begins."""
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _KEPT_CONFIGS: Final = {"retention.ms": "-1"}
 """The configs of a copy, which keeps its records for ever."""
@@ -59,8 +60,9 @@ def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals
     """
     if target.feature_level < FEATURE_LEVEL:
         return []
+    # `serves_mqtt` tells the cluster's own MQTT topics from a user's topics of the same names.
     wanted = {topic.name for topic in saved.topics if serves_mqtt(topic.name, topic.configs)}
-    found = {
+    replaceable = {
         topic.name: topic
         for topic in target.topics
         if serves_mqtt(topic.name, topic.configs)
@@ -68,10 +70,10 @@ def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals
         and not (topic.topic_id in originals or topic.restoring or topic.HasField("mirror"))
     }
     for queue in target.queues:
-        if queue.topic in found and not is_share_queue(queue):
+        if queue.topic in replaceable and not is_share_queue(queue):
             message = f"topic {queue.topic!r} of this cluster cannot be replaced while queue {queue.name!r} reads it"
             raise BackupError(message, hint="stop that queue's workers and delete it; its messages stay in the topic")
-    return sorted(found.values(), key=lambda topic: topic.name != MQTT_MESSAGES)
+    return sorted(replaceable.values(), key=lambda topic: topic.name != MQTT_MESSAGES)
 
 
 def has_original_retained(target: ClusterSnapshot, originals: Container[bytes]) -> bool:
@@ -92,7 +94,8 @@ def without(target: ClusterSnapshot, topics: list[TopicState]) -> ClusterSnapsho
     """The cluster's metadata as it will be once these topics are gone."""
     names = {topic.name for topic in topics}
     rest = copy(target)
-    del rest.topics[:], rest.queues[:]
+    del rest.topics[:]
+    del rest.queues[:]
     rest.topics.extend(topic for topic in target.topics if topic.name not in names)
     rest.queues.extend(queue for queue in target.queues if queue.topic not in names)
     return rest
@@ -110,13 +113,20 @@ async def check_clearing(remote: Remote, topics: list[TopicState], keeping: Keep
 
 
 async def clear(remote: Remote, topics: list[TopicState], keeping: Keeping | None, notes: list[str]) -> None:
-    """Seal the topics, and keep their records. Without `keeping` they must be empty. Safe to repeat."""
+    """Seal the topics, and keep their records. Without `keeping` they must be empty. Safe to repeat.
+
+    It adds a message for the operator to `notes` for each copy.
+    """
     seal = bp.SealLog(only_if_empty=keeping is None)
-    filled = [partition.topic for partition in partitions_of(topics) if await _seal(remote, partition, seal)]
-    if keeping is None or not filled:
+    with_records = []
+    for partition in partitions_of(topics):
+        has_records = await _seal(remote, partition, seal)
+        if has_records:
+            with_records.append(partition.topic)
+    if keeping is None or not with_records:
         return
     async with keeping.connect() as client:
-        for topic in filled:
+        for topic in with_records:
             kept_name = keeping.name_for(topic.name)
             count = await _keep(client, topic, kept_name)
             notes.append(f"topic {kept_name!r} has the earlier records of {topic.name!r} ({count}); delete it later")
@@ -162,16 +172,16 @@ async def _count_kept(client: Client, name: str, kept_name: str) -> int:
 async def _keep(client: Client, topic: TopicState, kept_name: str) -> int:
     """Copy a topic's records, continuing after those that an interrupted run has copied. Returns the total."""
     copied = await _count_kept(client, topic.name, kept_name)
-    limit = {name: value for name, value in topic.configs.items() if name == "max.message.bytes"}
-    await client.topics.create(kept_name, partitions=1, configs=_KEPT_CONFIGS | limit, if_not_exists=True)
+    size_limit = {name: value for name, value in topic.configs.items() if name == "max.message.bytes"}
+    await client.topics.create(kept_name, partitions=1, configs=_KEPT_CONFIGS | size_limit, if_not_exists=True)
     count = 0
     async with client.consumer(topic.name, stop="latest") as source, client.producer() as producer:
         async for record in source:
             count += 1
             if count > copied:
-                at = _EPOCH + timedelta(milliseconds=round(record.timestamp * 1000))
+                timestamp = _EPOCH + timedelta(milliseconds=round(record.timestamp * 1000))
                 await producer.send(
-                    kept_name, record.value, key=record.key, headers=record.headers, partition=0, timestamp=at
+                    kept_name, record.value, key=record.key, headers=record.headers, partition=0, timestamp=timestamp
                 )
     # The original is about to be deleted, so read the copy back and compare.
     if await _count_kept(client, topic.name, kept_name) != count:

@@ -32,7 +32,8 @@ class Rotation:
             return cls()
         if not all(isinstance(number, int) and 0 <= number < 1 << 63 for number in numbers):
             return cls()
-        return rotation if all(day <= rotation.day for day in rotation.verified_on.values()) else cls()
+        has_future_day = any(day > rotation.day for day in rotation.verified_on.values())
+        return cls() if has_future_day else rotation
 
     def encode(self) -> bytes:
         return json.dumps({"day": self.day, "run_at_ms": self.run_at_ms, "verified_on": self.verified_on}).encode()
@@ -49,12 +50,13 @@ class Rotation:
         self.verified_on = {name: day for name, day in self.verified_on.items() if name in sizes}
         due = sizes.keys() - self.verified_on.keys()
         old_bytes = sum(sizes[name] for name in self.verified_on)
-        share_bytes = max(SHARE_BYTES_MIN, old_bytes * days / ROTATION_DAYS)
+        bytes_left = max(SHARE_BYTES_MIN, old_bytes * days / ROTATION_DAYS)
         for name in sorted(self.verified_on, key=lambda name: (self.verified_on[name], name)):
-            if share_bytes <= 0 and self.day - self.verified_on[name] < ROTATION_DAYS:
+            is_overdue = self.day - self.verified_on[name] >= ROTATION_DAYS
+            if bytes_left <= 0 and not is_overdue:
                 break
             due.add(name)
-            share_bytes -= sizes[name]
+            bytes_left -= sizes[name]
         return due
 
     def record(self, problems: Mapping[str, str]) -> None:

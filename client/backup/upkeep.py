@@ -1,7 +1,8 @@
 """What `backup create` does about earlier backups: it verifies a share of their files, and prunes the oldest."""
 
 import asyncio
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 
 from quorumlog.backup.folder import Folder, is_data_file, size_of
 from quorumlog.backup.remote import OnProgress, for_each
@@ -20,7 +21,8 @@ async def verify_old_files(folder: Folder, on_progress: OnProgress, *, everythin
     due.update(name for name, size in sizes.items() if size != size_of(name))  # a file's name states its true size
     damaged = await _read_and_find_damaged(folder, due, on_progress)
     # If a file that was intact before is damaged now, the disk may have lost more, so read all the others too.
-    if everything or not damaged.isdisjoint(rotation.verified_on):
+    newly_damaged = damaged.intersection(rotation.verified_on)
+    if everything or newly_damaged:
         await _read_and_find_damaged(folder, sizes.keys() - due, on_progress)
     return rotation
 
@@ -40,6 +42,19 @@ async def _read_and_find_damaged(folder: Folder, names: Collection[str], on_prog
     return set(filter(folder.is_damaged, names))
 
 
+@dataclass(slots=True)
+class _Choice:
+    """Which backups a pruning deletes, and which files stay."""
+
+    old: list[int]
+    """The numbers of the backups to delete, oldest first."""
+    needed_files: set[str] = field(default_factory=set)
+    """The data files of the backups that stay."""
+    oldest_kept_files: set[str] = field(default_factory=set)
+    """The data files of the oldest backup that stays."""
+    warnings: list[str] = field(default_factory=list)
+
+
 def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[str]:
     """Delete the backups before the newest `keep` intact ones, then unused data files. Returns warnings.
 
@@ -47,33 +62,35 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
     backups `in_use` stay in any case. If `keep` is None, all backups stay.
     """
     sizes = folder.sizes()
-    # Choose the backups that stay. The check before deleting reads files, and may find new damage: then choose again.
-    # `folder` remembers that damage, so the next round keeps more backups.
-    while True:
-        old = folder.numbers()  # the loop below takes out the backups that stay, the newest first
-        needed: set[str] = set()  # the data files of the backups that stay
-        files: set[str] = set()  # after the loop, those of the oldest backup that stays
-        warnings = []
-        intact = 0
-        while old and intact != keep:
-            number = old.pop()
-            files = folder.load(number).files  # raises if unreadable: any file may belong to it
-            needed |= files
-            suspects = [name for name in files if folder.is_damaged(name) or sizes.get(name) != size_of(name)]
-            problem = folder.first_problem(suspects)
-            if problem:
-                uncounted = ", and does not count toward --keep" if keep else ""
-                warnings.append(f"backup {number} is damaged{uncounted}: {problem}")
-            else:
-                intact += 1
-        if _is_safe_to_delete(folder, files, old):
-            break
-    for number in sorted(set(old).intersection(in_use)):
-        old.remove(number)
-        needed |= folder.load(number).files
-        warnings.append(f"backup {number} is kept beyond --keep, because a restore from it is unfinished")
-    folder.delete(old, needed)
-    return warnings
+    choice = _choose(folder, keep, sizes)
+    # The check reads files, and may find new damage. `folder` remembers that, so the next choice keeps more backups.
+    while not _is_safe_to_delete(folder, choice.oldest_kept_files, choice.old):
+        choice = _choose(folder, keep, sizes)
+    for number in sorted(set(choice.old).intersection(in_use)):
+        choice.old.remove(number)
+        choice.needed_files |= folder.load(number).files
+        choice.warnings.append(f"backup {number} is kept beyond --keep, because a restore from it is unfinished")
+    folder.delete(choice.old, choice.needed_files)
+    return choice.warnings
+
+
+def _choose(folder: Folder, keep: int | None, sizes: Mapping[str, int]) -> _Choice:
+    """Keep backups from the newest on, until `keep` of them are intact. `sizes` has the bytes of each stored file."""
+    choice = _Choice(old=folder.numbers())
+    intact_count = 0
+    while choice.old and (keep is None or intact_count < keep):
+        number = choice.old.pop()
+        files = folder.load(number).files  # raises if unreadable: any file may belong to it
+        choice.needed_files |= files
+        choice.oldest_kept_files = files
+        suspects = [name for name in files if folder.is_damaged(name) or sizes.get(name) != size_of(name)]
+        problem = folder.first_problem(suspects)
+        if problem:
+            uncounted = ", and does not count toward --keep" if keep else ""
+            choice.warnings.append(f"backup {number} is damaged{uncounted}: {problem}")
+        else:
+            intact_count += 1
+    return choice
 
 
 def _is_safe_to_delete(folder: Folder, kept_files: set[str], old: Iterable[int]) -> bool:
