@@ -125,9 +125,10 @@ class AdminAccess:
         # Delete the bundles of hosts that have no node any more, or were to join with a node id that is used up.
         for host in (*corrections.dropped, *corrections.misnumbered):
             self._folder.bundle(host).unlink(missing_ok=True)
-        # Once the plan has a `cluster_id`, `setup finish` no longer creates the administrator or turns permissions on.
+        # A `cluster_id` in the plan tells `setup finish` that the administrator exists and permissions are on.
         # If the folder has the administrator's password, an interrupted `finish` may still have those steps to do, and
-        # will set the id itself. Without the password, the folder is being rebuilt for a cluster that is set up.
+        # will set the id itself. Without the password, the folder is being rebuilt, or the cluster was bootstrapped by
+        # hand. `finish` tells those two apart later, in `_complete_init_by_hand`.
         if not self._folder.password.exists():
             self._plan.cluster_id = cluster.cluster_id
         return corrections

@@ -143,13 +143,20 @@ class _Finishing:
         self._folder.save(plan)
 
     def _complete_init_by_hand(self) -> None:
-        """Give an administrator and permissions to a cluster that `quorumlog cluster init` has formed.
+        """Give an administrator and permissions to a cluster that `quorumlog cluster init` has formed, if unused.
 
         `_initialize` skips it if the folder has no password yet, because a rebuilt folder looks the same.
         """
         if self._folder.password.exists():
             return
         if ADMIN in self._call(lambda client: client.users.list()) or self._call(lambda client: client.acls.enabled()):
+            return
+        if self._call(lambda client: client.topics.list()):
+            say(
+                "warning: permissions are off, and stay off because the cluster is in use. Create the users and ACLs "
+                "of its programs, then run `quorumlog acl enable`: see docs/security/security.md",
+                error=True,
+            )
             return
         self._plan.cluster_id = ""
         self._folder.save(self._plan)  # first, so that an interrupted run is taken up again

@@ -98,7 +98,7 @@ class Folder:
         write(self.targets, json.dumps(targets, indent=2).encode() + b"\n", 0o644)
 
     def create_admin_password(self) -> None:
-        """Generate it, if missing. Call this only for a cluster that is surely new: any other has its own password."""
+        """Generate it, if missing. Call this only if the cluster surely has no administrator with a password yet."""
         _create_password(self.password)
 
     def create_backup_password(self) -> None:

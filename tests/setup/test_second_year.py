@@ -134,11 +134,22 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
     assert not finish_warns_of_password()
 
 
-def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel):
+def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel, capsys):
     assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
     assert machine("host").do("prod/127.0.0.1.pyz") == 0
     options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
-    assert main(["cluster", "init", "--expect=1", *options]) == setup("finish") == 0
+    assert main(["cluster", "init", "--expect=1", *options]) == 0
+
+    # Not while it is in use: that would lock its programs out.
+    with administrator() as client:
+        client.topics.create("orders")
+        capsys.readouterr()
+        assert setup("finish") == 0
+        assert "acl enable" in capsys.readouterr().err
+        assert not client.acls.enabled()
+        client.topics.delete("orders")
+
+    assert setup("finish") == 0
     assert main(["user", "list", "--user=admin", "--password-file=prod/admin-password", *options]) == 0
     with administrator() as client:
         assert client.acls.enabled()
