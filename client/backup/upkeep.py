@@ -61,6 +61,7 @@ def prune(folder: Folder, keep: int | None, in_use: Iterable[int] = ()) -> list[
     A backup counts as intact unless a file of it is missing, has the wrong size, or was read and found damaged. The
     backups `in_use` stay in any case. If `keep` is None, all backups stay.
     """
+    assert keep is None or keep > 0, "this would delete every backup"
     sizes = folder.sizes()
     choice = _choose(folder, keep, sizes)
     # The check reads files, and may find new damage. `folder` remembers that, so the next choice keeps more backups.
