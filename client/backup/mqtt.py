@@ -18,13 +18,11 @@ from quorumlog.errors import QuorumlogError, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
-from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, MQTT_SHARE_PREFIX, serves_mqtt
 from quorumlog.records import Record
 
 FEATURE_LEVEL: Final = 13
 """The lowest level at which a cluster can seal and replace a topic."""
-SHARE_PREFIX: Final = "mqtt.share."
-"""How the name of a shared subscription's queue begins."""
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _KEPT_CONFIGS: Final = {"retention.ms": "-1"}
 """The configs of a copy, which keeps its records for ever."""
@@ -49,7 +47,7 @@ def is_share_queue(queue: pb.Queue) -> bool:
 
     Such a queue lasts only as long as its subscribers' sessions, and sessions are not backed up.
     """
-    return queue.topic == MQTT_MESSAGES and queue.policy.follows_retention and queue.name.startswith(SHARE_PREFIX)
+    return queue.topic == MQTT_MESSAGES and queue.policy.follows_retention and queue.name.startswith(MQTT_SHARE_PREFIX)
 
 
 def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals: Container[bytes]) -> list[TopicState]:

@@ -64,6 +64,7 @@ def test_metrics_the_console_and_doctor_know_a_device(cluster):
 def test_what_a_member_of_a_shared_subscription_holds_is_shown(cluster):
     def held():
         described = run_cli(["queue", "describe", consumer.queue, "-b", cluster.bootstrap]).stdout
+        assert "\nnote " in described  # that the lease and the backoff do not apply
         (row,) = [line.split() for line in described.splitlines() if line.startswith("member ")]
         return int(row[-1])
 

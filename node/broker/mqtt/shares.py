@@ -33,7 +33,7 @@ from quorumlog.node.util.mqtt_filters import is_topic, shared_filter
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.names import MQTT_MESSAGES
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_SHARE_PREFIX
 from quorumlog.proto.queue_headers import KEY_TAG
 
 CREATE_RETRY_SECONDS: Final = 0.5
@@ -51,7 +51,7 @@ def queue_name(name: bytes, since: int) -> str:
 
     The offset tells it from an earlier subscription of that name, whose queue may not be deleted yet.
     """
-    return f"mqtt.share.{sha256(name).hexdigest()[:16]}.{since}"
+    return f"{MQTT_SHARE_PREFIX}{sha256(name).hexdigest()[:16]}.{since}"
 
 
 class SharedSubscriber:
