@@ -3,6 +3,10 @@
 A *backlog* has the messages of one priority that were never taken, and its *head* is the next of those. Taking one
 *opens* it: it enters the table of unsettled messages. A *returned* message is open, and ready for delivery (again).
 A worker's *credit* is how many more messages it may be sent. `runs.py` is the fast path for many messages in a row.
+
+With `ordered_by_key`, a key is *busy* while one of its messages is open, and until that one's settlement is committed.
+*Passing* a head with a busy key opens it as *blocked*: it waits in the table for its key. The *search* for a message
+with a free key passes one head after another.
 """
 
 from __future__ import annotations
@@ -22,8 +26,10 @@ from quorumlog.node.queues.runs import Chosen, RunLimits, Runs
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.queues.workers import Workers
 
-BUSY_STRETCH: Final = 64
-"""With fewer messages of busy keys in a row, or fewer keys about to be freed, passing costs less than waiting."""
+RELEASING_KEYS_MIN: Final = 64
+"""The search pauses only after this many keys have waited at once for a commit to free them."""
+BUSY_HEADS_MIN: Final = 64
+"""It pauses only if this many next messages all have busy keys. With fewer, passing costs less than waiting."""
 SEARCH_PAUSE_SECONDS: Final = 0.02
 """If no more keys are freed for this long, the search for a message with a free key goes on."""
 IDLE_CREDIT_SHARE_MAX: Final = 1 / 8
@@ -83,11 +89,14 @@ class Chooser:
         seen_end: int,
         resigned: bool,
     ) -> Stop:
-        """Lease up to `allowed` messages to waiting workers, and add them to `chosen`, even if it raises NotLoaded.
+        """Lease up to `allowed` messages to waiting workers, and add them to `chosen`.
+
+        Raises NotLoaded if a record is not in memory. What `chosen` has by then is leased, and must still be sent.
 
         - After `handled_max` messages, delivered or not, it yields to the event loop.
-        - The queue's window is full once `backlogs.taken` reaches `taken_max`. That stops the workers that need a
-          window; if the leader has `resigned`, it stops all.
+        - The queue's *window* bounds uncommitted deliveries, so that the next leader knows which to mark as
+          redelivered. It is full once `backlogs.taken` reaches `taken_max`. That stops only workers with
+          `needs_window`, or all if the leader has `resigned`: announced that it gives up the partition.
         - Messages below the offset `seen_end` have had a chance to be delivered, so they may expire.
         """
         table = self._table
@@ -95,13 +104,15 @@ class Chooser:
         capacity = self._capacity
         waiting = self._workers.waiting
         handled = 0
-        # This loop runs for every message, so what cannot change in it is looked up once.
-        open_max = capacity.open_max if capacity.blocked_left > 0 else 0  # any further message might be blocked too
+        # Any head may turn out to be blocked. So once no more messages may be blocked, open none: the limit is 0.
+        open_max = capacity.open_max if capacity.blocked_left > 0 else 0
+        # The loop runs for every message, so what cannot change in it is looked up once.
         leased = Status.LEASED
         has_ttl = self._eviction.ttl_ms != inf
         reserved = self.reserved
-        takes_turns = backlogs.takes_turns  # as in a quorum queue, the two priorities alternate
+        takes_turns = backlogs.takes_turns  # as in a quorum queue: a few of high priority, then a normal one
         runs = self._runs
+        # With turns, a backlog may come several times. So `break` only asks which one is next.
         for backlog in table.in_delivery_order():
             while waiting and allowed and (message := table.front(backlog)) is not None:
                 # With a full table, only returned messages can go.
@@ -118,10 +129,12 @@ class Chooser:
 
                 # Pass the messages whose key is busy, to reach one whose key is free.
                 if message.key_hash and message is backlog.head and table.must_pass(message):
-                    if table.update_full:
+                    if table.update_full:  # the queue's next log entry can take no more blocked messages
                         return Stop.MORE_SOON
                     if self._awaits_keys(backlog):
-                        return Stop.DONE  # under load every call may end here, so expiry and overflow cannot wait
+                        # Not MORE_SOON, on which the dispatcher puts off dropping expired and overflowing messages.
+                        # Under load every call may end here, so it would never drop them.
+                        return Stop.DONE
                     passed_max = min(handled_max, open_max - len(table.open), capacity.blocked_left)
                     handled += table.pass_heads(backlog, passed_max)
                     open_max = open_max if capacity.blocked_left > 0 else 0
@@ -132,7 +145,8 @@ class Chooser:
                 if overdue and (message.offset < seen_end or message.redelivered):
                     table.take(message)
                     table.kill(message, "expired")
-                    if message.requeue_rank < UNRANKED:  # it was requeued to the front
+                    was_requeued_to_front = message.requeue_rank < UNRANKED
+                    if was_requeued_to_front:
                         break  # the next requeued one may have the other priority
                     continue
 
@@ -144,7 +158,7 @@ class Chooser:
                 record, _ = self._log.read(message.offset)
                 table.take(message)
                 if record is NO_RECORD:
-                    table.miss(message)
+                    table.settle_missing(message)
                     continue
                 table.move(message, leased)
                 allotment = chosen[worker]
@@ -156,22 +170,22 @@ class Chooser:
                     break
 
                 # Try to hand out the following messages as a run.
-                if runs.pause_messages:
-                    runs.pause_messages -= 1
+                if runs.singles_left:
+                    runs.singles_left -= 1
                     continue
                 # Any next message may be reserved, or may end the turn of the high priority.
                 must_go_singly = reserved or (takes_turns and backlog.priority)
                 if (backlog.count or backlog.returned) and not must_go_singly:
                     taken_before = backlogs.taken
-                    opened = open_max - len(table.open)
+                    openable = open_max - len(table.open)
                     if self._ordered_by_key:
-                        opened = min(opened, capacity.blocked_left, table.update_capacity)
+                        openable = min(openable, capacity.blocked_left, table.update_capacity)
                     limits = RunLimits(
                         deliveries=min(handled_max - handled, allowed),
-                        opened=opened,
+                        openable=openable,
                         window=taken_max - taken_before,
                         now_ms=now_ms,
-                        expired_ms=now_ms - self._eviction.ttl_ms,
+                        expiry_cutoff_ms=now_ms - self._eviction.ttl_ms,
                     )
                     added = runs.add(chosen, worker, backlog, limits, resigned=resigned)
                     handled += max(added, backlogs.taken - taken_before)
@@ -190,16 +204,17 @@ class Chooser:
         """
         table = self._table
         now = self._clock.now()
-        if table.releasing >= BUSY_STRETCH:
+        if table.releasing >= RELEASING_KEYS_MIN:
             self._search_at = now + SEARCH_PAUSE_SECONDS
-        if now >= self._search_at or backlog.count < BUSY_STRETCH:
+        if now >= self._search_at or backlog.count < BUSY_HEADS_MIN:
             return False
         if self._workers.has_waiting_poll:
             return False  # it may be answered as empty only after a full search
+        # `releasing` counts the keys that wait for the commit. Their acks' credit is used then, so it is not idle.
         idle_credit = sum(worker.credit for worker in self._workers.waiting) - table.releasing
         if idle_credit > IDLE_CREDIT_SHARE_MAX * (table.counts[Status.LEASED] + table.releasing):
             return False
-        if not all(table.must_pass(message) for message, _ in self._backlogs.upcoming(backlog, BUSY_STRETCH)):
+        if not all(table.must_pass(message) for message, _ in self._backlogs.upcoming(backlog, BUSY_HEADS_MIN)):
             return False
         self._wake(self._search_at - now)
         return True

@@ -168,7 +168,7 @@ class DeadLetterMover:
         record = self._log.read(letters[0].offset)[0] if dying and route is not None else NO_RECORD
         message = letters.popleft()
         if dying and route is not None and record is NO_RECORD:
-            self._table.miss(message)
+            self._table.settle_missing(message)
         if route is None or record is NO_RECORD:  # purged, or no longer in the log
             self._table.drops[Drop(message.reason)] += dying and route is None
             self._on_stored(message, LetterProgress(), 0, None)

@@ -84,7 +84,7 @@ class Removals:
             if is_gone[message.offset] and message.status is Status.LEASED:
                 self._table.leased_without_record.add(message.offset)  # its worker may still finish it
             elif is_gone[message.offset]:
-                self._table.miss(message)
+                self._table.settle_missing(message)
         self._open.popleft()
         is_gone.clear()
         return len(offsets)

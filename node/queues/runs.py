@@ -36,7 +36,7 @@ class RunLimits(NamedTuple):
 
     deliveries: int
     """How many messages may be delivered."""
-    opened: int
+    openable: int
     """How many messages may be opened: taken from their backlog into the table of unsettled messages."""
     window: int
     """How many more may leave their backlog before the next commit. This bound tells a next leader which messages may
@@ -44,7 +44,7 @@ class RunLimits(NamedTuple):
     """
     now_ms: int
     """The wall-clock time, against which a message's own time to live is checked."""
-    expired_ms: float
+    expiry_cutoff_ms: float
     """Messages that were appended up to this time have outlived the queue's time to live."""
 
 
@@ -60,7 +60,7 @@ class Runs:
     """Takes runs from one queue, and deals them to its waiting workers."""
 
     def __init__(self, table: MessageTable, backlogs: Backlogs, workers: Workers, log: QueueLog) -> None:
-        self.pause_messages = 0
+        self.singles_left = 0
         """How many messages the chooser still hands out singly before it asks for the next run. It counts them down."""
         self._table = table
         self._backlogs = backlogs
@@ -77,7 +77,7 @@ class Runs:
         """
         # Choose the workers. A run has either returned messages, which go first, or new ones.
         has_returned = self._table.first_returned(backlog) is not None
-        available = len(backlog.returned) if has_returned else min(backlog.count, limits.opened)
+        available = len(backlog.returned) if has_returned else min(backlog.count, limits.openable)
         count = min(limits.deliveries, available)
         if self._backlogs.in_runs:  # as in a Kafka share group, the whole run goes to one worker
             workers = [last] if last.wants_more and not has_returned else []
@@ -100,7 +100,7 @@ class Runs:
         # Plan the next run. `backlogs.taken` also counts the messages that were set aside.
         self._length_max = next_reach(max(len(run.messages), self._backlogs.taken - taken_before))
         if len(run.messages) < max(RUN_MIN, len(workers)) and not self._backlogs.in_runs:
-            self.pause_messages = PAUSE_MESSAGES
+            self.singles_left = PAUSE_MESSAGES
         return len(run.messages)
 
     def _take_new(self, run: _Run, backlog: PriorityBacklog, count: int, left_bytes: int, limits: RunLimits) -> None:
@@ -110,7 +110,7 @@ class Runs:
         undeliverable = []
         keys = set[int]()
         messages, records, sizes = run
-        expired_ms = limits.expired_ms
+        expiry_cutoff_ms = limits.expiry_cutoff_ms
         for message, record in self._backlogs.upcoming(backlog, count, left_bytes):
             key_hash = message.key_hash
             if key_hash:
@@ -123,7 +123,7 @@ class Runs:
                 keys.add(key_hash)
             size = record.ByteSize()
             left_bytes -= size
-            if left_bytes <= 0 or message.appended_ms <= expired_ms:
+            if left_bytes <= 0 or message.appended_ms <= expiry_cutoff_ms:
                 break
             if message.ttl_ms != NO_TTL and message.appended_ms + message.ttl_ms <= limits.now_ms:
                 break
@@ -145,7 +145,7 @@ class Runs:
                 if messages and message is messages[-1]:  # a second heap entry for the same message
                     heappop(backlog.returned)
                     continue
-                may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= limits.expired_ms
+                may_expire = message.ttl_ms != NO_TTL or message.appended_ms <= limits.expiry_cutoff_ms
                 # Leave to the chooser a message that may have expired, may have crashed a worker, or was requeued to
                 # a special place in the order.
                 if may_expire or message.suspect or message.requeue_rank != UNRANKED:

@@ -454,7 +454,7 @@ class MessageTable:
         if message.status is Status.SETTLED:
             return
         if message.offset in self.leased_without_record and not message.reason:
-            self.miss(message)  # it cannot be delivered again
+            self.settle_missing(message)  # it cannot be delivered again
         elif message.lease is not None:  # or the next leader could give it back to this holder
             self._enqueue_after_commit(message, Status.RETURNING)
         elif message.reason:
@@ -522,7 +522,7 @@ class MessageTable:
             self.releasing += 1
             self.after_commit.append(partial(self._release_settled, message))
 
-    def miss(self, message: QueueMessage) -> None:
+    def settle_missing(self, message: QueueMessage) -> None:
         """Settle it because its record is gone. Unless the queue follows retention, it was only being reopened."""
         self._backlogs.missed += self._backlogs.follows_retention
         self.settle(message)

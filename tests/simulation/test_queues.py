@@ -203,7 +203,8 @@ def test_every_message_ends_acked_or_dead_across_failovers(seed, monkeypatch):
         monkeypatch.setattr(scanner, "SCAN_AT_ONCE", 1)
         monkeypatch.setattr(scanner, "SMALL_BACKLOG", 0)
     if seed % 8 < 4:
-        monkeypatch.setattr(chooser, "BUSY_STRETCH", 1)
+        monkeypatch.setattr(chooser, "RELEASING_KEYS_MIN", 1)
+        monkeypatch.setattr(chooser, "BUSY_HEADS_MIN", 1)
     rng, ordered = random.Random(seed), bool(seed % 2)
     policy = {"ordered_by_key": True} if ordered else {"max_priority": 5}
     world = with_queue(founded(seed), max_attempts=3, backoff_min_ms=30, **policy)

@@ -312,9 +312,15 @@ class ConsumeStream:
         self._broker.parts.subscriptions.stream_windows[window] = None
         for number in range(len(window.partitions), queue.partitions):
             memory.hold(SUBSCRIPTION_BYTES)
-            # With `backs_off`, a message that the client returns waits for the queue's backoff.
             added = Subscription(
-                self._locator, queue, number, memory, window.on_change, consuming=True, exclusive=False, backs_off=True
+                self._locator,
+                queue,
+                number,
+                memory,
+                window.on_change,
+                consuming=True,
+                exclusive=False,
+                is_consume_stream=True,
             )
             added.holder_name = holder_name(self._client_name, self._context)
             self._broker.parts.subscriptions.readers.append(added)  # for the periodic checks of its leader

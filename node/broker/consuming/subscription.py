@@ -4,6 +4,12 @@ The partition's leader *leases* each message to the subscription, until the clie
 retrying, rejecting or releasing it. A *release* returns a message to the queue without counting an attempt.
 
 After a change of leader it attaches again, claims the leases that it still holds, and repeats uncommitted settlements.
+
+The leader counts each response with deliveries against this node's memory, until it gets the *report* that the response
+is *written*: its messages have left the inbox.
+
+A *suspect* is a message that may have crashed its client. Told that a client has `crashed`, the leader suspects all
+that it holds. A `Consume` stream names its suspects instead: the messages that it returns because it broke.
 """
 
 from __future__ import annotations
@@ -30,16 +36,18 @@ from quorumlog.proto.relay_pb2 import Consume, Request, Response
 
 CREDIT_MAX: Final = 1024
 """The most messages in flight to one consumer."""
+CREDIT_AMPLE: Final = CREDIT_MAX - CREDIT_MAX // 16
+"""While the leader may still send more messages than this, further credit is not urgent."""
 SETTLEMENTS_MAX: Final = 4096
 """The most settlements in one request; more wait for its commit. A leaving client may return hundreds of thousands."""
 CLAIMS_STEP_MAX: Final = 8192
-"""Leases that are listed before yielding to the event loop."""
+"""How many leases `_list_claims` adds to the attach request before it yields to the event loop."""
 CLAIMS_STEP_SECONDS: Final = 0.001
 CLAIMS_PER_SECOND_MAX: Final = 1_000_000
 """Every attempt to attach carries all leases, so attempts with many are further apart."""
 REPORT_SECONDS: Final = 0.1
 REPORT_BYTES: Final = 16 << 10
-"""A report of fewer written bytes than this waits up to REPORT_SECONDS, to travel with the client's ack."""
+"""The report on responses of fewer bytes than this waits up to REPORT_SECONDS, to travel with the client's ack."""
 
 Action: TypeAlias = pb.Settlement.Action.ValueType
 
@@ -104,8 +112,8 @@ class Subscription:
     Args:
         notify: called when the inbox or the queue's number of partitions has grown, or the subscription has failed
             or ended. It must not call back.
-        backs_off: the client is a `Consume` stream. A message that it returns waits for the queue's backoff, whereas
-            AMQP and MQTT requeue it at once.
+        is_consume_stream: the client is a `Consume` stream, which names its suspects. A message that it retries waits
+            for the queue's backoff, whereas AMQP and MQTT requeue it at once.
     """
 
     def __init__(
@@ -120,7 +128,7 @@ class Subscription:
         exclusive: bool,
         priority: int = 0,
         permit: Permit | None = None,
-        backs_off: bool = False,
+        is_consume_stream: bool = False,
     ) -> None:
         self.queue = queue
         """The queue as it was when the subscription began."""
@@ -155,7 +163,7 @@ class Subscription:
         """AMQP's `x-priority`. Consumers with a lower one get only what this one has no capacity for."""
         self._permit = permit
         """The client's permissions, which are checked again before each attach until the first commit."""
-        self._backs_off = backs_off
+        self._is_consume_stream = is_consume_stream
 
         # The link to the leader.
         self._worker_id = locator.new_id()
@@ -168,7 +176,7 @@ class Subscription:
         self._scheduled = False
         """A timer will run `_send`."""
         self._report: Timer | None = None
-        """Sends credit and `_unwritten` after REPORT_SECONDS, unless another request takes them along first."""
+        """Sends credit and the report after REPORT_SECONDS, unless another request takes them along first."""
         self._waiters: list[_ResponseWaiter] = []
         """The calls of `flush` and `get` that wait."""
 
@@ -184,7 +192,9 @@ class Subscription:
         self._committed_sequence = 0
         """The sequence number of the latest request that is committed."""
         self._full_sequence = 0
-        """The sequence number of an uncommitted request that has SETTLEMENTS_MAX settlements, or 0."""
+        """The sequence number of an uncommitted request that has SETTLEMENTS_MAX settlements, or 0. Until that
+        is committed, no further settlements and no credit are sent.
+        """
         self._settlement_count = 0
         """How many settlements were made, and so the number of the latest."""
         self._committed_count = 0
@@ -209,7 +219,7 @@ class Subscription:
         """The value of `_received` at which the leader must stop, as it was last told."""
         self._spare = 0
         """How many messages the client wants beyond CREDIT_MAX, as the leader was last told."""
-        self._unwritten = 0
+        self._unreported_responses = 0
         """Responses with deliveries that the leader still counts as being in this node's memory."""
         self._inbox_bytes = 0
         """The size of the responses that have arrived since `_send` last found the inbox empty."""
@@ -252,10 +262,13 @@ class Subscription:
     def want(self, count: int) -> None:
         """Say how many messages the client can take now, counting those in the inbox."""
         self._wanted = count
-        changed = self._next_limit() != self._limit or self._next_spare() != self._spare
-        if self._scheduled or not (changed or (self._unwritten and not self.inbox)):
+        credit_changed = self._next_limit() != self._limit or self._next_spare() != self._spare
+        can_report = self._unreported_responses > 0 and not self.inbox
+        has_news = credit_changed or can_report
+        if self._scheduled or not has_news:
             return
-        if (changed and not self._has_ample_credit) or not self._has_ample_memory:
+        is_credit_urgent = credit_changed and not self._has_ample_credit
+        if is_credit_urgent or not self._has_ample_memory:
             self._send_soon()
         elif self._report is None:
             self._report = self._locator.later(REPORT_SECONDS, self._send_soon)
@@ -263,11 +276,16 @@ class Subscription:
     @property
     def _has_ample_credit(self) -> bool:
         """Whether the leader has far more than it can use soon, as for a consumer without a prefetch limit."""
-        unchanged = self._next_spare() == self._spare > 0
-        return unchanged and self._received + CREDIT_MAX - CREDIT_MAX // 16 < self._limit <= self._next_limit()
+        has_same_spare = self._next_spare() == self._spare
+        if self._spare == 0 or not has_same_spare:
+            return False
+        credit_left = self._limit - self._received
+        # A lower limit must reach the leader at once.
+        return credit_left > CREDIT_AMPLE and self._next_limit() >= self._limit
 
     @property
     def _has_ample_memory(self) -> bool:
+        """Whether the report can wait: it is about few bytes, and little of the node's memory is in use."""
         return self._inbox_bytes < REPORT_BYTES and self._locator.relay.memory.share < PREFETCH_SHARE
 
     def _next_limit(self) -> int:
@@ -309,7 +327,9 @@ class Subscription:
         if self._unsent or (self._uncommitted_requests and self._lingers):
             self._needs_commit = True
             self._send_soon()
-        await self._until_committed(self._sent_sequence + bool(self._needs_commit or self._unsent))
+        has_next_request = self._needs_commit or bool(self._unsent)
+        last_sequence = self._sent_sequence + 1 if has_next_request else self._sent_sequence
+        await self._until_committed(last_sequence)
         while self._committed_count < awaited_count and not self.ended:
             await self._until_committed(self._committed_sequence + 1)
         if self.refusal:
@@ -361,7 +381,7 @@ class Subscription:
         session = self._link.session or self._attach(request)
         request.id = self._link.request_id
         consume = request.consume
-        if self._backs_off and self._locator.catalogue.feature_level >= FeatureLevel.CONSUME_SUSPECTS:
+        if self._is_consume_stream and self._locator.catalogue.feature_level >= FeatureLevel.CONSUME_SUSPECTS:
             consume.names_suspects = True
         if (self._unsent or self._needs_commit) and not self._full_sequence:
             self._write_settlements(consume)
@@ -379,47 +399,54 @@ class Subscription:
         consume.get = self._getting and not self._get_sent
         self._get_sent = True
         if not self.inbox:
-            self._hold(-self._inbox_bytes)
-            consume.written = self._unwritten
-            self._unwritten = 0
+            self._count_inbox_bytes(-self._inbox_bytes)
+            consume.written = self._unreported_responses
+            self._unreported_responses = 0
         self._locator.relay.send(session, request)
 
-    def _hold(self, size_bytes: int) -> None:
+    def _count_inbox_bytes(self, size_bytes: int) -> None:
         """Count memory of the inbox; negative to free it."""
         self._inbox_bytes += size_bytes
         self._memory.hold(size_bytes)
         self._memory.mark_undelivered(size_bytes)
 
     def _write_settlements(self, consume: Consume) -> None:
+        """Move up to SETTLEMENTS_MAX settlements from `_unsent` into a request, which asks for a commit."""
         work = consume.work
         acks = []
         ack = pb.Settlement.ACK
-        tells_unseen = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT
-        tells_place = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_DETAILS
+        may_send_unseen = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT
+        may_send_to_back = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_DETAILS
         settlements = self._unsent[:SETTLEMENTS_MAX]
         self._unsent = self._unsent[SETTLEMENTS_MAX:]
         for delivery, action in settlements:
             if action == ack and delivery.stream_id == self._link.request_id:
-                acks.append(delivery.offset)
-            elif action == pb.Settlement.NACK and self._backs_off and not delivery.abandoned:
-                work.settlements.add(lease=delivery.lease(), action=action)
+                acks.append(delivery.offset)  # on the link that delivered the message, its offset is enough
+            elif action == pb.Settlement.NACK and self._is_consume_stream and not delivery.abandoned:
+                work.settlements.add(lease=delivery.lease(), action=action)  # no `delay_ms`, so the backoff applies
             else:
-                unseen = action == pb.Settlement.RELEASE and not delivery.redelivered and tells_unseen
-                to_back = action == pb.Settlement.NACK and not delivery.abandoned and tells_place
+                # No client has seen it, so its next delivery is not marked as redelivered.
+                unseen = action == pb.Settlement.RELEASE and not delivery.redelivered and may_send_unseen
+                # A quorum queue without a delivery limit puts it last.
+                to_back = action == pb.Settlement.NACK and not delivery.abandoned and may_send_to_back
+                # With `delay_ms=0`, no backoff applies.
                 work.settlements.add(lease=delivery.lease(), action=action, delay_ms=0, unseen=unseen, to_back=to_back)
                 if unseen and delivery.stream_id == self._link.request_id:
                     consume.unseen.append(delivery.offset)
-                if action == pb.Settlement.NACK and consume.names_suspects:
+                if action == pb.Settlement.NACK and consume.names_suspects:  # so it was abandoned: see the `elif`
                     consume.suspects.append(delivery.offset)
         work.acks.extend(acks)
-        awaited = self._needs_commit or self._cancelled or (self._waiters and not self._getting)
-        self._lingers = len(acks) == len(settlements) < SETTLEMENTS_MAX and not awaited
+        flush_waits = bool(self._waiters) and not self._getting
+        is_awaited = self._needs_commit or self._cancelled or flush_waits
+        only_plain_acks = len(acks) == len(settlements)
+        is_full = len(settlements) == SETTLEMENTS_MAX
+        self._lingers = only_plain_acks and not is_full and not is_awaited
         work.linger = self._lingers
         self._sent_sequence += 1
         work.sequence = self._sent_sequence
         self._uncommitted_requests.append(_SentRequest(self._sent_sequence, settlements))
         self._needs_commit = False
-        if len(settlements) == SETTLEMENTS_MAX:
+        if is_full:
             self._full_sequence = self._sent_sequence
 
     def _list_claims(self) -> bool:
@@ -438,7 +465,7 @@ class Subscription:
         self._uncommitted_requests.clear()
         self._full_sequence = 0
         self._received = 0
-        self._unwritten = 0
+        self._unreported_responses = 0
         self._needs_commit = True
         self._get_sent = False
         request.consume.exclusive = self._exclusive
@@ -501,8 +528,8 @@ class Subscription:
         if deliveries.alone:  # it is always the last of its response
             delivery.alone = True
         self._received += len(deliveries.records)
-        self._unwritten += 1
-        self._hold(size_bytes)
+        self._unreported_responses += 1
+        self._count_inbox_bytes(size_bytes)
         self._was_active = True
         if self._cancelled or self._committed_count < self._last_give_back:
             self.give_back()
@@ -533,7 +560,7 @@ class Subscription:
         self.ended = True
         self._detach()
         self.inbox.clear()
-        self._hold(-self._inbox_bytes)
+        self._count_inbox_bytes(-self._inbox_bytes)
         while self._waiters:
             self._waiters.pop().resume(orderly)
         self._notify(self)

@@ -190,7 +190,9 @@ class Stream:
 @pytest.mark.parametrize("seed", range(30))
 def test_waiting_for_the_commit_of_acks_keeps_the_order_and_holds_up_no_free_key(seed, monkeypatch):
     rng = random.Random(seed)
-    monkeypatch.setattr(chooser, "BUSY_STRETCH", rng.choice((1, 3)))
+    pause_threshold = rng.choice((1, 3))
+    monkeypatch.setattr(chooser, "RELEASING_KEYS_MIN", pause_threshold)
+    monkeypatch.setattr(chooser, "BUSY_HEADS_MIN", pause_threshold)
     monkeypatch.setattr(chooser, "IDLE_CREDIT_SHARE_MAX", rng.choice((0, 1)))
     names = [b"%d" % number for number in range(8)]
     stretches = [rng.sample(names, rng.randint(1, 8)) * rng.randint(1, 6) for _ in range(6)]
