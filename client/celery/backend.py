@@ -183,7 +183,7 @@ class Backend(KeyValueStoreBackend):
             chords.fail_unsent(self, self.app.signature(vars(request)), result)
         elif tag := chords.tag_of(request.chord):
             member = chords.Member(self, request.chord, tag, request.id)
-            member.finish(state, result, repeated=not _is_first_success(state, request))
+            member.finish(state, result, may_have_ended=not _is_first_success(state, request))
 
     def finish_skipped_member(self, request: Any) -> None:
         """Tell a chord of the stored success of a redelivered member, which Celery did not run again."""

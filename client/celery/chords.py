@@ -10,7 +10,7 @@ the first claim in the log sends the body, and then writes the key `#sent`.
 
 Sending a chord needs no result topic. Each member's message holds the body, and a *tag* in the body's options:
 
-    run      Prefix of the chord's keys.
+    run      The chord's unique name, from which the prefix of its keys is made.
     expires  The sender's result_expires.
     sent_ms  When the chord was sent. Release 0.6 does not set it.
     header   The ids of all members, as JSON. Only the last message has it, and its member stores it.
@@ -57,6 +57,8 @@ _GROWN = "#grown"
 _CLAIM = "#claim"
 SENT = "#sent"
 """Says that the chord is over: its body was sent, or it has failed."""
+_RESULT_SUFFIX = "#result"
+"""Follows the name of a part, in the key of an outcome that is too large for the part itself."""
 _FIRST_PROBE = 8
 """How many parts the first lookup of a search reads. Each further lookup reads four times as many."""
 _INLINE_BYTES_MAX = 512
@@ -93,14 +95,14 @@ def bodies_ahead(links: dict[str, Any]) -> Iterator[dict[str, Any]]:
 def start(backend: Any, header: ResultSet, body: Signature) -> None:
     """Tag the body before Celery sends the members."""
     tree = _ids(header)
-    run = _name_run(backend.app.current_worker_task, next(_leaves(tree), ""))
-    body.options[_TAG] = {"run": run, "expires": backend.expires, "sent_ms": wall_ms()}
+    chord_name = _name_chord(backend.app.current_worker_task, next(_leaves(tree), ""))
+    body.options[_TAG] = {"run": chord_name, "expires": backend.expires, "sent_ms": wall_ms()}
     # Remember the header for `before_last_member`, and forget the chords whose body no longer exists.
     unfinished = ((reference, ids) for reference, ids in _sending.get() if reference() is not None)
     _sending.set((*unfinished, (weakref.ref(body), json.dumps(tree, separators=(",", ":")))))
 
 
-def _name_run(sender: Any, first_id: str) -> str:
+def _name_chord(sender: Any, first_id: str) -> str:
     """Return a unique name for a chord. `sender` is the task that sends it, if any, and `first_id` its first member.
 
     A sender that is redelivered sends the chord again. It then gets the same name, so that the body still runs once.
@@ -108,19 +110,20 @@ def _name_run(sender: Any, first_id: str) -> str:
     if not sender:
         return f"{first_id}/{uuid4().hex}"
     request = sender.request
-    run = f"{first_id}/{request.id}.{request.retries}"
+    name = f"{first_id}/{request.id}.{request.retries}"
     if replacements := request.get("replaced_task_nesting"):  # a replacement has the id of the task before it
-        run += f"r{replacements}"
+        name += f"r{replacements}"
     # One run of a task may send several chords with the same first member, so number the later ones.
     counts: Counter[str] = vars(request).setdefault("quorumlog_chords", Counter())
-    counts[run] += 1
-    return run if counts[run] == 1 else f"{run}#{counts[run]}"
+    counts[name] += 1
+    return name if counts[name] == 1 else f"{name}#{counts[name]}"
 
 
 def before_last_member() -> None:
     """Add the header to the tag of the chord being sent, so that the message of its last member carries it.
 
-    With a nested group this may be called for an earlier member, which does no harm.
+    Celery's hook `set_chord_size` calls this just before that member is sent. Chords may be nested, so it takes the one
+    that `start` has noted last. With a nested group it may be called for an earlier member, which does no harm.
     """
     if sending := _sending.get():
         _sending.set(sending[:-1])
@@ -135,12 +138,13 @@ def add_member(request: Any, tag: _Tag) -> None:
     Celery has given the new member the very dict `request.chord`. So the running task gets a copy, and the original
     gets the new member's tag.
     """
-    shared = request.chord
+    new_members_body = request.chord
     added = tag.get("added", 0)
-    request.chord = {**shared, "options": shared["options"] | {_TAG: tag | {"added": added + 1}}}
+    request.chord = with_added(new_members_body, added + 1)
     name = f"{tag.get('name', request.id)}+{added}"
-    common = {key: tag[key] for key in ("run", "expires", "sent_ms") if key in tag}
-    shared["options"] = shared["options"] | {_TAG: common | {"name": name}}
+    chord_fields = {key: tag[key] for key in ("run", "expires", "sent_ms") if key in tag}
+    new_members_tag = chord_fields | {"name": name}
+    new_members_body["options"] = new_members_body["options"] | {_TAG: new_members_tag}
 
 
 def with_added(body: dict[str, Any], added: int) -> dict[str, Any]:
@@ -156,7 +160,7 @@ def fail_unsent(backend: Any, signature: Signature, error: BaseException, called
     body = signature.options.get("chord")
     if tag := tag_of(body):
         for task_id in _leaves([_ids(signature.freeze())]):
-            Member(backend, body, tag, task_id).finish(states.FAILURE, error, repeated=True, called=called)
+            Member(backend, body, tag, task_id).finish(states.FAILURE, error, may_have_ended=True, called=called)
 
 
 class _Part(NamedTuple):
@@ -176,13 +180,13 @@ class _Part(NamedTuple):
 class _Claim(NamedTuple):
     """A member's bid to send the body. The first one in the log wins."""
 
-    since: int
+    no_claim_through: int
     """The offset of the claimant's last write before its claim, usually of its part.
 
-    The claimant found no claim after that write, so a search for the first claim can begin here.
+    After that write, the claimant looked and found no claim at all. So the first claim lies after this offset.
     """
     name: str
-    """The claimant's name. With `since`, it tells two runs of one member apart."""
+    """The claimant's name. With `no_claim_through`, it tells two runs of one member apart."""
 
     @classmethod
     def of(cls, record: Record) -> "_Claim":
@@ -199,35 +203,38 @@ class Member:
         self._task_id = task_id
         self.has_header = "header" in tag
         """Whether its message names all members."""
-        self.run: str = tag["run"]
-        """Names the chord."""
+        self.chord_name: str = tag["run"]
+        """The same for all members of the chord."""
         self.sent_ms: int | None = tag.get("sent_ms")
         """When the chord was sent, by its sender's clock."""
         self._store: Store = backend.store
         self._name: str = tag.get("name", task_id)
         """The key of its part, after the prefix."""
-        self.prefix: bytes = backend.get_key_for_chord(self.run, "/")
+        self.prefix: bytes = backend.get_key_for_chord(self.chord_name, "/")
         """Begins all keys of the chord."""
-        self._called: list[Any] = []
-        """The errbacks that a failed member has called already, so that the chord's failure does not repeat them."""
+        self._errbacks_already_run: list[Any] = []
+        """Those of the failed member that `_join` has found. It sets this before it raises, and `_fail_chord` leaves
+        them out.
+        """
 
-    def finish(self, state: str, result: object, *, repeated: bool, called: Sequence[Any] = ()) -> None:
+    def finish(self, state: str, result: object, *, may_have_ended: bool, called: Sequence[Any] = ()) -> None:
         """Store this member's part, and send the body if no part is missing.
 
-        `repeated` says that the member may have ended before, as after a redelivery, so its part may exist already.
+        With `may_have_ended`, its part may exist already. Callers set that for all but the success of a first delivery.
+        `called` has the errbacks that have already run for this member.
         """
         result = self._backend.encode_result(result, state)
         outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
-        offset = self._write_part(outcome, repeated)
-        # A repeated member searches even past later parts: if its first run claimed the body, nobody else sends it.
-        last_offset = inf if repeated else offset
+        offset = self._write_part(outcome, may_have_ended)
+        # An earlier run may have claimed the body, and then nobody else sends it. So search even past later parts.
+        stop_after_offset = inf if may_have_ended else offset
         header = self._header()
-        parts = None if header is None else self._all_parts(header.shuffled, last_offset)
+        parts = None if header is None else self._all_parts(header.shuffled, stop_after_offset)
         if header is None or parts is None:
             # Ending the chord is left to another member. Until then, its parts must not expire.
             if self._backend.keeper is not None:
                 self._backend.keeper.watch(self)
-        elif self._is_sender(offset, repeated):
+        elif self._claim_body(offset, may_have_ended):
             self._end_chord(header.tree, parts)
             self._write(SENT, b"1")
 
@@ -243,7 +250,9 @@ class Member:
             return None
         names = list(dict.fromkeys(_leaves(json.loads(header.value or b""))))
         parts = {name: record for name, record in zip(names, self._read(names), strict=True) if record is not None}
-        large = self._read([f"{name}#result" for name, record in parts.items() if not _Part.of(record).outcome])
+        large = self._read(
+            [f"{name}{_RESULT_SUFFIX}" for name, record in parts.items() if not _Part.of(record).outcome]
+        )
         return [header, *parts.values(), *filter(None, large)]
 
     def is_kept(self, key: bytes) -> bool:
@@ -251,15 +260,15 @@ class Member:
         name = key.removeprefix(self.prefix).decode()
         return name in (_HEADER, _GROWN) or not name.startswith("#")
 
-    def give_up(self, cause: str, since: int) -> bool:
+    def give_up(self, cause: str, last_write_offset: int) -> bool:
         """Fail the chord, unless somebody has claimed its body. Returns whether this call has failed it.
 
-        `since` is the offset of the caller's latest write to the result topic.
+        `last_write_offset` is that of the caller's latest write to the result topic.
         """
         body_id = self._body["options"].get("task_id")
         if body_id and self._backend.get_state(body_id) in states.READY_STATES:  # its result can outlive `#sent`
             return False
-        if not self._is_sender(since, repeated=False):
+        if not self._claim_body(last_write_offset, may_have_ended=False):
             return False
         try:
             raise ChordError(cause)  # Celery takes the failure from the exception that is being handled
@@ -268,15 +277,15 @@ class Member:
         self._write(SENT, b"1")
         return True
 
-    def _is_sender(self, since: int, repeated: bool) -> bool:
-        """Claim the body, and return whether this member must send it. `since` is the offset of its latest write."""
+    def _claim_body(self, last_write_offset: int, may_have_ended: bool) -> bool:
+        """Claim the body unless that is too late, and return whether this member must send it."""
         claimed, sent = self._read([_CLAIM, SENT])
         if sent is not None:
             return False
         if claimed is not None:  # the winner may have died before sending; only its own redelivery sends instead
-            return repeated and self._first_claim(_Claim.of(claimed)).name == self._name
-        own = _Claim(since, self._name)
-        if self._write(_CLAIM, json.dumps(own).encode()) == since + 1:  # nothing was written in between
+            return may_have_ended and self._first_claim(_Claim.of(claimed)).name == self._name
+        own = _Claim(no_claim_through=last_write_offset, name=self._name)
+        if self._write(_CLAIM, json.dumps(own).encode()) == last_write_offset + 1:  # nothing was written in between
             return True
         first = self._first_claim(own)
         if first == own:
@@ -286,23 +295,23 @@ class Member:
 
     def _first_claim(self, known: _Claim) -> _Claim:
         """Return the chord's first claim in the log, searching from where the `known` claim's writer saw none."""
-        find = partial(self._store.first_after, self.prefix + _CLAIM.encode(), known.since)
+        find = partial(self._store.first_after, self.prefix + _CLAIM.encode(), known.no_claim_through)
         record = through_outages("read a chord", find, Retriable)
         return known if record is None else _Claim.of(record)
 
-    def _write_part(self, outcome: bytes, repeated: bool) -> int:
+    def _write_part(self, outcome: bytes, may_have_ended: bool) -> int:
         """Store this member's part, and return its offset.
 
-        If a repeated member finds the part of its first run, it writes that again instead of the new outcome. The old
+        If the member finds the part of its first run, it writes that again instead of the new outcome. The old
         part counts the members that the first run added, and the chord must still wait for those.
         """
-        if repeated and (existing := self._read([self._name])[0]) and existing.value:
+        if may_have_ended and (existing := self._read([self._name])[0]) and existing.value:
             return self._write(self._name, existing.value)
         self.store_header()
         if "name" in self._tag:  # this member comes from `add_to_chord`
             self._write(_GROWN, b"1")
         if len(outcome) > _INLINE_BYTES_MAX:
-            self._write(f"{self._name}#result", outcome)
+            self._write(f"{self._name}{_RESULT_SUFFIX}", outcome)
             outcome = b""
         return self._write(self._name, b"%d %b" % (self._tag.get("added", 0), outcome))
 
@@ -310,8 +319,8 @@ class Member:
         """Return the chord's header, or None if the last member has not stored it yet."""
         return _header_reader(self._store, self.prefix + _HEADER.encode()).read()
 
-    def _all_parts(self, names: list[str], last_offset: float) -> dict[str, _Part] | None:
-        """Return the parts of all members, or None at the first that is missing or was written after `last_offset`.
+    def _all_parts(self, names: list[str], stop_after_offset: float) -> dict[str, _Part] | None:
+        """Return the parts of all members, or None at the first that is missing or lies after `stop_after_offset`.
 
         The writer of a later part searches too, so this member can leave the search to it. A copy that keeper.py has
         written to renew a part does not count as later, because no member searches after that write.
@@ -325,7 +334,7 @@ class Member:
             batch = unread[-size:]
             del unread[-size:]
             for name, record in zip(batch, self._read(batch), strict=True):
-                if record is None or (record.offset > last_offset and not is_renewed(record)):
+                if record is None or (record.offset > stop_after_offset and not is_renewed(record)):
                     return None
                 parts[name] = _Part.of(record)
             added = [one for name in batch for one in _added_by(name, parts[name])]
@@ -352,10 +361,10 @@ class Member:
             self._fail_chord(body, failure)
 
     def _fail_chord(self, body: Signature, failure: ChordError) -> None:
-        _log.exception("chord %s failed", self.run)
+        _log.exception("chord %s failed", self.chord_name)
         # Celery links a chord's errbacks to its nested chords too, and they must run once.
         errbacks = maybe_list(body.options.get("link_error")) or []
-        body.options["link_error"] = [one for one in errbacks if one not in self._called]
+        body.options["link_error"] = [one for one in errbacks if one not in self._errbacks_already_run]
         self._backend.chord_error_from_stack(body, failure)
         fail_unsent(self._backend, body, failure, errbacks)
 
@@ -363,7 +372,7 @@ class Member:
         """Return each member's outcome by name, reading those that were too large to be stored in their part."""
         outcomes = {name: part.outcome for name, part in parts.items()}
         large = [name for name, outcome in outcomes.items() if not outcome]
-        for name, record in zip(large, self._read([f"{name}#result" for name in large]), strict=True):
+        for name, record in zip(large, self._read([f"{name}{_RESULT_SUFFIX}" for name in large]), strict=True):
             if record is None or record.value is None:
                 raise ChordError(f"the result of {name} has expired: raise result_expires")
             outcomes[name] = record.value
@@ -383,7 +392,7 @@ class Member:
                 continue
             task_id, state, result, called = self._backend.decode(outcomes[entry])
             if state in states.PROPAGATE_STATES:
-                self._called = called
+                self._errbacks_already_run = called
                 cause = self._backend.exception_to_python(result)
                 raise _chord_error(f"Dependency {task_id} raised {cause!r}", cause)
             results.append(result)

@@ -258,7 +258,7 @@ class ChordKeeper:
         offset = self._store.write(prefix + _RENEWAL, json.dumps(renewal))
         if now_ms - progressed_ms < renewal.patience_ms:
             through_outages("renew a chord", partial(self._store.renew, records), Retriable)
-        elif chord.member.give_up(self._cause(now_ms - progressed_ms), since=offset):
+        elif chord.member.give_up(self._cause(now_ms - progressed_ms), last_write_offset=offset):
             chord.failed_ms = now_ms
         else:  # the chord has ended meanwhile, or another process is ending it
             self._forget(chord)
@@ -272,7 +272,7 @@ class ChordKeeper:
             _log.warning(
                 "chord %s is older than result_expires (%g s). If one of its tasks ended longer ago than that, the "
                 "result is lost and the body never runs: raise result_expires",
-                chord.member.run,
+                chord.member.chord_name,
                 self._expires_ms / 1000,
             )
             # A part may be lost already, so fail sooner: after twice the time that the chord went without renewal.

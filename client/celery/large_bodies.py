@@ -43,7 +43,8 @@ def options_for(backend: Any, results: list[Any]) -> Iterator[dict[str, str]]:
 
 
 def _store(data: bytes) -> bytes:
-    if len(data) <= _PIECE_BYTES:  # a body that is itself a chord passes the compression on to its small members
+    # If the body is itself a chord, Celery copies the compression option to its members. Small messages stay inline.
+    if len(data) <= _PIECE_BYTES:
         return b"0 " + data
     backend = _sender.get().backend
     starts = range(0, len(data), _PIECE_BYTES)
