@@ -31,6 +31,11 @@ class Lives(NamedTuple):
     links: dict[ChainId, Link | None]
     """Has every chain as a key, with None for one without a link. Empty if the topic was never archived."""
 
+    @property
+    def chains(self) -> list[ChainId]:
+        """All chains, oldest first. Empty if the topic was never archived."""
+        return list(self.links)
+
     def all(self) -> list[ChainId]:
         """The lives, oldest first: all chains but those that recoveries have added."""
         return [chain for chain, link in self.links.items() if link is None or not link.recovery]

@@ -4,6 +4,10 @@ A chain is the sequence of files that holds a partition's records. A topic that 
 is a new *life* of its name, with chains of its own. A *link* is a stored file that says which older life it continues,
 and from which offsets. A recovery (`cluster recover`) uses offsets again, so it too needs a new chain and a link.
 A partition's *stages* are the chains that hold its records, newest first.
+
+A `ChainId` names a folder, which has one chain for each partition; the commands call the whole folder a chain too.
+A life is known by the `ChainId` of its first folder. A recovery adds a further folder to the same life.
+A life is *undecided* while the archive has only other lives of its name.
 """
 
 from collections.abc import Mapping
@@ -105,7 +109,7 @@ class Decisions:
                     f"topic {self._topic.name!r} has no record in common with {older.name}",
                     hint="add --unrelated if it is a new topic, or name another chain with --chain",
                 )
-            return Continuation(life, Link(older, _offsets(joints)), joints)
+            return Continuation(life, Link(continues=older, offsets=_offsets(joints)), joints)
         # The archive knows this life, so only a recovery can need a decision. Gaps are left to `accept`.
         refusals = await self._refusals(lives, life)
         diverged = [refusal.archiver.log for refusal in refusals if not refusal.lost]
@@ -113,9 +117,10 @@ class Decisions:
             return None
         joints = await self._joints(lives, life, diverged, chosen)
         # Chains are ordered by their creation time, and the new one must come last.
-        newest_ms = max(chain.created_ms for chain in lives.links)
-        chain = life._replace(created_ms=max(wall_ms(), newest_ms + 1))
-        return Continuation(chain, Link(life, _offsets(joints), recovery=True), joints)
+        newest_ms = max(chain.created_ms for chain in lives.chains)
+        recovery_chain = life._replace(created_ms=max(wall_ms(), newest_ms + 1))
+        link = Link(continues=life, offsets=_offsets(joints), recovery=True)
+        return Continuation(recovery_chain, link, joints)
 
     async def store_link(self, planned: Continuation) -> None:
         """Store what was planned. Running archivers notice it within seconds."""
@@ -124,7 +129,10 @@ class Decisions:
             raise ArchiveError(message, hint="see quorumlog archive status")
 
     async def find_gaps(self) -> list[Gap]:
-        """The gaps at which partitions have stopped."""
+        """The gaps at which partitions have stopped.
+
+        Raises ArchivingStopped if the topic's life is undecided, or another life continues it.
+        """
         lives = await decided_lives(self._store, chain_id_of(self._topic))
         refusals = await self._refusals(lives, lives.life_of(chain_id_of(self._topic)))
         return [Gap(refusal.archiver, refusal.lost) for refusal in refusals if refusal.lost]
@@ -145,7 +153,7 @@ class Decisions:
     async def _lives(self) -> tuple[Lives, ChainId]:
         """Return all lives of the topic that the archive knows, and the one that the cluster has now."""
         lives = await in_thread(partial(read_lives, self._store, self._topic.name))
-        if not lives.links:
+        if not lives.chains:
             raise InvalidRequest(
                 f"{self._store.location} has no files of topic {self._topic.name!r}",
                 hint="check the place and the topic; a new archive needs only quorumlog archive run",
@@ -174,7 +182,8 @@ class Decisions:
                 try:
                     await self._source.batch_at(log, archiver.position)
                 except (OffsetOutOfRange, Diverged) as error:
-                    if await archiver.find_end():
+                    has_grown = await archiver.find_end()
+                    if has_grown:
                         continue  # a running archiver has extended the chain meanwhile, so ask at its new end
                     refusals.append(_Refusal(archiver, error))
                 return

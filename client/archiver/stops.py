@@ -1,6 +1,7 @@
 """The reasons for which archiving stops until an operator decides. Each error names the command that goes on.
 
-A `ChainId` names one *life* of a topic, from its creation or restore on, and its *chain*: the files that archive it.
+A `ChainId` names a *chain*: a folder of files that archive a topic. Each *life* of a topic, from its creation or
+restore on, has one, and a recovery may add another.
 `location` is the archive's folder or URL.
 """
 

@@ -1,7 +1,9 @@
 """What follows the copying: trimming the cluster (`--local`), and expiring files (`--keep`).
 
-A chain is the sequence of files that holds one partition's records. `trimming` and `expiring` are each a `Duty`:
-it records the outcome of an attempt instead of raising its error, and sets the time of the next attempt.
+A chain is the sequence of files that holds one partition's records.
+
+`PartitionWork.trimming` and `.expiring` are each a `Duty`: it records the outcome of an attempt instead of raising its
+error, and sets the time of the next attempt.
 """
 
 from collections.abc import Callable, Sequence

@@ -50,9 +50,9 @@ class ArchiveSource:
         self._reported_absent: set[str] = set()
         """The topics of which a warning has said that they are not archived."""
 
-    def first_offset(self, topic: ChainId, partition: int, log_start: int) -> int:
+    def first_offset(self, cluster_topic: ChainId, partition: int, log_start: int) -> int:
         """Return where "earliest" is, for a log that starts above 0."""
-        history = self._history(topic, partition)
+        history = self._history(cluster_topic, partition)
         if history is None:
             return log_start
         first = history.first_offset()
@@ -61,18 +61,25 @@ class ArchiveSource:
         return min(first, log_start)
 
     def offset_at(
-        self, topic: ChainId, partition: int, log_start: int, timestamp_ms: int, local_offset: int, *, is_start: bool
+        self,
+        cluster_topic: ChainId,
+        partition: int,
+        log_start: int,
+        timestamp_ms: int,
+        local_offset: int,
+        *,
+        is_start: bool,
     ) -> int:
         """Return the first offset at or after a time. `local_offset` is the answer of the log alone.
 
         `is_start` says whether the reader will start at this offset, or stop there. If the time may lie in an accepted
         gap, a start is put before the gap and a stop after it, so that the reader runs into the gap and learns of it.
         """
-        history = self._history(topic, partition)
+        history = self._history(cluster_topic, partition)
         if history is None:
             return local_offset
         match = history.search(timestamp_ms, below=log_start)
-        # All archived records are too early, and so is the log's first record. So the answer lies in the log.
+        # All archived records are too early. So is the log's first record, if the log's own answer is a later one.
         if match.offset is None and local_offset > log_start:
             return local_offset
         if is_start and match.gap_start is not None:
@@ -84,13 +91,13 @@ class ArchiveSource:
         return local_offset
 
     def read(
-        self, topic: ChainId, partition: int, offsets: range, last_file: ArchiveFile | None
+        self, cluster_topic: ChainId, partition: int, offsets: range, last_file: ArchiveFile | None
     ) -> ArchivedRecords | Absence:
         """Read the first records of `offsets`, which the log no longer has.
 
         Returns an `Absence` if the archive lacks them too: they have expired, were never archived, or lie in a gap.
         """
-        history = self._history(topic, partition)
+        history = self._history(cluster_topic, partition)
         if history is None:
             return Absence(offsets.stop, is_gap=False)
         result = history.read(offsets.start, offsets.stop, last_file)
@@ -99,16 +106,16 @@ class ArchiveSource:
         # An epoch of 0 means that none applies, as for the records of an earlier life.
         return ArchivedRecords(_batches(result), Offset(result.end, result.leader_epoch or None), result.file)
 
-    def _history(self, topic: ChainId, partition: int) -> History | None:
+    def _history(self, cluster_topic: ChainId, partition: int) -> History | None:
         """None for a topic that is not archived, if the consumer has others that are."""
-        lives = self._lives_of(topic.topic)
-        if not lives.links:
+        lives = self._lives_of(cluster_topic.topic)
+        if not lives.chains:
             return None
-        life = lives.life_of(topic)
+        life = lives.life_of(cluster_topic)
         if lives.is_undecided(life):
             raise ArchiveError(
-                f"{self._store.location} has only another topic named {topic.topic}, from before a restore, "
-                "a promotion or a deletion",
+                f"{self._store.location} has only another topic named {cluster_topic.topic}, "
+                "from before a restore, a promotion or a deletion",
                 hint="say how the two relate, with quorumlog archive continue",
             )
         return History(self._store, lives.stages(life, partition), partition)
@@ -120,7 +127,7 @@ class ArchiveSource:
                 if monotonic() < read_at + LIVES_SECONDS:
                     return lives
             lives = read_lives(self._store, name)
-            if not lives.links:
+            if not lives.chains:
                 self._report_absent(name)
             lives.check_links(self._store)
             self._lives[name] = (lives, monotonic())
