@@ -33,7 +33,7 @@ PLACES = 10
 """A replacement node's id is its predecessor's plus this: 2, 12, 22. They share one place (number) in the run."""
 
 
-def place_of(node_id: int) -> int:
+def node_number_of(node_id: int) -> int:
     """The node number for a node id, which replacements keep. 0 (no node) stays 0."""
     return (node_id - 1) % PLACES + 1 if node_id else 0
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from quorumlog.aio.cluster import Cluster
-from quorumlog.chaos.cluster.supervisor import place_of
+from quorumlog.chaos.cluster.supervisor import node_number_of
 from quorumlog.chaos.faults.fault import Scene
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.diagnosis.consumers import GroupProgress, ask_coordinator
@@ -50,8 +50,8 @@ class Sampler:
         """The sum of the committed offsets, for each of the application's consumer groups that has had a member."""
         self._sampled_at = 0.0
         """When the last sample was taken, in seconds of the monotonic clock."""
-        self._last_commit_not_before = 0.0
-        """The time of the sample before the last one that showed a new commit. That commit came between the two."""
+        self._latest_commit_after = 0.0
+        """The earliest time at which the latest commit can have happened: that of the last sample without it."""
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
@@ -76,7 +76,7 @@ class Sampler:
 
         A fault waits for this to be false before it kills a worker, so that the kill interrupts real work.
         """
-        return bool(self._committed_sums) and self._last_commit_not_before < since
+        return bool(self._committed_sums) and self._latest_commit_after < since
 
     async def _run(self) -> None:
         while True:
@@ -120,7 +120,7 @@ class Sampler:
             key = (replica.topic, raft_group_id)
             self._end_offsets[key] = max(self._end_offsets.get(key, 0), replica.high_watermark)
             if partition.leader is not None and self._end_offsets[key] > 0:
-                self.leading_nodes.add(place_of(partition.leader))  # from the node's id to its number
+                self.leading_nodes.add(node_number_of(partition.leader))
 
     def _note_commits(self, sample: Sample) -> None:
         """Notice whether one of the application's consumer groups has committed since the previous sample."""
@@ -128,7 +128,7 @@ class Sampler:
             if group.members and self._reads_user_topic(group):
                 committed_sum = sum(group.offsets.values())
                 if committed_sum > self._committed_sums.get(name, 0):
-                    self._last_commit_not_before = self._sampled_at
+                    self._latest_commit_after = self._sampled_at
                 self._committed_sums[name] = committed_sum
         self._sampled_at = sample.at
 
@@ -142,7 +142,7 @@ class Sampler:
             for partition in sample.partitions.values()
             if self._is_user_topic(partition.latest.topic) and partition.leader is not None
         }
-        statuses = sample.found.answers  # by the address of each node that has answered
+        statuses = sample.examination.answers  # by the address of each node that has answered
         silent_nodes = [node.number for node in self._scene.supervisor.nodes if node.client_address not in statuses]
         self._recorder.tell(
             "sample",
@@ -160,7 +160,9 @@ class Sampler:
         """
         lags = {f"group {name}": group.lag for name, group in sample.groups.items() if self._reads_user_topic(group)}
         partition_counts = Counter(partition.latest.topic for partition in sample.partitions.values())
-        for name, reports in stats_by_queue(sample.found.answers.values()).items():  # one report for each partition
+        for name, reports in stats_by_queue(
+            sample.examination.answers.values()
+        ).items():  # one report for each partition
             if self._is_user_topic(name) and len(reports) >= partition_counts[name]:
                 shown_name = reports[0].own_name or name  # only an AMQP queue has an `own_name`
                 lags[f"queue {shown_name}"] = sum(report.ready + report.leased for report in reports)

@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc.aio
 
-from quorumlog.chaos.cluster.supervisor import place_of
+from quorumlog.chaos.cluster.supervisor import node_number_of
 from quorumlog.chaos.workloads.wire import Refused, Wire, attempt, check
 from quorumlog.core.consumer.group_member import Ended, Event, Member
 from quorumlog.errors import QuorumlogError
@@ -145,4 +145,4 @@ async def find_coordinator(wire: Wire, group: str) -> int:
     request = pb.FindCoordinatorRequest(group=group)
     answer = await attempt(lambda: wire.groups(node).FindCoordinator(request, timeout=CALL_SECONDS))
     check(answer.error if answer.HasField("error") else None)
-    return place_of(answer.coordinator.node_id) or wire.any_node()
+    return node_number_of(answer.coordinator.node_id) or wire.any_node()

@@ -11,7 +11,7 @@ import grpc
 import grpc.aio
 
 from quorumlog.chaos.cluster.observer import CHANNEL_OPTIONS
-from quorumlog.chaos.cluster.supervisor import place_of
+from quorumlog.chaos.cluster.supervisor import node_number_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, GroupsStub, LogStub
 
@@ -35,7 +35,7 @@ class Refused(Exception):
     @property
     def leader(self) -> int:
         """The leader's node number, if the refusal names one; otherwise 0."""
-        return place_of(self.error.leader.node_id)
+        return node_number_of(self.error.leader.node_id)
 
     @property
     def certain(self) -> bool:
@@ -111,7 +111,7 @@ class Wire:
         for found in answer.topics:
             for one in found.partitions:
                 if one.leader.node_id:
-                    self._leaders.setdefault((topic, one.partition), place_of(one.leader.node_id))
+                    self._leaders.setdefault((topic, one.partition), node_number_of(one.leader.node_id))
 
     async def close(self) -> None:
         await asyncio.gather(*(channel.close() for channel in self._channels))

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from quorumlog.diagnosis.causes import Diagnosis, diagnosis, some
+from quorumlog.diagnosis.causes import Diagnosis, diagnosis, first_few
 from quorumlog.diagnosis.consumers import GroupProgress
 from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
@@ -54,16 +54,16 @@ def _readers(sample: Sample) -> dict[str, GroupProgress]:
 
 def _catching_up(sample: Sample) -> Iterator[Diagnosis]:
     """Only while all nodes answer: otherwise the missing node is the cause, and is reported."""
-    for answer in () if sample.found.failures else sample.found.answers.values():
+    for answer in () if sample.examination.failures else sample.examination.answers.values():
         if answer.catching_up and answer.state == "member":
             message = "it is still catching up after its start"
             yield diagnosis("WARNING", "NODE_CATCHING_UP", answer.node_id, message, "wait before you stop another node")
 
 
 def _unchecked_groups(sample: Sample) -> Iterator[Diagnosis]:
-    told = sample.found.coordinated
+    told = sample.examination.coordinated
     if unchecked := sorted(told.listed - told.groups.keys()):
-        message = f"their coordinators did not describe these in time, so they were not checked: {some(unchecked)}"
+        message = f"their coordinators did not describe these in time, so they were not checked: {first_few(unchecked)}"
         yield diagnosis("INFO", "GROUPS_UNCHECKED", "groups", message, "check one with: quorumlog group describe NAME")
 
 
@@ -82,7 +82,7 @@ def _replicas_behind(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
             "WARNING",
             "REPLICAS_LAGGING",
             node_id,
-            f"lags by at least {later.at - earlier.at:.0f} s, so these are under-replicated: {some(names)}",
+            f"lags by at least {later.at - earlier.at:.0f} s, so these are under-replicated: {first_few(names)}",
             "none if it just restarted; if this persists, check its disk (dmesg, smartctl) and network, "
             f"or move its replicas: quorumlog cluster drain {node_id}",
         )
@@ -132,7 +132,7 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
             "WARNING",
             "GROUP_IN_ARCHIVE",
             f"group {name}",
-            f"its committed offset is before the start of {some([str(place) for place in places])}, "
+            f"its committed offset is before the start of {first_few([str(place) for place in places])}, "
             "so only consumers that read the topic's archive can go on",
             "none if its consumers have archive=; otherwise give them that. A reset would skip the archived records",
         )
@@ -143,7 +143,7 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
             "GROUP_OUT_OF_RANGE",
             f"group {name}",
             f"its committed offset is {'beyond' if side == 'end' else 'before'} the {side} of "
-            f"{some([str(place) for place in places])}, so its consumers get OffsetOutOfRange",
+            f"{first_few([str(place) for place in places])}, so its consumers get OffsetOutOfRange",
             f"stop its consumers, then: quorumlog group reset {name} -t {topic} {options} --to {side}",
         )
 
@@ -160,7 +160,7 @@ def _stuck_groups(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
                 "GROUP_STUCK",
                 f"group {name}",
                 f"has a lag of {group.lag}, and for {later.at - earlier.at:.0f} s nothing was committed by "
-                f"{some([repr(member.client_id) for member in stuck])}, which owns {some(waiting)}",
+                f"{first_few([repr(member.client_id) for member in stuck])}, which owns {first_few(waiting)}",
                 "none if a record takes that long to process; otherwise find where the consumer hangs, or restart it: "
                 f"quorumlog group describe {shlex.quote(name)} shows the offsets",
             )

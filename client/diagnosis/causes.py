@@ -92,7 +92,7 @@ def _joined(parts: Iterable[str]) -> str:
     return "; ".join(dict.fromkeys(parts))
 
 
-def some(names: Sequence[str]) -> str:
+def first_few(names: Sequence[str]) -> str:
     """List the first few, and count the rest."""
     more = len(names) - EXAMPLES_MAX
     return ", ".join(names[:EXAMPLES_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from quorumlog.diagnosis.causes import Diagnosis, diagnosis, some
+from quorumlog.diagnosis.causes import Diagnosis, diagnosis, first_few
 from quorumlog.diagnosis.examine import Examination
 from quorumlog.diagnosis.queues import stats_by_queue
 from quorumlog.proto import client_pb2 as pb
@@ -42,7 +42,7 @@ def _held(name: str, stats: Sequence[pb.QueueStats], new_by_source: Mapping[str,
         "WARNING" if new else "INFO",
         "NEW_DEAD_LETTERS" if new else "DEAD_LETTERS",
         f"queue {name}",
-        f"dead letters of {some(sources)}: {held}" + (f", with {new} new in the last hour" if new else ""),
+        f"dead letters of {first_few(sources)}: {held}" + (f", with {new} new in the last hour" if new else ""),
         f"see why with: quorumlog queue peek {shlex.quote(name)}; "
         f"fix the cause, then: quorumlog queue redrive {shlex.quote(sources[0])}",
     )

@@ -16,13 +16,13 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
     """Return all findings at the time of `later`, the worst first. `earlier` may be the same sample."""
     return worst_first(
         [
-            *judge(later.found),
-            *address_findings(later.found.answers.values()),
-            *oidc_findings(later.found.answers.values()),
-            *trust_findings(later.found.answers.values()),
+            *judge(later.examination),
+            *address_findings(later.examination.answers.values()),
+            *oidc_findings(later.examination.answers.values()),
+            *trust_findings(later.examination.answers.values()),
             *backlog_findings(earlier, later),
-            *backup_findings(later.found),
-            *dead_letter_findings(later.found),
+            *backup_findings(later.examination),
+            *dead_letter_findings(later.examination),
             *refusal_findings(later),  # last, because the overview shows only the first findings
         ]
     )

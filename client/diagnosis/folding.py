@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Final
 
 from quorumlog.core.old_wording import UNKNOWN
-from quorumlog.diagnosis.causes import EXAMPLES_MAX, Diagnosis, some
+from quorumlog.diagnosis.causes import EXAMPLES_MAX, Diagnosis, first_few
 from quorumlog.diagnosis.refusals import CLIENT_REFUSED
 
 ALIKE_MAX: Final = 5
@@ -35,7 +35,7 @@ def _summary(rest: Sequence[Diagnosis]) -> Diagnosis:
     return replace(
         rest[0],
         subject=f"{len(rest)} more with the code {rest[0].code}",
-        message=some(list(dict.fromkeys(one.subject for one in rest))),
+        message=first_few(list(dict.fromkeys(one.subject for one in rest))),
         fix="list each with its fix: quorumlog doctor --output json",
         related_codes=(),
     )

@@ -43,7 +43,7 @@ _THROTTLED_FIXES: Final = {
 def refusal_findings(sample: Sample) -> Iterator[Diagnosis]:
     """Return one finding for each address, user, API and reason: a warning while it goes on."""
     alike = defaultdict[tuple[str, ...], list[pb.RefusedClient]](list)
-    for answer in sample.found.answers.values():
+    for answer in sample.examination.answers.values():
         for one in answer.refusals:
             alike[one.host, one.user, one.protocol, one.api, one.reason].append(one)
     for (host, user, protocol, api, reason), refusals in sorted(alike.items()):

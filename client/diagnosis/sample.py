@@ -15,15 +15,15 @@ class Sample:
     """`at` is when polling began, in monotonic seconds. Live nodes answer then, long before the others time out."""
 
     at: float
-    found: Examination
+    examination: Examination
     partitions: Mapping[int, Partition]
     groups: Mapping[str, GroupProgress]
 
 
-def sample_of(found: Examination, at: float) -> Sample:
+def sample_of(examination: Examination, at: float) -> Sample:
     """Build a sample from the nodes' answers."""
-    partitions = partitions_of(one for one in found.answers.values() if one.state != "removed")
-    return Sample(at, found, partitions, progress_of(found.coordinated, partitions.values()))
+    partitions = partitions_of(one for one in examination.answers.values() if one.state != "removed")
+    return Sample(at, examination, partitions, progress_of(examination.coordinated, partitions.values()))
 
 
 async def take_sample(bootstrap: str | Sequence[str] | None, tls: TlsFolder | None = None) -> Sample:

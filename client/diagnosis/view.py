@@ -93,13 +93,13 @@ def view_of(earlier: Sample, later: Sample, diagnoses: Sequence[Diagnosis]) -> V
         nodes=nodes,
         topics=sorted(_topics(earlier, later), key=_urgency),
         groups=sorted(groups, key=lambda row: -row.lag),
-        has_all_groups=later.found.coordinated.complete,
-        queues=queues_of(later.found.answers.values()),
+        has_all_groups=later.examination.coordinated.complete,
+        queues=queues_of(later.examination.answers.values()),
     )
 
 
 def _verdict(sample: Sample, diagnoses: Sequence[Diagnosis]) -> Verdict:
-    members = {answer.node_id for answer in sample.found.answers.values() if answer.cluster_id}
+    members = {answer.node_id for answer in sample.examination.answers.values() if answer.cluster_id}
     # An uninitialized node is no fault, but the cluster must not be shown as healthy either.
     troubles = [one for one in diagnoses if one.severity != "INFO" or not members]
     if not troubles:
@@ -109,9 +109,9 @@ def _verdict(sample: Sample, diagnoses: Sequence[Diagnosis]) -> Verdict:
 
 
 def _nodes(earlier: Sample, later: Sample) -> Iterator[NodeRow]:
-    before = {answer.node_id: answer for answer in earlier.found.answers.values()}
-    answers = {answer.node_id: (address, answer) for address, answer in later.found.answers.items()}
-    named = {node.address: node for answer in later.found.answers.values() for node in answer.nodes}
+    before = {answer.node_id: answer for answer in earlier.examination.answers.values()}
+    answers = {answer.node_id: (address, answer) for address, answer in later.examination.answers.items()}
+    named = {node.address: node for answer in later.examination.answers.values() for node in answer.nodes}
     draining = {node.node_id for node in named.values() if node.draining}
     leads = Counter(partition.leader for partition in later.partitions.values())
     for node_id, (address, answer) in answers.items():
@@ -129,7 +129,7 @@ def _nodes(earlier: Sample, later: Sample) -> Iterator[NodeRow]:
             answer.storage.uptime_seconds,
             answer.storage.reclaimable_bytes if answer.storage.HasField("reclaimable_bytes") else None,
         )
-    for address, error in later.found.failures.items():
+    for address, error in later.examination.failures.items():
         state = "starting" if starts(error) else "unreachable"
         yield NodeRow(named[address].node_id if address in named else None, address, state)
 
@@ -148,7 +148,7 @@ def _topics(earlier: Sample, later: Sample) -> Iterator[TopicRow]:
         topics.setdefault(partition.latest.topic, []).append((earlier.partitions.get(group_id), partition))
     wanted = {
         (one.topic, one.partition): one.replicas_wanted
-        for answer in later.found.answers.values()
+        for answer in later.examination.answers.values()
         for one in answer.moving
     }
     for topic, pairs in topics.items():

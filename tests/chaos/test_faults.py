@@ -18,7 +18,7 @@ import pytest
 from quorumlog.chaos.cluster.clients import ClientProgram
 from quorumlog.chaos.cluster.observer import ClusterObserver
 from quorumlog.chaos.cluster.preload import NO_ORDERS, Preload
-from quorumlog.chaos.cluster.supervisor import Node, Supervisor, place_of
+from quorumlog.chaos.cluster.supervisor import Node, Supervisor, node_number_of
 from quorumlog.chaos.faults.catalogue import FAULTS, without_workers
 from quorumlog.chaos.faults.fault import Fault, Layout, Scene, wait
 from quorumlog.chaos.faults.limits import Limit
@@ -482,7 +482,7 @@ def test_a_node_that_is_replaced_is_stopped_for_good_and_a_fresh_one_has_its_pla
         assert admin.members == {1, 3, 12}
         assert admin.draining == set()
         assert [one.pid for one in node.exits] == [pid]
-        assert (place_of(node.node_id), node.number) == (2, 2)
+        assert (node_number_of(node.node_id), node.number) == (2, 2)
         assert former.exists()
         assert not node.data.exists()
 

@@ -60,7 +60,7 @@ async def consult(
     if has_backlog(earlier) and monotonic() - earlier.at < ATTEMPT_SECONDS:
         await asyncio.sleep(seconds_to_judge(earlier))
         later = await take_sample(bootstrap, tls)
-    return later.found, diagnoses_of(earlier, later)
+    return later.examination, diagnoses_of(earlier, later)
 
 
 def describe_diagnosis(diagnosis: Diagnosis) -> str:

@@ -72,12 +72,12 @@ async def watch(
     others: list[str] = []
     while True:
         yield history.add(sample)[0]
-        if sample.found.answers:
-            others = _others(bootstrap, sample.found)
+        if sample.examination.answers:
+            others = _others(bootstrap, sample.examination)
         due_seconds = sample.at + interval_seconds - monotonic()
         if previous is sample and has_backlog(sample):  # so that the second view, which `--once` prints, can judge it
             due_seconds = max(due_seconds, seconds_to_judge(sample))
-        await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.found.answering_seconds))
+        await asyncio.sleep(max(due_seconds, REST_PER_ANSWER * sample.examination.answering_seconds))
         previous, sample = sample, await take_sample([*bootstrap, *others], tls)
 
 

@@ -21,7 +21,7 @@ async def overview(account: Account, arguments: Arguments) -> Json:
     """Return the doctor's findings, the nodes, the moves in progress, and the points of the charts."""
     snapshot = await account.monitor.snapshot()
     view = snapshot.view
-    answers = snapshot.sample.found.answers.values()
+    answers = snapshot.sample.examination.answers.values()
     topics = [row for row in view.topics if not is_internal(row.topic)]
     leader = max(answers, key=lambda answer: answer.cluster_leader.node_id == answer.node_id, default=None)
     return {
@@ -30,7 +30,7 @@ async def overview(account: Account, arguments: Arguments) -> Json:
         "findings": [asdict(one) for one in snapshot.diagnoses],
         "age_seconds": monotonic() - snapshot.sample.at,
         "feature_level": feature_level(answers),
-        "last_backup": last_backup_json(snapshot.sample.found),
+        "last_backup": last_backup_json(snapshot.sample.examination),
         "counts": {
             "topics": len(topics),
             "partitions": sum(row.partitions for row in topics),
@@ -44,7 +44,7 @@ async def overview(account: Account, arguments: Arguments) -> Json:
 
 
 def _nodes(snapshot: MonitorSnapshot) -> list[Json]:
-    answers = snapshot.sample.found.answers
+    answers = snapshot.sample.examination.answers
     draining = {node.node_id for answer in answers.values() for node in answer.nodes if node.draining}
     return [
         {

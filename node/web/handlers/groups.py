@@ -17,7 +17,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     """Return the groups, the largest lag first. Lag is null for a user who may not describe the cluster."""
     with suppress(NotAuthorized):
         snapshot = await account.monitor.snapshot()
-        described = snapshot.sample.found.coordinated.groups
+        described = snapshot.sample.examination.coordinated.groups
         rows = (asdict(row) | {"state": described[row.group].state} for row in snapshot.view.groups)
         return {"groups": arguments.page(rows, "group"), "complete": snapshot.view.has_all_groups}
     groups = await account.client.groups.list(timeout=TIMEOUT)

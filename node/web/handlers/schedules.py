@@ -31,7 +31,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     try:
         sample = (await account.monitor.snapshot()).sample
         replicas = (one.latest for one in sample.partitions.values())
-        complete = not sample.found.failures
+        complete = not sample.examination.failures
         places = [(one.topic, one.partition) for one in replicas if one.schedules]
     except NotAuthorized:
         topics = await account.client.topics.list(timeout=TIMEOUT)

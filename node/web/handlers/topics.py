@@ -104,7 +104,7 @@ async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
     rows = []
     await account.cluster.topic(name, TIMEOUT)  # raises UnknownTopic
     try:
-        known = (await account.monitor.snapshot()).sample.found.coordinated.groups
+        known = (await account.monitor.snapshot()).sample.examination.coordinated.groups
         names = [
             group
             for group, told in known.items()
