@@ -14,11 +14,17 @@ import tty
 from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.credentials import FILE_VARIABLE, PASSWORD_VARIABLE, USER_VARIABLE
-from quorumlog.aio.token_sources import VARIABLES
+from quorumlog.aio.token_sources import VARIABLES as TOKEN_VARIABLES
 from quorumlog.chaos.cluster import keeper
 from quorumlog.errors import InvalidRequest
 
-_VARIABLES_TO_DROP = ("QUORUMLOG_CLIENT_TLS", USER_VARIABLE, PASSWORD_VARIABLE, FILE_VARIABLE, *VARIABLES.values())
+_VARIABLES_TO_DROP = (
+    "QUORUMLOG_CLIENT_TLS",
+    USER_VARIABLE,
+    PASSWORD_VARIABLE,
+    FILE_VARIABLE,
+    *TOKEN_VARIABLES.values(),
+)
 """A run's cluster has neither TLS nor users, so the shell's settings for those would only make clients fail."""
 _UNBUFFERED = {"PYTHONUNBUFFERED": "1"}
 """Python would otherwise hold back what it prints to a pipe, and lose it when it is killed."""

@@ -60,7 +60,7 @@ class WorkerKill(Fault):
         # Every other kill follows an ack, because that is where a worker that acks too early loses a job.
         moments = (self._after_an_ack, _after_a_reply, self._after_an_ack, self._at_random)
         for wait_for_moment in cycle(moments):
-            # Wait until it has worked for `every_seconds` in a row, counted from now.
+            # Wait until it has worked for `every_seconds` in a row, counted from now, or until the timeout.
             has_worked = partial(worker.has_worked, self.parameters["every_seconds"], since=monotonic())
             await wait(work_timeout_seconds, until=has_worked)
             command_before = worker.command  # each restart makes a new one

@@ -105,9 +105,11 @@ class _Round:
         if "lost_replies" in self._kinds:
             cut_seconds = _cut_seconds(self._rng, length, CUT_SHARE_WITH_WORKERS if has_workers else CUT_SHARE)
         if has_workers:
-            # The first part of the round has the worker kills, and the mild faults beside them.
+            # The first part of the round has the worker kills, and the mild faults beside them. It is a share of
+            # what the cut leaves, or of half the round if the cut is longer than that.
             kills_end = self._now + KILLS_SHARE * max(length - cut_seconds, length / 2)
             kills_seconds = kills_end - self._now
+            # The kills end early so that the workers can reconnect, but get at least half of this part.
             self._add("worker_kill", self._now, max(kills_seconds - RECONNECT_SECONDS, kills_seconds / 2))
             self._spread(MILD, kills_end)
         if cut_seconds:

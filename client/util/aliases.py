@@ -139,8 +139,9 @@ class _Translator:
             return 0 if value in allowed else 1
         if type(value) is list:
             items = _items(schema)
-            # Only the first item is compared. If the schema has no items at all, the list and each item count.
-            return sum(self._misfit(items[0], item) for item in value[:1]) if items else len(value) + 1
+            if not items:  # the schema has no items, so the list and each of its items are misfits
+                return len(value) + 1
+            return self._misfit(items[0], value[0]) if value else 0  # only the first item is compared
         if type(value) is not dict:
             return 0
         if "values_schema" in schema:

@@ -73,8 +73,9 @@ class Pacing:
         leader = self._leaders.get(address)
         if leader is None or leader.awaited_since is None:
             return self._linger
-        # Wait for the pending answer only if that saves more than it costs. Fewer requests can save the time that they
-        # queue at the leader. Even then, its answer takes `fastest_seconds`, where a batch would wait only `linger`.
+        # Wait for the pending answer only if that saves more than it costs.
+        # It saves the time that requests queue at the leader, because there are fewer of them.
+        # It costs a batch the wait for an answer, about `fastest_seconds`, in place of `linger`.
         queueing_seconds = leader.usual_seconds - leader.fastest_seconds
         added_seconds = leader.fastest_seconds - self._linger
         if queueing_seconds <= added_seconds:

@@ -106,7 +106,7 @@ class TopicAccess:
         """
         return is_bridge_state(topic) and not self.write.allows(topic)
 
-    def refuse_publish(self, topic: bytes) -> MqttError | None:
+    def publish_refusal(self, topic: bytes) -> MqttError | None:
         """The error if the client may not publish to this topic; otherwise None."""
         if topic.startswith(b"$"):
             if topic.startswith(_RESERVED_PREFIXES) and not is_bridge_state(topic):
@@ -114,7 +114,7 @@ class TopicAccess:
             _log_emqx_prefix(topic)
         return None if self.write.allows(topic) else self._denial("mqtt_publish", "write", topic)
 
-    def refuse_subscribe(self, name: bytes) -> MqttError | None:
+    def subscribe_refusal(self, name: bytes) -> MqttError | None:
         """The error if the client may not subscribe to this filter; otherwise None.
 
         For a shared subscription it must be allowed every matching topic, or it would take messages from the other

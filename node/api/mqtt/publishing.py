@@ -135,7 +135,7 @@ class MqttPublisher:
     def check_permissions(self) -> None:
         """Withdraw the waiting messages that the client may no longer publish."""
         for write in self._writes:
-            write.refusal = write.refusal or self._client.access.refuse_publish(write.record.key)
+            write.refusal = write.refusal or self._client.access.publish_refusal(write.record.key)
 
     def _count_memory(self, write: HubWrite, sign: int) -> None:
         """Count the memory of a waiting write (`sign` is 1), or release it (`sign` is -1)."""
@@ -181,7 +181,7 @@ class MqttPublisher:
 def refuse_message(client: MqttClientState, publish: Publish, size_bytes: int) -> MqttError | None:
     """The error if a message or a will is forbidden or too large; otherwise None. `size_bytes` is its record's size."""
     hub = client.hub
-    if (denial := client.access.refuse_publish(publish.topic)) is not None:
+    if (denial := client.access.publish_refusal(publish.topic)) is not None:
         return denial
     if size_bytes + RECORD_BYTES > hub.uplink.size_bytes_max:
         text = f"a message of {size_bytes} bytes to {publish.topic[:60].decode(errors='replace')!r} is too large"

@@ -141,12 +141,12 @@ class MqttSession:
             return
         if self.publisher is not None:
             self.publisher.check_permissions()
-        if self._will_topic and (denial := client.access.refuse_publish(self._will_topic)) is not None:
+        if self._will_topic and (denial := client.access.publish_refusal(self._will_topic)) is not None:
             self._will_topic = b""
             client.end(denial)
         if self.deliverer is not None:
             for name in self.deliverer.members:  # its shared subscriptions
-                if (denial := client.access.refuse_subscribe(name)) is not None:
+                if (denial := client.access.subscribe_refusal(name)) is not None:
                     client.end(denial)
 
     def _on_login_ended(self, error: pb.Error) -> None:
@@ -267,7 +267,7 @@ class MqttSession:
         for one in filters:
             if shared_filter(one.name) is None:
                 continue
-            if self.client.access.refuse_subscribe(one.name) is None:
+            if self.client.access.subscribe_refusal(one.name) is None:
                 await self._join_shared(one)
             else:
                 self._denied_shares.add(one.name)
@@ -298,7 +298,7 @@ class MqttSession:
             memory = client.context.reservation
             member = await self._shares.join(subscription, memory, holder, self._share_window, client.wake)
             members[subscription.name] = member
-            if (denial := client.access.refuse_subscribe(subscription.name)) is not None:  # revoked during the await
+            if (denial := client.access.subscribe_refusal(subscription.name)) is not None:  # revoked during the await
                 client.end(denial)
 
     async def subscribe(self, packet: packets.Subscribe) -> None:
@@ -350,7 +350,7 @@ class MqttSession:
             return MqttError(
                 Reason.TOPIC_FILTER_INVALID, f"{name[:60].decode(errors='replace')!r} is not valid: {rule}"
             )
-        if (denial := self.client.access.refuse_subscribe(name)) is not None:
+        if (denial := self.client.access.subscribe_refusal(name)) is not None:
             return denial
         if not self._has_filter(name) and (refusal := room.take(name)) is not None:
             return refusal

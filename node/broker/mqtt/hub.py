@@ -5,6 +5,9 @@ retained messages in memory.
 
 Sessions are stored by the *keeper*, which runs on the leader of that log. A connection *claims* its session and changes
 it with *calls*. The hub's *uplink* sends calls and published messages to the keeper, in batches called *steps*.
+
+A connection is *evicted* when another one claims its session, or an operator ends the session. Its hub must close it,
+and it then *releases* the session.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from quorumlog.node.mqtt.filter_memory import FilterMemory
 from quorumlog.node.mqtt.flights import NOT_IN_LOG
 from quorumlog.node.mqtt.lag import LagWatch
 from quorumlog.node.mqtt.messages import MqttMessage, messages_of
-from quorumlog.node.mqtt.retained import Retained
+from quorumlog.node.mqtt.retained import KEPT_PER_MEMORY, Retained
 from quorumlog.node.mqtt.session import Filter
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.drops import Drop
@@ -55,6 +58,7 @@ resumed session waits for it: up to MATCH_WAITS_MAX times, for MATCH_WAIT_SECOND
 MATCH_WAIT_SECONDS: Final = 0.5
 MATCH_WAITS_MAX: Final = 8
 PROGRESS_SECONDS: Final = 0.25
+"""How often `tick` runs the progress callbacks, measures the lag, and removes expired retained messages."""
 HEARTBEAT_SECONDS: Final = 2.0
 """How often an idle hub contacts the keeper, which gives up on silent hubs."""
 OFFERS_PER_SLICE: Final = 4096
@@ -269,7 +273,8 @@ class Hub:
     async def _load_left_out(self) -> None:
         """Load the retained messages that were left out for lack of memory. Meanwhile no message is offered."""
         # Collect them separately: until the log is read too, some may be outdated, and no subscriber may get those.
-        loaded = Retained(self.retained.size_bytes_max // 2)
+        # A `Retained` fills up to KEPT_PER_MEMORY times its budget, so this one adds about one budget of memory.
+        loaded = Retained(self.retained.size_bytes_max // KEPT_PER_MEMORY)
 
         def keep(message: MqttMessage) -> None:
             if self.retained.has_left_out(message.topic):
@@ -296,7 +301,8 @@ class Hub:
     async def _follow(self) -> None:
         """Read the log from `position` on, and close the connections that have lost their sessions."""
         topic = self.messages_topic
-        evictions = 0  # how many orders to close a connection this hub has heard of
+        # How many evictions this hub has heard of. Each read carries it, so that the keeper can tell if there are more.
+        evictions = 0
         while self.error is None:
             if self.retained.can_load_more:
                 await self._load_left_out()

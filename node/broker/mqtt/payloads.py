@@ -26,10 +26,10 @@ class _Loaded(NamedTuple):
 class Payloads:
     """Loads a payload from the log `mqtt` while that has the message, and afterwards from `mqtt.retained`."""
 
-    def __init__(self, context: BrokerContext, cache: BatchCache, retained: Topic) -> None:
+    def __init__(self, context: BrokerContext, cache: BatchCache, retained_topic: Topic) -> None:
         self._context = context
         self._cache = cache
-        self._retained = retained
+        self._retained_topic = retained_topic
         self._turns = Turns(READS_MAX)
         self._load_count = 0
         """Numbers the calls of `load`, so that they take their turns in order."""
@@ -56,7 +56,7 @@ class Payloads:
             batch = await self._cache.load(message.offset, read_ahead=False)
             if batch is not None:
                 records, _ = batch.take(message.offset, count=1)
-                return records[0].value if records else b""
-        wanted = pb.LookupRequest(topic_id=self._retained.topic_id, keys=[message.topic])
-        response = await ask_leader(self._context, self._retained, Request(mqtt_lookup=wanted))
+                return records[0].value if records else b""  # which fails the check in `load`
+        wanted = pb.LookupRequest(topic_id=self._retained_topic.topic_id, keys=[message.topic])
+        response = await ask_leader(self._context, self._retained_topic, Request(mqtt_lookup=wanted))
         return response.mqtt_lookup.records[0].value

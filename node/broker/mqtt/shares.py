@@ -101,7 +101,10 @@ class SharedSubscriber:
             self._batch_end = window.last_number
             self._batch_until = now + BATCH_ACK_SECONDS
         window.settle(number, pb.Settlement.ACK)
-        if self._batch_end and next(iter(window.unsettled), inf) > self._batch_end:  # the whole batch is acknowledged
+        if not self._batch_end:
+            return
+        oldest_unsettled_number = next(iter(window.unsettled), inf)
+        if oldest_unsettled_number > self._batch_end:  # the whole batch is acknowledged
             self._batch_end = 0
             if now <= self._batch_until:
                 window.size *= BATCH_GROWTH

@@ -108,7 +108,7 @@ class ReceiptExpiry(Service):
 
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
-        self._ids_max = budgets_of(context.config).request_ids_bytes // REQUEST_MEMORY_BYTES
+        self._node_ids_max = budgets_of(context.config).request_ids_bytes // REQUEST_MEMORY_BYTES
         """How many request ids all partitions on this node may remember together."""
         self._were_active: set[int] = set()
         """The Raft groups that have been active since the last check. Only those can have new receipts."""
@@ -131,14 +131,15 @@ class ReceiptExpiry(Service):
             queue_ids = live_queue_ids(self._context.catalogue)
             for group_id, receipts in by_group.items():
                 _update_ages(self._ages[group_id], receipts, queue_ids, now)
-        count_max = fair_share((one.request_count for one in by_group.values()), self._ids_max)
-        if count_max < REQUEST_IDS_MAX and now >= self._warn_at:
+        partition_ids_max = fair_share((one.request_count for one in by_group.values()), self._node_ids_max)
+        if partition_ids_max < REQUEST_IDS_MAX and now >= self._warn_at:
             self._warn_at = now + WARN_SECONDS
             log.warning(
-                "for lack of memory, partitions keep only their last %d request ids: raise memory_bytes", count_max
+                "for lack of memory, partitions keep only their last %d request ids: raise memory_bytes",
+                partition_ids_max,
             )
         for group_id, receipts in by_group.items():
-            self._expire(group_id, receipts, count_max, now)
+            self._expire(group_id, receipts, partition_ids_max, now)
 
     @property
     def id_lifetime_seconds(self) -> float:
@@ -171,8 +172,8 @@ class ReceiptExpiry(Service):
         self._ages = {group_id: self._ages.get(group_id) or _Ages() for group_id in by_group}
         return by_group
 
-    def _expire(self, group_id: int, receipts: Receipts, count_max: int, now: float) -> None:
-        """If this node leads the partition, propose to forget what is too old, or beyond the newest `count_max` ids."""
+    def _expire(self, group_id: int, receipts: Receipts, partition_ids_max: int, now: float) -> None:
+        """If this node leads the partition, propose to forget what is too old, and the oldest ids over the limit."""
         leader = self._context.leaders.serving.get(group_id)
         if leader is None:
             return
@@ -180,15 +181,15 @@ class ReceiptExpiry(Service):
         added = receipts.requests_added
         if ages.expired_below > added:  # an unsafe recovery has set the partition back since the last sample
             ages.reset()
-        # Ids are numbered from 0 as they arrive, so `added` is the next number. Those under `below` are to go.
-        below = max(ages.expired_below, added - count_max)
-        if receipts.request_count >= count_max:
-            ages.lifetime_seconds = _age_seconds([*ages.samples, _RequestCount(now, added)], added - count_max)
+        # Ids are numbered from 0 as they arrive, so `added` is the next number.
+        forget_below = max(ages.expired_below, added - partition_ids_max)
+        if receipts.request_count >= partition_ids_max:
+            ages.lifetime_seconds = _age_seconds([*ages.samples, _RequestCount(now, added)], added - partition_ids_max)
             ages.full_at = now
         deleted = ages.sources.take_due(now)
         oldest_kept = added - receipts.request_count
-        if deleted or oldest_kept < below:
-            control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=below, queue_ids=deleted))
+        if deleted or oldest_kept < forget_below:
+            control = ControlRecord(forget_receipts=ForgetReceipts(requests_below=forget_below, queue_ids=deleted))
             # Nobody waits for the result. With `wall_ms=0`, the entry takes the time of the one before it.
             leader.propose(EntryKind.CONTROL, control.SerializeToString(), lambda _: None, wall_ms=0)
 

@@ -102,7 +102,7 @@ def _timer_uses(multi: MultiRaft) -> Iterator[CountUse]:
     with_timers = [
         (replica.descriptor.topic, replica.partition.timers)
         for replica in multi.replicas.values()
-        if replica.partition is not None and replica.partition.timers.next_id
+        if replica.partition is not None and replica.partition.timers.next_id > 0  # it has had a timer
     ]
 
     def fullest(name: str, count: Callable[[PartitionTimers], int], limit: int, fix: str) -> CountUse:
