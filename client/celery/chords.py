@@ -213,9 +213,7 @@ class Member:
         self.prefix: bytes = backend.get_key_for_chord(self.chord_name, "/")
         """Begins all keys of the chord."""
         self._errbacks_already_run: list[Any] = []
-        """Those of the failed member that `_join` has found. It sets this before it raises, and `_fail_chord` leaves
-        them out.
-        """
+        """Set by `_join` when it finds a failed member, so that `_fail_chord` does not repeat that one's errbacks."""
 
     def finish(self, state: str, result: object, *, may_have_ended: bool, called: Sequence[Any] = ()) -> None:
         """Store this member's part, and send the body if no part is missing.

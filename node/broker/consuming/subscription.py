@@ -433,7 +433,7 @@ class Subscription:
                 work.settlements.add(lease=delivery.lease(), action=action, delay_ms=0, unseen=unseen, to_back=to_back)
                 if unseen and delivery.stream_id == self._link.request_id:
                     consume.unseen.append(delivery.offset)
-                if action == pb.Settlement.NACK and consume.names_suspects:  # so it was abandoned: see the `elif`
+                if action == pb.Settlement.NACK and consume.names_suspects:  # the stream broke while it held this
                     consume.suspects.append(delivery.offset)
         work.acks.extend(acks)
         flush_waits = bool(self._waiters) and not self._getting
