@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from quorumlog.aio.cluster import Cluster
+from quorumlog.aio.rpc.channels import Connection
 from quorumlog.chaos.cluster.supervisor import node_number_of
 from quorumlog.chaos.faults.fault import Scene
 from quorumlog.chaos.history.writer import Recorder
@@ -23,6 +24,8 @@ from quorumlog.diagnosis.consumers import GroupProgress, ask_coordinator
 from quorumlog.diagnosis.examine import Examination
 from quorumlog.diagnosis.queues import stats_by_queue
 from quorumlog.diagnosis.sample import Sample, sample_of
+from quorumlog.errors import QuorumlogError
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import is_internal
 from quorumlog.util.clock import monotonic
 
@@ -48,6 +51,8 @@ class Sampler:
         """The highest offset seen, by topic and Raft group id. A node that has just started may report a lower one."""
         self._committed_sums: dict[str, int] = {}
         """The sum of the committed offsets, for each of the application's consumer groups that has had a member."""
+        self._topic_by_queue_id: dict[int, str] = {}
+        """The topic that each queue reads, which may have another name. A node's status does not tell it."""
         self._sampled_at = 0.0
         """When the last sample was taken, in seconds of the monotonic clock."""
         self._latest_commit_after = 0.0
@@ -100,9 +105,21 @@ class Sampler:
             if status is not None:
                 examination.answers[address] = status
                 await ask_coordinator(self._cluster, address, examination.coordinated)
+                if any(report.source.queue_id not in self._topic_by_queue_id for report in status.queues):
+                    await self._learn_queue_topics(address)
 
         await asyncio.gather(*(ask(node.number, node.client_address) for node in self._scene.supervisor.nodes))
         return sample_of(examination, at)
+
+    async def _learn_queue_topics(self, address: str) -> None:
+        """Ask a node for the topics of all queues. If it does not answer in time, the next sample asks again."""
+
+        async def list_queues(connection: Connection, seconds: float) -> pb.ListQueuesResponse:
+            return await connection.queues.ListQueues(pb.ListQueuesRequest(), timeout=seconds)
+
+        with contextlib.suppress(QuorumlogError):
+            listed = await self._cluster.ask(address, list_queues, PERIOD_SECONDS)
+            self._topic_by_queue_id.update({queue.queue_id: queue.topic for queue in listed.queues})
 
     def _is_user_topic(self, topic: str) -> bool:
         return topic not in self.workload_topics and not is_internal(topic)
@@ -157,13 +174,15 @@ class Sampler:
         """Return the waiting messages by consumer group and queue.
 
         A queue is left out if one of its partitions has no leader to report it, because its lag would seem too low.
+        So is a queue whose topic is not known yet.
         """
         lags = {f"group {name}": group.lag for name, group in sample.groups.items() if self._reads_user_topic(group)}
         partition_counts = Counter(partition.latest.topic for partition in sample.partitions.values())
-        for name, reports in stats_by_queue(
-            sample.examination.answers.values()
-        ).items():  # one report for each partition
-            if self._is_user_topic(name) and len(reports) >= partition_counts[name]:
-                shown_name = reports[0].own_name or name  # only an AMQP queue has an `own_name`
+        for queue_name, reports in stats_by_queue(sample.examination.answers.values()).items():
+            topic = self._topic_by_queue_id.get(reports[0].source.queue_id)
+            if topic is None or not self._is_user_topic(topic):
+                continue
+            if len(reports) >= partition_counts[topic]:  # there is at most one report for each partition
+                shown_name = reports[0].own_name or queue_name  # only an AMQP queue has an `own_name`
                 lags[f"queue {shown_name}"] = sum(report.ready + report.leased for report in reports)
         return lags
