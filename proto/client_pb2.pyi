@@ -1985,12 +1985,15 @@ class OffsetAndEpoch(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """next one to consume"""
     leader_epoch: _builtins.int
     """of the last record consumed, or as returned with the offset"""
     metadata: _builtins.str
     """the application's own text, stored with a commit"""
+    age_ms: _builtins.int
+    """In FetchOffsets of an archiver's group, from 0.7: the commit's age by the coordinator's clock. Unset if mirrored."""
     @_builtins.property
     def partition(self) -> Global___TopicPartition: ...
     @_builtins.property
@@ -2005,13 +2008,19 @@ class OffsetAndEpoch(_message.Message):
         leader_epoch: _builtins.int | None = ...,
         metadata: _builtins.str = ...,
         error: Global___Error | None = ...,
+        age_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "error", b"error", "leader_epoch", b"leader_epoch", "partition", b"partition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_leader_epoch", b"_leader_epoch", "age_ms", b"age_ms", "error", b"error", "leader_epoch", b"leader_epoch", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch", "error", b"error", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_leader_epoch", b"_leader_epoch", "age_ms", b"age_ms", "error", b"error", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__age_ms: _TypeAlias = _typing.Literal["age_ms"]  # noqa: Y015
+    _WhichOneofArgType__age_ms: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms"]  # noqa: Y015
     _WhichOneofReturnType__leader_epoch: _TypeAlias = _typing.Literal["leader_epoch"]  # noqa: Y015
     _WhichOneofArgType__leader_epoch: _TypeAlias = _typing.Literal["_leader_epoch", b"_leader_epoch"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__age_ms) -> _WhichOneofReturnType__age_ms | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_epoch) -> _WhichOneofReturnType__leader_epoch | None: ...
 
 Global___OffsetAndEpoch: _TypeAlias = OffsetAndEpoch  # noqa: Y015

@@ -14,7 +14,7 @@ from quorumlog.archive.location import Location
 from quorumlog.archiver import stops
 from quorumlog.archiver.partition import PartitionArchiver
 from quorumlog.archiver.source import Log, Source
-from quorumlog.errors import OffsetOutOfRange, UnknownGroup, from_wire
+from quorumlog.errors import OffsetOutOfRange, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import GROUP_PREFIX, REPORT_SECONDS, Report
 from quorumlog.records import Offset
@@ -87,18 +87,19 @@ class ArchiveGroup:
         ends = dict.fromkeys(logs, ChainEnd(Offset(0), ""))
         if not logs:
             return ends
-        request = pb.FetchOffsetsRequest(group=self.name, partitions=map(_partition, logs))
-        try:
-            response: pb.FetchOffsetsResponse = await self._coordinator.ask(
-                lambda node, seconds: node.groups.FetchOffsets(request, timeout=seconds), self._timeout
-            )
-        except UnknownGroup:
-            return ends
-        for log, commit in zip(logs, response.offsets, strict=True):
+        for log, commit in zip(logs, await self.fetch(logs), strict=True):
             if commit.offset >= 0:  # negative if there is no commit
                 position = Offset(commit.offset, commit.leader_epoch or None)
                 ends[log] = ChainEnd(position, Report.from_metadata(commit.metadata).path)
         return ends
+
+    async def fetch(self, logs: Collection[Log] = ()) -> list[pb.OffsetAndEpoch]:
+        """The commits of these logs. Without any, those of all topics that the user may describe."""
+        request = pb.FetchOffsetsRequest(group=self.name, partitions=map(_partition, logs))
+        response: pb.FetchOffsetsResponse = await self._coordinator.ask(
+            lambda node, seconds: node.groups.FetchOffsets(request, timeout=seconds), self._timeout
+        )
+        return list(response.offsets)
 
 
 def _partition(log: Log) -> pb.TopicPartition:

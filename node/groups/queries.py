@@ -11,6 +11,7 @@ from quorumlog.node.groups.requests import unknown_topic
 from quorumlog.node.groups.state import NO_OFFSET, GroupsState, unknown_group
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve, to_wire
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import ClassicState
 
 LISTED_COMMITS_BYTES: Final = 2 << 20
@@ -57,14 +58,14 @@ def committed_to_wire(
 
 
 def fetch_offsets(
-    state: GroupsState, request: pb.FetchOffsetsRequest, topics: TopicDirectory
+    state: GroupsState, request: pb.FetchOffsetsRequest, topics: TopicDirectory, now_ms: int
 ) -> pb.FetchOffsetsResponse:
     """Return committed offsets, of the partitions asked for or of all; a group that is not there has committed none."""
     group = state.groups.get(request.group)
     committed = group.offsets if group is not None else {}
-    if not request.partitions:
-        return pb.FetchOffsetsResponse(offsets=all_offsets(committed, topics))
     response = pb.FetchOffsetsResponse()
+    if not request.partitions:
+        response.offsets.extend(all_offsets(committed, topics))
     # Deduplicate, or a small request could ask for the same metadata many times.
     for wire in {resolve(topics, wire) or (wire.topic, wire.partition): wire for wire in request.partitions}.values():
         partition = resolve(topics, wire)
@@ -72,7 +73,18 @@ def fetch_offsets(
             response.offsets.add(partition=wire, offset=NO_OFFSET, error=unknown_topic(wire.topic))
         else:
             response.offsets.append(committed_to_wire(topics, partition, committed.get(partition)))
+    # Other programs may commit these rows again, and a node before 0.7 would refuse the unknown field.
+    if group is not None and is_archive_group(group.name):
+        _add_ages(response, group, now_ms)
     return response
+
+
+def _add_ages(response: pb.FetchOffsetsResponse, group: Group, now_ms: int) -> None:
+    """Add each commit's age, so that a client needs no clock. A mirrored commit has only the time of its copy."""
+    for row in response.offsets:
+        committed = group.offsets.get(TopicPartition(row.partition.topic_id, row.partition.partition))
+        if committed is not None and not committed.mirrored:
+            row.age_ms = max(0, now_ms - committed.committed_at_ms)
 
 
 def all_offsets(committed: dict[TopicPartition, CommittedOffset], topics: TopicDirectory) -> list[pb.OffsetAndEpoch]:

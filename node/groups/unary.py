@@ -109,7 +109,7 @@ class UnaryCalls:
             return
         self._hear_of(
             [resolve(self._topics, wanted) for wanted in request.partitions] or self._partitions_of(request.group),
-            lambda: reply(fetch_offsets(self.state, request, self._topics)),
+            lambda: reply(fetch_offsets(self.state, request, self._topics, self._wall_ms())),
             lambda behind: reply(pb.FetchOffsetsResponse(error=behind)),
         )
 

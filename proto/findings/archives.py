@@ -2,10 +2,14 @@
 
 It writes a file only now and then, so its lag says little. Instead, every `REPORT_SECONDS` it commits the offset at
 which each partition's archived files end, even if that is unchanged, with a `Report` as the metadata. Nodes warn of a
-reported failure, of an archiver that reports falling behind, and when the commits stop.
+reported failure, of an archiver that reports falling behind, and when the commits stop. So does `archive status`.
 """
 
+import shlex
 from typing import Final, NamedTuple, Self
+
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
 
 GROUP_PREFIX: Final = "quorumlog-archive-"
 """How the name of an archiver's consumer group begins. A hash of the archive's location follows."""
@@ -19,10 +23,6 @@ FAILING: Final = "failing"
 """It cannot archive or trim the partition."""
 FINISHED: Final = "finished"
 """It has ended by itself, as a daily job does."""
-
-# The codes of the nodes' findings.
-ARCHIVE_STALLED: Final = "ARCHIVE_STALLED"
-ARCHIVE_BEHIND: Final = "ARCHIVE_BEHIND"
 
 _RUNNING_SILENCE_SECONDS_MAX: Final = 120.0
 """Several times REPORT_SECONDS, so that a slow round or a restart of the archiver causes no warning."""
@@ -57,3 +57,29 @@ class Report(NamedTuple):
         if self.state == FINISHED:
             return age_seconds > _FINISHED_SILENCE_SECONDS_MAX
         return self.state == FAILING or age_seconds > _RUNNING_SILENCE_SECONDS_MAX
+
+
+def stalled_finding(group: str, topics: str) -> pb.Finding:
+    """The warning of reports that are stalled. `topics` lists their topics, for people."""
+    return finding(
+        pb.WARNING,
+        "ARCHIVE_STALLED",
+        f"group {group}",
+        f"its archiver has stopped, or cannot archive or trim {topics}: "
+        "with --local the disks fill up, and without it retention deletes what is not archived",
+        "start `quorumlog archive run` again, or read its log; if the archive is no longer wanted, set "
+        f"the topics' retention.ms again, then: quorumlog group delete {shlex.quote(group)}",
+    )
+
+
+def behind_finding(group: str, topics: str) -> pb.Finding:
+    """The warning of reports that say BEHIND, and are not stalled. `topics` lists their topics, for people."""
+    return finding(
+        pb.WARNING,
+        "ARCHIVE_BEHIND",
+        f"group {group}",
+        f"records of {topics} arrive faster than its archiver stores "
+        "them: with --local the disks fill up, and without it retention may delete what is not archived",
+        "none if a burst of records is over; otherwise raise a small --file-size, run one archiver for "
+        "each topic, or check the store's speed. `quorumlog archive status` shows the lag",
+    )

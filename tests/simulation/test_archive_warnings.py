@@ -66,6 +66,25 @@ def test_a_partition_is_behind_while_its_archiver_says_so_and_stalled_once_that_
     assert stalled(world) == (["WARNING"], 2)
 
 
+def test_the_coordinator_tells_the_age_of_an_archivers_own_commits():
+    def ages(group):
+        node = coordinator_of(world, group)
+        request = pb.FetchOffsetsRequest(group=group)
+        rows = answer(world, call(node, node.broker.parts.groups.fetch_offsets, request)).offsets
+        return [row.age_ms // 1000 // MINUTE if row.HasField("age_ms") else None for row in rows]
+
+    world, _ = with_topic(partitions=3)
+    commit(world, 0, 1)
+    commit(world, 0, group="billing")
+    copied = pb.CommitOffsetsRequest(group=GROUP, offsets=[{"partition": {"topic": "t", "partition": 2}}])
+    node = coordinator_of(world, GROUP)
+    answer(world, call(node, node.broker.parts.groups.coordinator_of(GROUP).mirror_offsets, copied))
+    set_clocks(world, 3 * MINUTE)
+    commit(world, 1)
+    assert ages(GROUP) == [3, 0, None]
+    assert ages("billing") == [None]
+
+
 def test_an_archiver_that_has_finished_may_return_the_next_day():
     world, _ = with_topic()
     commit(world, 0, state=FINISHED)

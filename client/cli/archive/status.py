@@ -7,21 +7,20 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.links import read_link
 from quorumlog.archive.names import ChainId, list_chains, list_partitions, list_topics
 from quorumlog.archive.store import Store, is_archive
 from quorumlog.archive.survey import ChainSurvey, Surveyor
 from quorumlog.archiver.progress import ArchiveGroup, group_at
-from quorumlog.archiver.source import Source
 from quorumlog.archiver.standing import PartitionStanding, standing_of
 from quorumlog.cli.archive.place import add_connection, add_place, open_source, store_of, topic_name
 from quorumlog.cli.arguments import add_output
 from quorumlog.cli.errors import FAILED, CommandFailed
 from quorumlog.cli.output import Cell, Progress, print_json, print_table
-from quorumlog.errors import ArchiveDamaged, NotAuthorized, QuorumlogError, UnknownTopic
-from quorumlog.proto.findings.archives import ARCHIVE_BEHIND, ARCHIVE_STALLED
+from quorumlog.diagnosis.causes import first_few
+from quorumlog.errors import ArchiveDamaged, QuorumlogError, UnknownTopic
+from quorumlog.proto.findings.archives import BEHIND, Report, behind_finding, stalled_finding
 from quorumlog.proto.text import printable, size
 from quorumlog.util.clock import wall_ms
 
@@ -177,24 +176,37 @@ async def _compare_with_cluster(arguments: argparse.Namespace, store: Store, top
                     chain = status.chain(partition.chain)
                     chain.current = True
                     _add_standing(chain.partitions.setdefault(number, PartitionStatus(number)), partition)
-            await _add_findings(source, group.name, status)
+            await _judge_archiver(group, arguments.topics, status)
     except QuorumlogError as error:
-        status.warnings.append(f"the lag is unknown, because the cluster did not answer: {error}")
+        has_some_lag = any(chain.current for chain in status.chains.values())
+        lag = "the lag of the other topics" if has_some_lag else "the lag"
+        status.warnings.append(f"{lag} is unknown, because the cluster did not answer: {error}")
 
 
-async def _add_findings(source: Source, group: str, status: Status) -> None:
-    """Add what `doctor` says of the archiver. Only the nodes know when it last reported."""
+async def _judge_archiver(group: ArchiveGroup, named_topics: list[str], status: Status) -> None:
+    """Judge the archiver's reports as the nodes do for `doctor`. Without `named_topics`, judge those of all topics."""
+    unknown = "it is unknown whether an archiver runs"
     try:
-        cluster = await ClusterAdmin(source.cluster).status(timeout=source.timeout)
-    except NotAuthorized as error:
-        status.warnings.append(f"it is unknown whether an archiver runs: {error}")
+        commits = [one for one in await group.fetch() if not named_topics or one.partition.topic in named_topics]
+    except QuorumlogError as error:
+        status.warnings.append(f"{unknown}: {error}")
         return
-    status.problems += [
-        QuorumlogError(f"{finding.subject}: {finding.message}", hint=finding.fix, code=finding.code)
-        for node in cluster.nodes
-        for finding in node.findings
-        if finding.subject == f"group {group}" and finding.code in (ARCHIVE_STALLED, ARCHIVE_BEHIND)
-    ]
+    if not commits:
+        status.warnings.append(f"{unknown}: group {group.name} has no reports from one")
+    elif not all(commit.HasField("age_ms") for commit in commits):
+        status.warnings.append(f"{unknown}: its reports are mirrored, or come from a node before 0.7")
+    stalled_topics: set[str] = set()
+    behind_topics: set[str] = set()
+    for commit in commits:
+        report = Report.from_metadata(commit.metadata)
+        if report.is_stalled(age_seconds=commit.age_ms / 1000):  # without an age, only a reported failure counts
+            stalled_topics.add(commit.partition.topic)
+        elif report.state == BEHIND:
+            behind_topics.add(commit.partition.topic)
+    for topics, make_finding in (stalled_topics, stalled_finding), (behind_topics, behind_finding):
+        if topics:
+            found = make_finding(group.name, first_few(sorted(topics)))
+            status.problems.append(QuorumlogError(f"{found.subject}: {found.message}", hint=found.fix, code=found.code))
 
 
 def _add_standing(partition: PartitionStatus, standing: PartitionStanding) -> None:
@@ -266,7 +278,8 @@ def _print(status: Status) -> None:
     for problem in status.distinct_problems():
         print(printable(f"problem: {problem}"))
     if not status.problems:
-        print("no problems" if files else "the archive has no files yet")
+        verdict = "no problems in the files" if status.warnings else "no problems"
+        print(verdict if files else "the archive has no files yet")
 
 
 def _row(one: PartitionStatus) -> list[Cell]:

@@ -6,7 +6,6 @@ A dead archiver cannot report itself, so the node that coordinates its consumer 
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -17,8 +16,7 @@ from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.health.placement_findings import first_few
 from quorumlog.node.groups.group import Group
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.archives import ARCHIVE_BEHIND, ARCHIVE_STALLED, BEHIND, Report
+from quorumlog.proto.findings.archives import BEHIND, Report, behind_finding, stalled_finding
 
 
 class ArchiveHealth(NamedTuple):
@@ -65,24 +63,6 @@ class ArchiveWarnings(Service):
     def findings(self) -> Iterator[pb.Finding]:
         for archive in self.health():
             if archive.stalled_partitions:
-                topics = first_few(sorted(archive.stalled_partitions))
-                yield finding(
-                    pb.WARNING,
-                    ARCHIVE_STALLED,
-                    f"group {archive.group}",
-                    f"its archiver has stopped, or cannot archive or trim {topics}: "
-                    "with --local the disks fill up, and without it retention deletes what is not archived",
-                    "start `quorumlog archive run` again, or read its log; if the archive is no longer wanted, set "
-                    f"the topics' retention.ms again, then: quorumlog group delete {shlex.quote(archive.group)}",
-                )
+                yield stalled_finding(archive.group, first_few(sorted(archive.stalled_partitions)))
             if archive.behind_partitions:
-                topics = first_few(sorted(archive.behind_partitions))
-                yield finding(
-                    pb.WARNING,
-                    ARCHIVE_BEHIND,
-                    f"group {archive.group}",
-                    f"records of {topics} arrive faster than its archiver stores "
-                    "them: with --local the disks fill up, and without it retention may delete what is not archived",
-                    "none if a burst of records is over; otherwise raise a small --file-size, run one archiver for "
-                    "each topic, or check the store's speed. `quorumlog archive status` shows the lag",
-                )
+                yield behind_finding(archive.group, first_few(sorted(archive.behind_partitions)))

@@ -1,0 +1,116 @@
+"""What `archive status` says of the archiver. It judges the reports in the commits of the archiver's group."""
+
+import json
+
+import pytest
+
+from quorumlog.archiver.progress import group_at
+from quorumlog.cli.main import main
+from quorumlog.proto.findings import archives
+from tests.archive.archivers import Archive, send
+from tests.compat.release import Release, in_history
+from tests.security.site import PASSWORD, Site
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def site():
+    with Site(1) as started:
+        yield started
+
+
+@pytest.fixture
+def run_as(site, tmp_path, capfd):
+    """Runs `archive VERB` on the test's folder as a user. Returns the exit code and the output."""
+    (tmp_path / "password").write_text(PASSWORD)
+
+    def run(user, verb, *arguments):
+        login = "-b", site.bootstrap, "--user", user, "--password-file", str(tmp_path / "password")
+        capfd.readouterr()
+        code = main(["archive", verb, str(tmp_path / "lake"), *arguments, *login])
+        return code, capfd.readouterr().out
+
+    return run
+
+
+def create(client, *topics):
+    for topic in topics:
+        client.topics.create(topic, partitions=1)
+        send(client, topic, [0])
+
+
+def lose_a_record(client, topic):
+    """Delete one before it is archived, which stops the archiver."""
+    send(client, topic, [1])
+    client.topics.delete_records(topic, before={0: 2})
+
+
+def codes(output):
+    return [problem["code"] for problem in json.loads(output)["problems"]]
+
+
+def test_the_archivers_own_user_learns_that_it_is_silent_and_is_never_refused(site, run_as, monkeypatch):
+    create(site.native, "silent")
+    user = site.user("read topic silent", "read group quorumlog-archive-*")
+    assert run_as(user, "run", "silent", "--until-idle")[0] == 0
+    assert run_as(user, "status")[0] == 0
+    assert [one.api for one in site.rpc("Status", "admin").refusals if one.user == user] == []
+
+    monkeypatch.setattr(archives, "_FINISHED_SILENCE_SECONDS_MAX", 0)
+    code, output = run_as(user, "status", "--output", "json")
+    assert (code, codes(output)) == (1, ["ARCHIVE_STALLED"])
+
+
+def test_only_the_named_topics_are_judged(site, run_as):
+    create(site.native, "sound", "stuck")
+    assert run_as("admin", "run", "sound", "stuck", "--until-idle")[0] == 0
+    lose_a_record(site.native, "stuck")
+    assert run_as("admin", "run", "sound", "stuck", "--until-idle")[0] == 1
+    assert run_as("admin", "status", "sound")[0] == 0
+    assert "ARCHIVE_STALLED" in codes(run_as("admin", "status", "stuck", "--output", "json")[1])
+
+
+def test_an_archiver_that_falls_behind_is_a_problem(site, run_as, tmp_path):
+    create(site.native, "busy")
+    assert run_as("admin", "run", "busy", "--until-idle")[0] == 0
+    commit = {"partition": {"topic": "busy"}, "metadata": archives.Report(archives.BEHIND, "").to_metadata()}
+    site.rpc("CommitOffsets", "admin", group=group_at(tmp_path / "lake"), offsets=[commit])
+    assert codes(run_as("admin", "status", "--output", "json")[1]) == ["ARCHIVE_BEHIND"]
+
+
+def test_without_reports_it_shows_the_lag_and_vouches_only_for_the_files(site, run_as, tmp_path):
+    def check(user):
+        code, output = run_as(user, "status")
+        assert code == 0
+        assert "unknown whether an archiver runs" in output
+        assert "lag is unknown" not in output
+        assert "no problems" not in output.splitlines()
+
+    create(site.native, "unreported")
+    assert run_as("admin", "run", "unreported", "--until-idle")[0] == 0
+    check(site.user("read topic unreported"))  # who may not ask for them
+    site.native.groups.delete(group_at(tmp_path / "lake"))
+    check("admin")
+
+
+def test_a_failure_at_a_later_topic_does_not_disown_the_lag_that_is_shown(site, run_as):
+    create(site.native, "open", "secret")
+    assert run_as("admin", "run", "open", "secret", "--until-idle")[0] == 0
+    _, output = run_as(site.user("read topic open"), "status", "open", "secret")
+    assert "the lag of the other topics is unknown" in output
+
+
+@pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")
+def test_an_older_node_tells_of_a_failure_but_not_of_silence(make_cluster, tmp_path_factory):
+    cluster = make_cluster(nodes=1)
+    cluster.processes[0].program = Release(tmp_path_factory.mktemp("release"), "0.6").node
+    archive = Archive(cluster.up(), tmp_path_factory.mktemp("lake"))
+    with cluster.connect() as client:
+        create(client, "logs")
+        archive.run("logs")
+        (warning,) = archive.status()["warnings"]
+        assert "unknown whether an archiver runs" in warning
+        lose_a_record(client, "logs")
+    archive.run("logs", code=1)
+    assert "ARCHIVE_STALLED" in [problem["code"] for problem in archive.problems()]
