@@ -415,6 +415,7 @@ class Error(_message.Message):
     RESOURCE_TYPE_FIELD_NUMBER: _builtins.int
     INVALID_TIMESTAMP_FIELD_NUMBER: _builtins.int
     DENIAL_FIELD_NUMBER: _builtins.int
+    BELOW_LOG_START_FIELD_NUMBER: _builtins.int
     PEER_ABSENT_FIELD_NUMBER: _builtins.int
     code: Global___ErrorCode.ValueType
     message: _builtins.str
@@ -443,6 +444,8 @@ class Error(_message.Message):
     """NOT_AUTHORIZED: as in Acl"""
     invalid_timestamp: _builtins.bool
     """BATCH_INVALID: a timestamp is outside the bounds of the topic"""
+    below_log_start: _builtins.bool
+    """OUT_OF_RANGE of a fetch: the offset is too low, not too high; from 0.7"""
     peer_absent: _builtins.bool
     """INVALID_REQUEST: nothing answers at a peer address; the node may be starting"""
     @_builtins.property
@@ -472,11 +475,12 @@ class Error(_message.Message):
         resource_type: _builtins.str = ...,
         invalid_timestamp: _builtins.bool = ...,
         denial: Global___Denial | None = ...,
+        below_log_start: _builtins.bool = ...,
         peer_absent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["denial", b"denial", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp_reply_code", b"amqp_reply_code", "code", b"code", "denial", b"denial", "end_offset", b"end_offset", "hint", b"hint", "invalid_timestamp", b"invalid_timestamp", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "peer_absent", b"peer_absent", "resource_type", b"resource_type", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms", "room", b"room"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp_reply_code", b"amqp_reply_code", "below_log_start", b"below_log_start", "code", b"code", "denial", b"denial", "end_offset", b"end_offset", "hint", b"hint", "invalid_timestamp", b"invalid_timestamp", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "peer_absent", b"peer_absent", "resource_type", b"resource_type", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms", "room", b"room"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -151,3 +151,21 @@ def test_the_web_ports_count_each_error_response_once_and_no_ordinary_visit(site
         ("management", "connect", "INVALID_REQUEST"): ("", "", 1),
     }
     assert Scrape(site.http).sum("quorumlog_client_refusals_total", protocol="console") == 3
+
+
+def test_a_fetch_beyond_the_end_is_a_refusal_but_none_below_the_start(site):
+    site.native.topics.create("trimmed", partitions=1)
+    with site.native.producer() as producer:
+        producer.send("trimmed", b"gone")
+    site.native.topics.delete_records("trimmed", before={0: 1})
+    user = site.user("read topic trimmed")
+
+    def refusals_after_reading(offset):
+        request = {"partitions": [{"topic": "trimmed", "offset": offset}]}
+        fetched = site.rpc("Fetch", user, **request)
+        streamed = next(site.invoke("Subscribe", user, iter([{"fetch": {"request": request}}])))
+        assert fetched.partitions[0].error.code == streamed.partitions[0].error.code == pb.OUT_OF_RANGE
+        return set(refusals(site, user))
+
+    assert refusals_after_reading(0) == set()
+    assert refusals_after_reading(2) == {("grpc", "Fetch", "OUT_OF_RANGE"), ("grpc", "Subscribe", "OUT_OF_RANGE")}

@@ -426,7 +426,7 @@ def _first_offset_in_doubt(replica: Replica, epoch: int) -> int | None:
 def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartition) -> client_pb2.Error:
     start = replica.log_start_offset
     end = replica.high_watermark
-    return make_error(
+    error = make_error(
         client_pb2.OUT_OF_RANGE,
         f"offset {wanted.offset} of topic {found.topic.name!r} partition {wanted.partition} is not between {start} and "
         f"{end}",
@@ -434,6 +434,8 @@ def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartit
         log_end_offset=end,
         leader_epoch=replica.log.term(replica.applied) or 0,
     )
+    error.below_log_start = wanted.offset < start
+    return error
 
 
 def _failed(wanted: client_pb2.FetchPartition, error: client_pb2.Error) -> client_pb2.FetchedPartition:

@@ -27,10 +27,6 @@ _WEB: Final = frozenset(one.name for one in WEB_LISTENERS)
 _OF_LOGINS: Final = ("UNAUTHENTICATED", "TOKEN_EXPIRED")
 _PROBING: Final = ContextVar("probing", default=False)
 _ANSWERS_TO_PROBES: Final = (pb.DIVERGED, pb.OUT_OF_RANGE, pb.UNKNOWN_QUEUE)
-_NORMAL_ANSWERS: Final = frozenset(
-    (("Fetch", pb.OUT_OF_RANGE), ("Subscribe", pb.OUT_OF_RANGE), ("DescribeGroup", pb.UNKNOWN_GROUP))
-)
-"""Errors that are no refusal in these calls: they tell a consumer to read its archive, and that a group is new."""
 
 
 class RefusalWatch:
@@ -72,7 +68,7 @@ class RefusalWatch:
     def _on_error(self, method: str, context: Context, error: pb.Error) -> None:
         if error.code in ROUTINE_ERRORS or (error.code in _ANSWERS_TO_PROBES and _PROBING.get()):
             return
-        if (method.rpartition("/")[2], error.code) not in _NORMAL_ANSWERS:
+        if not _is_normal_answer(method, error):
             self._add(method, kind_of(error.code).name, context, error.message)
 
     def _add(self, method: str, reason: str, context: Context, message: str) -> None:
@@ -82,6 +78,14 @@ class RefusalWatch:
             self._log.add(refusal, caller, caller.reservation.account.client_id, message, self._clock)
         elif reason in _OF_LOGINS:  # the console reports the rest, without the calls that only test a permission
             self._log.add(Refusal(caller.listener, "login", reason), caller, "", message, self._clock)
+
+
+def _is_normal_answer(method: str, error: pb.Error) -> bool:
+    """Whether the error only says that a group is new, or that a fetch is below the log's start.
+
+    The latter sends a consumer to its archive. A fetch beyond the log's end is a refusal.
+    """
+    return error.below_log_start or (error.code == pb.UNKNOWN_GROUP and method.endswith("/DescribeGroup"))
 
 
 def _errors_in(messages: Iterable[Any], depth: int) -> Iterator[pb.Error]:
