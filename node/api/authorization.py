@@ -318,7 +318,7 @@ class Authorizer(Service):
         if denied:
             self.refuse(context, [(operation, min(denied))])  # for the audit log
             message = f"an ACL denies user {context.principal!r} `describe` or `all` on some {kind}s"
-            hint = "an administrator can find it with quorumlog acl list, and deny the other operations in its place"
+            hint = "use a user without such a deny (see quorumlog acl list), or archive without --local"
             raise AccessDenied(make_error(pb.NOT_AUTHORIZED, message, hint=hint))
 
     def allows(self, context: RequestContext, operation: str, name: str = WILDCARD, *, needs: str = "") -> bool:

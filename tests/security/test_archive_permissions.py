@@ -127,6 +127,7 @@ def test_a_deny_that_could_hide_a_reader_stops_trimming_but_stays_hidden(site, t
     told = capfd.readouterr().err
     assert "quorumlog acl list" in told
     assert hiding.name not in told
+    assert "without --local" in told  # a way out that weakens no ACL
     assert values(site, topic) == [b"kept"]
     assert "retention.ms" not in site.native.topics.describe(topic).configs
 
