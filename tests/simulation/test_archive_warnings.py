@@ -1,4 +1,7 @@
-"""The cluster tells of an archiver whose commits have stopped, for as long as that lasts."""
+"""The cluster tells of an archiver whose commits have stopped, for as long as that lasts.
+
+A running archiver may be silent for two minutes, and one that has finished for 26 hours.
+"""
 
 from functools import partial
 
@@ -27,6 +30,7 @@ def coordinator_of(world, group):
 
 
 def commit(world, *partitions, group=GROUP, state=RUNNING):
+    """Commit offsets as an archiver does, with its state in their metadata."""
     metadata = Report(state, "t/chain/0/0.parquet").to_metadata()
     request = pb.CommitOffsetsRequest(group=group)
     for partition in partitions:
@@ -36,13 +40,14 @@ def commit(world, *partitions, group=GROUP, state=RUNNING):
 
 
 def stalled(world):
+    """The severities of the findings about the archiver, and the number of its partitions that are stalled."""
     return reported(world, f"group {GROUP}", Metric.ARCHIVE_STALLED)
 
 
 def test_a_partition_is_stalled_once_its_commits_stop_or_tell_of_a_failure():
     world, _ = with_topic(partitions=2)
     commit(world, 0, 1)
-    commit(world, 0, 1, group="billing")
+    commit(world, 0, 1, group="billing")  # not an archiver's, so never reported
     set_clocks(world, MINUTE)
     assert stalled(world) == ([], 0)
 

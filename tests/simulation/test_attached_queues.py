@@ -107,7 +107,7 @@ def test_a_share_group_counts_what_compaction_removes_far_ahead_of_it(keyed, mon
     if keyed:
         by_key.put(world, "a", *"b" * 10)
         by_key.alter(world, {"cleanup.policy": "compact", "max.compaction.lag.ms": "2000"})
-        by_key.compact(world)
+        by_key.wait_for_compaction(world)
     else:
         churn(world)
         freed(world)

@@ -18,7 +18,7 @@ from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.bugs import bug, failures, recovers
 from tests.simulation.helpers.queues import SOURCE, with_queue
-from tests.simulation.helpers.security import change_security, log_in, recorded
+from tests.simulation.helpers.security import change_security, log_in_by_token, recorded_groups
 from tests.simulation.scenes import acked, batch, founded, leader, produce, replica_of, with_topic
 
 pytestmark = pytest.mark.slow
@@ -63,10 +63,10 @@ def test_background_work_is_reported_and_resumes(request):
         mock.patch.object(AuditLog, "groups_recorded", side_effect=SeededBug),
     ):
         node.api.access.audit.refusal(RequestContext("grpc"), "login_failed")
-        log_in(node, "a", 100, owns=True)
+        log_in_by_token(node, "a", valid_seconds=100, stores_route=True)
         assert not runner.run(read_age())
     assert len(failures(world)) == 3
-    log_in(node, "b", 100)
-    assert recorded(world) == "ab"
+    log_in_by_token(node, "b", valid_seconds=100)
+    assert recorded_groups(world) == "ab"
     assert runner.run(read_age())
     recovers(world)

@@ -9,7 +9,16 @@ from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import PartitionSnapshot, RestoreControl, StoreTimers, TimersSnapshot
 from tests.simulation.helpers.backup import ask, content, import_all, import_cluster, request_for, restoring
-from tests.simulation.helpers.compaction import EAGER, alter, compact, keyed, offsets, put, rows_on, small  # noqa: F401
+from tests.simulation.helpers.compaction import (
+    EAGER,
+    alter,
+    keyed,
+    offsets_on_all_replicas,
+    put,
+    rows_on,
+    small_segments,  # noqa: F401
+    wait_for_compaction,
+)
 from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, with_topic
 
 pytestmark = pytest.mark.slow
@@ -20,12 +29,12 @@ pytestmark = pytest.mark.slow
 def test_a_checkpoint_outlives_cleaning_and_is_imported_exactly_once(seed):
     source, _ = with_topic(seed, configs=EAGER)
     put(source, "abcdefgh", "ab", "ijklmnop", "ci")
-    compact(source)
+    wait_for_compaction(source)
     alter(source, {"min.compaction.lag.ms": "3600000"})
     put(source, "a", "qr", "a", "s")
     expected, checkpoint = content(source), ask(source, "checkpoint", bp.CheckpointRequest())
     alter(source, {"min.compaction.lag.ms": "0"})
-    compact(source)
+    wait_for_compaction(source)
     read = bp.ExportLogRequest(
         first_index=checkpoint.first_index, last_index=checkpoint.last.index, checkpoint=checkpoint.last
     )
@@ -39,8 +48,8 @@ def test_a_checkpoint_outlives_cleaning_and_is_imported_exactly_once(seed):
     assert content(world) == expected
     assert len({replica_of(node).partition.snapshot() for node in world.nodes.values()}) == 1
     alter(world, EAGER)
-    compact(world)
-    assert offsets(world) == offsets(source)
+    wait_for_compaction(world)
+    assert offsets_on_all_replicas(world) == offsets_on_all_replicas(source)
 
 
 def test_a_huge_start_offset_and_a_timer_that_is_overdue():

@@ -11,16 +11,16 @@ from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.decoded_batch import memory_bytes
 from quorumlog.core.consumer.fetcher import NodeRequest
 from quorumlog.errors import Fatal
-from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues.replicated.message import Status
 from tests.simulation.helpers.amqp import with_queue
+from tests.simulation.helpers.amqp_methods import queue_delete
 from tests.simulation.scenes import with_topic
 
 pytestmark = pytest.mark.slow
 
 
-def expect_violation(world, of):
-    with pytest.raises(Violation, match=of):
+def expect_violation(world, pattern):
+    with pytest.raises(Violation, match=pattern):
         world.run(5)
 
 
@@ -88,7 +88,7 @@ def test_a_transient_queue_that_miscounts_is_caught(broken, is_deleted):
     ((dispatcher, log),) = transient._queues.values()
     if is_deleted:
         dispatcher.drain = lambda: 1  # as while a dead letter waits for its target
-        client.call(Method.QUEUE_DELETE, "mine", False, False, False)
+        client.call(*queue_delete("mine"))
         world.run(1)
         assert not transient._queues
     if broken == "queue's moves":
@@ -113,7 +113,9 @@ class SlowConsumer:
     def __init__(self):
         self.world, _ = with_topic(partitions=1)
         self.deliveries = []
-        self.member = SimMember(self.world, 0, "g", ["t"], self.deliveries, handler_seconds=lambda: 3.0)
+        self.member = SimMember(
+            self.world, number=0, group="g", topics=["t"], deliveries=self.deliveries, handler_seconds=lambda: 3.0
+        )
         producer = SimProducer(self.world)
         self.world.run(5)
         (self.cursor,) = self.member.core.cursors.values()
@@ -121,6 +123,9 @@ class SlowConsumer:
             producer.send("t", 0, b"x")
             self.world.run(0.2)
         assert (len(self.deliveries), len(self.cursor.buffered)) == (1, 3)
+
+
+# Each of these functions seeds one bug in a SlowConsumer.
 
 
 def go_back_before_the_start(consumer, _):
@@ -212,7 +217,8 @@ def test_a_bug_in_a_consumers_cursor_is_caught(bug, symptom, monkeypatch):
 def test_a_consumer_delivers_its_buffer_up_to_its_stop_and_then_its_error():
     consumer = SlowConsumer()
     consumer.cursor.stop = 3
-    consumer.cursor.error = error = Fatal("refused", hint="none")
+    error = Fatal("refused", hint="none")
+    consumer.cursor.error = error
     consumer.world.run(10)
     assert [delivery.offset for delivery in consumer.deliveries] == [0, 1, 2]
     assert consumer.member.errors == [error]

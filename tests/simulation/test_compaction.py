@@ -18,15 +18,15 @@ from tests.simulation.helpers.compaction import (
     EAGER,
     VALUE,
     alter,
+    append_transaction_control,
     call,
-    compact,
-    control,
+    compaction_state,
     keyed,
-    offsets,
+    offsets_on_all_replicas,
     put,
     rows_on,
-    small,  # noqa: F401
-    state,
+    small_segments,  # noqa: F401
+    wait_for_compaction,
 )
 from tests.simulation.scenes import (
     acked,
@@ -56,10 +56,10 @@ def test_exactly_the_latest_records_stay_whatever_the_size_of_the_key_map(seed, 
             put(world, rng.choices([*keys, *"abcdefghijklmnop"], k=rng.randint(1, 4)), value=rng.choice([VALUE, None]))
         written += rows_on(world, leader(world), len(written))
         alter(world, EAGER)
-        compact(world)
+        wait_for_compaction(world)
         latest = {row.key if row.HasField("key") else row.offset: row for row in written}
-        assert rows_on(world, leader(world)) == [written[offset] for offset in offsets(world)]
-        assert offsets(world) == sorted(row.offset for row in latest.values())
+        assert rows_on(world, leader(world)) == [written[offset] for offset in offsets_on_all_replicas(world)]
+        assert offsets_on_all_replicas(world) == sorted(row.offset for row in latest.values())
         alter(world, {"cleanup.policy": "delete"})
     assert all(replica_of(node).log.first_offset > len(written) - 20 for node in world.nodes.values())
 
@@ -70,11 +70,11 @@ def test_the_minimum_lag_and_the_dirty_ratio_delay_a_pass_and_the_maximum_lag_fo
     put(world, "aabcdefg")
     world.run(1.5)
     put(world, "b")
-    assert state(world).passes == 0
+    assert compaction_state(world).passes == 0
     world.run(4.0)
-    assert offsets(world) == [*range(1, 9)]
-    compact(world)
-    assert offsets(world) == [1, *range(3, 9)]
+    assert offsets_on_all_replicas(world) == [*range(1, 9)]
+    wait_for_compaction(world)
+    assert offsets_on_all_replicas(world) == [1, *range(3, 9)]
 
 
 @pytest.mark.main_path
@@ -82,27 +82,27 @@ def test_a_tombstone_goes_after_its_delay_also_on_a_replica_that_never_saw_it():
     world, _ = with_topic(configs=EAGER | {"delete.retention.ms": "4s"})
     put(world, "abcd")
     restart(world, leader(world))  # so that b, c and d have an epoch from before the snapshot
-    compact(world)
+    wait_for_compaction(world)
     (away := others(world, leader(world))[0]).crash()
     put(world, "a", value=None)
     for _ in range(2):
         put(world, *"eeeee")
-        compact(world)
+        wait_for_compaction(world)
     assert [row.offset for row in rows_on(world, leader(world))] == [1, 2, 3, 4, 14]
     world.run(5.0)
     assert replica_of(leader(world)).log.first_offset > 5
     away.start()
     world.run(3.0)
-    assert offsets(world) == [1, 2, 3, 14]
-    passes = state(world).passes
+    assert offsets_on_all_replicas(world) == [1, 2, 3, 14]
+    passes = compaction_state(world).passes
     world.run(5.0)
-    assert state(world).passes == passes
+    assert compaction_state(world).passes == passes
 
 
 def test_a_replica_with_a_snapshot_but_no_segments_refuses_readers_and_warns_a_recovery():
     world, _ = with_topic(configs=EAGER)
     put(world, "abcd")
-    compact(world)
+    wait_for_compaction(world)
     (away := others(world, leader(world))[0]).crash()
     put(world, *"eeeeeeee")
     world.run(5.0)
@@ -122,7 +122,7 @@ def test_what_happens_in_the_middle_of_a_pass(event):
     put(world, *"abcdefghijklmnopqrst" * 2)
     world.faults.sync_min = world.faults.sync_max = 0.03
     alter(world, EAGER)
-    world.run_until(lambda: state(world).copied_bytes(0, 40) > 0, 10, "no pass")
+    world.run_until(lambda: compaction_state(world).copied_bytes(0, 40) > 0, 10, "no pass")
     node, start = leader(world), 0
     assert [0.5 <= one.compaction.progress < 1 for one in node.broker.parts.reporting.status().replicas].count(
         True
@@ -136,25 +136,27 @@ def test_what_happens_in_the_middle_of_a_pass(event):
     else:
         call(node, "delete_records", pb.DeleteRecordsRequest(topic="t", before_offset=(start := 25)))
     world.run(6.0)
-    assert offsets(world, start) == [*range(20 if event == "restart" else start, 40)]
+    assert offsets_on_all_replicas(world, start) == [*range(20 if event == "restart" else start, 40)]
     assert replica_of(leader(world)).log_start_offset == start
 
 
 def test_a_damaged_segment_is_repaired():
     world, _ = with_topic(configs=EAGER)
     put(world, *"abcabc")
-    compact(world)
+    wait_for_compaction(world)
     node = leader(world)
-    node.storage.damage(Family.LOG, log_key(replica_of(node).group_id, state(world).segments[0].index), b"garbage")
+    node.storage.damage(
+        Family.LOG, log_key(replica_of(node).group_id, compaction_state(world).segments[0].index), b"garbage"
+    )
     put(world, "a")
     world.run(4.0)
-    assert offsets(world) == [4, 5, 6]
+    assert offsets_on_all_replicas(world) == [4, 5, 6]
 
 
 def test_a_sole_replica_that_lost_its_snapshots_keeps_the_compacted_records():
     create_topic(world := founded(), "t", 1, EAGER, replicas=1)
     put(world, *"abbbbbbbbb")
-    compact(world)
+    wait_for_compaction(world)
     replica, damage = replica_of(node := leader(world)), WriteBatch()
     assert replica.log.first_offset > 0
     damage.delete_range(Family.STATE, state_key(replica.group_id, 0), state_key(replica.group_id, 1000))
@@ -171,7 +173,7 @@ def test_with_delete_old_keys_expire_although_they_are_copied_again_and_again():
         put(world, keys)
         world.run(1.0)
     assert replica_of(leader(world)).log_start_offset == 1
-    assert offsets(world, 1) == [3, 5]
+    assert offsets_on_all_replicas(world, 1) == [3, 5]
 
 
 def test_retention_bytes_counts_neither_replaced_records_nor_old_copies():
@@ -179,26 +181,26 @@ def test_retention_bytes_counts_neither_replaced_records_nor_old_copies():
     world, _ = with_topic(configs=EAGER | limits)
     for keys in ("abcd", *"xxxxxx"):
         put(world, keys)
-        compact(world)
-    assert offsets(world) == [0, 1, 2, 3, 9]
+        wait_for_compaction(world)
+    assert offsets_on_all_replicas(world) == [0, 1, 2, 3, 9]
     put(world, "efghijkl", "mnopq", "rstuv")
-    compact(world)
+    wait_for_compaction(world)
     assert 0 < replica_of(leader(world)).log_start_offset <= 18
 
 
 def test_a_queue_holds_compaction_back_and_a_new_one_skips_the_gaps():
     world, _ = with_topic(configs=EAGER)
     put(world, "abbbbc", "c")
-    compact(world)
+    wait_for_compaction(world)
     queues.with_queue(world, topic="t")
     put(world, *"aaa")
     queues.work(world, worker := queues.Worker(world, 1, prefetch=10), seconds=1.0)
-    assert [job.offset for job in worker.jobs] == offsets(world) == [0, 4, 6, 7, 8, 9]
+    assert [job.offset for job in worker.jobs] == offsets_on_all_replicas(world) == [0, 4, 6, 7, 8, 9]
     for job in worker.jobs:
         if job.offset != 8:
             job.ack()
     queues.work(world, worker, seconds=1.0)
-    assert offsets(world) == [4, 6, 7, 8, 9]
+    assert offsets_on_all_replicas(world) == [4, 6, 7, 8, 9]
 
 
 @pytest.mark.parametrize("holder", ["lag", "queue"])
@@ -212,7 +214,7 @@ def test_old_copies_do_not_pile_up_among_records_that_cannot_be_compacted_yet(ho
         queues.work(world, worker, seconds=0.24)
         if worker.jobs and number >= 20:
             worker.jobs.pop(0).ack()
-    assert 0 < state(world).copied_bytes(0, 40) < 8 * state(world).size_bytes
+    assert 0 < compaction_state(world).copied_bytes(0, 40) < 8 * compaction_state(world).size_bytes
 
 
 def test_a_delayed_record_outlives_the_compacted_prefix():
@@ -224,7 +226,7 @@ def test_a_delayed_record_outlives_the_compacted_prefix():
     assert replica_of(leader(world)).log.first_offset > 0
     for node in world.nodes.values():
         restart(world, node)
-    compact(world, 9)
+    wait_for_compaction(world, 9)
     assert [row.value for row in rows_on(world, leader(world))] == [b"late"]
 
 
@@ -240,26 +242,26 @@ def test_the_scratch_file_does_not_fill_the_disk(monkeypatch):
     world.run(1.5)
     assert any("scratch file" in one.compaction.problem for one in broker.parts.reporting.status().replicas)
     broker.gate.disk_free_bytes += 10_000
-    compact(world)
-    assert offsets(world) == [4, 5, 6, 7]
+    wait_for_compaction(world)
+    assert offsets_on_all_replicas(world) == [4, 5, 6, 7]
 
 
 def test_open_and_aborted_transactions_replace_nothing():
     world, _ = with_topic(configs=EAGER)
     put(world, "ab")
     for producer_id, key in ((1, "a"), (2, "b")):
-        control(world, "BEGIN", producer_id)
+        append_transaction_control(world, "BEGIN", producer_id)
         put(world, key, flags=TRANSACTIONAL, producer_id=producer_id)
-    control(world, "COMMIT", 2)
+    append_transaction_control(world, "COMMIT", 2)
     put(world, "a", flags=TRANSACTIONAL, producer_id=1, base_sequence=1)
     world.run(1.0)
-    assert (state(world).offset, offsets(world)) == (2, [0, 1])
-    control(world, "ABORT", 1)
-    compact(world, 4)
-    assert offsets(world) == [0, 3]
+    assert (compaction_state(world).offset, offsets_on_all_replicas(world)) == (2, [0, 1])
+    append_transaction_control(world, "ABORT", 1)
+    wait_for_compaction(world, 4)
+    assert offsets_on_all_replicas(world) == [0, 3]
     put(world, "c")
-    compact(world)
-    assert offsets(world) == [0, 3, 7]
+    wait_for_compaction(world)
+    assert offsets_on_all_replicas(world) == [0, 3, 7]
     assert not replica_of(leader(world)).partition.transactions.aborted.bounds
 
 

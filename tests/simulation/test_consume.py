@@ -21,6 +21,7 @@ from tests.simulation.consumers import (
     store,
     with_topic,
 )
+from tests.simulation.helpers.costs import calls_of
 from tests.simulation.scenes import isolate, leader, others, values_on
 
 pytestmark = pytest.mark.slow
@@ -35,7 +36,7 @@ def test_more_members_than_partitions_share_the_messages_and_leave_nothing_behin
     store(world, *numbered(90))
     world.run(1)
     assert sorted((value for reader in readers for value in reader.values), key=int) == numbered(90)
-    assert min(len(reader.got) for reader in readers) > 20
+    assert min(len(reader.received) for reader in readers) > 20
     described = describe(world)
     assert [(one.client_id, one.kafka) for one in described.members] == [("reader", False)] * 3
     assert [(one.offset, one.unsettled) for one in described.backlogs] == [(90, 0)]
@@ -55,13 +56,16 @@ def test_a_failing_message_backs_off_and_blocks_only_its_key():
     first, other = reader.wait(2)
     assert first.message == mp.Message(key=b"a", value=b"a1", headers={"h": b"v"})
     assert (first.attempt, first.timestamp_ms, other.offset, other.message.tombstone) == (1, 5, 2, True)
-    reader.send(retry=[first.ack_id], ack=[other.ack_id, other.ack_id, ""])
+    reader.send(retry=[first.ack_id], ack=[other.ack_id, other.ack_id, ""])  # a repeated or empty id is ignored
     world.run(0.4)
-    assert len(reader.got) == 2
+    assert len(reader.received) == 2
     for attempt in range(2, 6):
-        again = reader.wait(attempt + 1, 30)[-1]
+        again = reader.wait(attempt + 1, seconds=30)[-1]
         assert (again.message.value, again.attempt) == (b"a1", attempt)
-        reader.send(**{"retry" if attempt < 5 else "ack": [again.ack_id]})
+        if attempt < 5:
+            reader.send(retry=[again.ack_id])
+        else:
+            reader.send(ack=[again.ack_id])
     assert reader.wait(7)[-1].message.value == b"a2"
 
 
@@ -77,8 +81,8 @@ def test_a_group_drops_messages_only_if_that_is_asked_for(limit):
 
 
 def test_acks_share_requests_to_the_leaders_but_none_waits_long(monkeypatch):
-    world, requests, on_request = with_topic(partitions=3), [], ServedConsumer.on_request
-    monkeypatch.setattr(ServedConsumer, "on_request", lambda *arguments: requests.append(on_request(*arguments)))
+    world = with_topic(partitions=3)
+    requests = calls_of(monkeypatch, ServedConsumer, "on_request")
     for partition in range(3):
         store(world, *numbered(300), partition=partition)
     busy = Reader(world, world.nodes[1], handler_seconds=0.0003, max_unacked=100)
@@ -89,9 +93,10 @@ def test_acks_share_requests_to_the_leaders_but_none_waits_long(monkeypatch):
     store(world, b"a1", b"a2", b"a3", key=b"a")
     store(world, *numbered(5))
     slow = Reader(world, world.nodes[1])
+    # The client keeps the five messages without a key. Still, each ack must soon release the next message of key a.
     slow.send(ack=[slow.wait(6)[0].ack_id])
-    slow.send(ack=[slow.wait(7, 0.15)[-1].ack_id])  # it overtakes the five, which have their own handlers
-    assert slow.wait(8, 0.03)[-1].message.value == b"a3"
+    slow.send(ack=[slow.wait(7, seconds=0.15)[-1].ack_id])
+    assert slow.wait(8, seconds=0.03)[-1].message.value == b"a3"
 
 
 def test_only_a_broken_or_hung_stream_costs_its_deliveries_an_attempt():
@@ -102,15 +107,15 @@ def test_only_a_broken_or_hung_stream_costs_its_deliveries_an_attempt():
     (held,) = broken.wait(1)
     broken.close()
     orderly = Reader(world, world.nodes[2])
-    attempts = {held.partition: 2, 1 - held.partition: 1}
-    assert {one.partition: one.attempt for one in orderly.wait(2, 1)} == attempts
-    orderly.send(ack=[held.ack_id])  # of another stream
+    attempts = {held.partition: 2, 1 - held.partition: 1}  # by partition
+    assert {one.partition: one.attempt for one in orderly.wait(2, seconds=1)} == attempts
+    orderly.send(ack=[held.ack_id])  # an id of another stream settles nothing
     orderly.finish()
     hung = Reader(world, world.nodes[3])
-    assert {one.partition: one.attempt for one in hung.wait(2, 1)} == attempts
+    assert {one.partition: one.attempt for one in hung.wait(2, seconds=1)} == attempts
     hung.stream._timeout_ms = lambda queue: 2000
     assert hung.error().code == pb.TIMED_OUT
-    assert sorted(one.attempt for one in Reader(world, world.nodes[1]).wait(2, 4)) == [2, 3]
+    assert sorted(one.attempt for one in Reader(world, world.nodes[1]).wait(2, seconds=4)) == [2, 3]
 
 
 @pytest.mark.parametrize("handler_seconds", [0.002, 0.3])
@@ -119,19 +124,26 @@ def test_a_small_window_gives_each_partition_its_turn(handler_seconds):
     for partition in range(3):
         store(world, *numbered(40), partition=partition)
     reader = Reader(world, world.nodes[1], max_unacked=1, handler_seconds=handler_seconds)
-    partitions = [one.partition for one in reader.wait(30, 30 * handler_seconds + 2)]
+    partitions = [one.partition for one in reader.wait(30, seconds=30 * handler_seconds + 2)]
     assert min(map(partitions.count, range(3))) >= 7, partitions
 
 
 def test_a_full_or_stalled_stream_keeps_no_messages_from_the_others():
     world = with_topic(partitions=3)
-    full, stalled = Reader(world, world.nodes[1], max_unacked=2).opened(), Reader(world, world.nodes[2]).opened()
+    full = Reader(world, world.nodes[1], max_unacked=2).opened()
+    stalled = Reader(world, world.nodes[2]).opened()
     stalled.reads = False
     for partition in range(3):
         store(world, *numbered(20), partition=partition)
     healthy = Reader(world, world.nodes[3], handler_seconds=0)
-    assert {one.attempt for one in healthy.wait(58, 2)} == {1}
-    assert len(full.got) == 2
+    assert {one.attempt for one in healthy.wait(58, seconds=2)} == {1}  # all but the two that `full` holds
+    assert len(full.received) == 2
+
+
+def hang_at_first_delivery(reader):
+    """As if the client read nothing, so that the write of its first large message never ends."""
+    take = reader.stream.take
+    reader.stream.take = lambda: None if reader.received else take()
 
 
 def test_streams_that_stop_reading_stay_within_the_memory_and_hold_up_only_large_messages():
@@ -141,8 +153,8 @@ def test_streams_that_stop_reading_stay_within_the_memory_and_hold_up_only_large
     memory._pool_bytes = 4 << 20
     store(world, bytes(200_000))
     hung = [Reader(world, node, group=f"hung{number}") for number in range(8)]
-    for reader in hung:  # its client reads nothing, so the write of a large message never ends
-        reader.stream.take = lambda take=reader.stream.take, got=reader.got: None if got else take()
+    for reader in hung:
+        hang_at_first_delivery(reader)
     world.run(3)
     assert memory.is_clogged
     assert memory.share < 1
@@ -152,7 +164,7 @@ def test_streams_that_stop_reading_stay_within_the_memory_and_hold_up_only_large
     assert healthy.values == [b"small"]
     for reader in hung:
         reader.close()
-    healthy.wait(2, 2)
+    healthy.wait(2, seconds=2)
 
 
 def test_a_list_has_what_is_ready_within_the_window_and_its_size_limit():
@@ -166,12 +178,12 @@ def test_a_list_has_what_is_ready_within_the_window_and_its_size_limit():
     world.run(1)
     assert reader.values == numbered(20)
     assert len(reader.lists) <= 2
-    reader.send(ack=[one.ack_id for one in reader.got])
+    reader.send(ack=[one.ack_id for one in reader.received])
     reader.send(ack=[one.ack_id for one in reader.wait(30)])
     reader.lists.clear()
     store(world, *[bytes(100_000)] * 5, bytes(400_000), partition=1)
     reader.wait(36)
-    assert [len(one) for one in reader.lists] == [2, 2, 1, 1]
+    assert [len(one) for one in reader.lists] == [2, 2, 1, 1]  # at most 256 KiB each, but for one larger message
 
 
 def test_a_quota_slows_deliveries():
@@ -181,7 +193,7 @@ def test_a_quota_slows_deliveries():
     assert not call(world, lambda api: QuotasApi(api).alter, request).error.code
     reader = Reader(world, world.nodes[1], handler_seconds=0, user="ann")
     world.run(2)
-    assert 8 < len(reader.got) < 25
+    assert 8 < len(reader.received) < 25  # the quota allows five messages a second
     assert {one.attempt for one in reader.wait(30)} == {1}
 
 
@@ -194,7 +206,7 @@ def test_a_new_group_starts_where_it_asks_and_reads_added_partitions_from_their_
     reader.wait(1)
     before = reader.heartbeats
     world.run(25)
-    assert (reader.values, reader.heartbeats - before) == ([b"added"], 2)
+    assert (reader.values, reader.heartbeats - before) == ([b"added"], 2)  # one heartbeat in ten seconds
     assert len(describe(world).members) == 1, "the member has outlived its session timeout"
     assert not call(world, lambda api: api.delete_topic, pb.DeleteTopicRequest(name="t")).error.code
     assert reader.error().code == pb.UNKNOWN_TOPIC
@@ -209,14 +221,14 @@ def test_a_stream_outlives_its_leader_and_ends_when_its_own_node_is_cut_off():
     (held,) = reader.wait(1)
     first.crash()
     reader.send(ack=[held.ack_id])
-    reader.wait(2, 20)
+    reader.wait(2, seconds=20)
     first.start()
     world.run(3)
     isolate(world, here)
     assert reader.error().retriable
-    assert Reader(world, here).error(1).retriable
+    assert Reader(world, here).error(seconds=1).retriable
     successor = Reader(world, there, handler_seconds=0)
-    successor.wait(2, 30)
+    successor.wait(2, seconds=30)
     assert (reader.values, successor.values) == ([b"1", b"2"], [b"2", b"3"])
     world.run(SESSION_MS / 1000 + 1)
     assert len(describe(world).members) == 1
@@ -231,11 +243,9 @@ def test_an_empty_group_can_be_reset_and_deleted_and_its_name_is_its_own():
     assert commit(world, 1) == pb.GROUP_NOT_EMPTY
     assert call(world, lambda api: api.delete_group, delete, coordinator(world)).error.code == pb.GROUP_NOT_EMPTY
     reader.finish()
-    assert [commit(world, -1), commit(world, 0, "absent"), commit(world, 1)] == [
-        pb.INVALID_REQUEST,
-        pb.UNKNOWN_TOPIC,
-        0,
-    ]
+    assert commit(world, -1) == pb.INVALID_REQUEST
+    assert commit(world, 0, "absent") == pb.UNKNOWN_TOPIC
+    assert commit(world, 1) == pb.OK
     reader = Reader(world, world.nodes[2], start=mp.START_LATEST)
     assert [one.offset for one in reader.wait(2)] == [1, 2]
     reader.finish()
@@ -253,20 +263,21 @@ def test_bad_requests_are_refused_at_once_and_create_nothing():
     for first, code in [
         ({"topic": ""}, pb.INVALID_REQUEST),
         ({"topic": "absent"}, pb.UNKNOWN_TOPIC),
-        ({"topic": "absent", "group": ""}, pb.UNKNOWN_QUEUE),
-        ({"topic": "__groups"}, pb.INVALID_REQUEST),
-        ({"topic": "jobs"}, pb.INVALID_REQUEST),
-        ({"topic": "jobs", "group": "", "start": mp.START_LATEST}, pb.INVALID_REQUEST),
-        ({"group": ""}, pb.INVALID_REQUEST),
+        ({"topic": "absent", "group": ""}, pb.UNKNOWN_QUEUE),  # without a group, the name is a queue's
+        ({"topic": "__groups"}, pb.INVALID_REQUEST),  # an internal topic
+        ({"topic": "jobs"}, pb.INVALID_REQUEST),  # a queue, with a group
+        ({"topic": "jobs", "group": "", "start": mp.START_LATEST}, pb.INVALID_REQUEST),  # only for groups
+        ({"group": ""}, pb.INVALID_REQUEST),  # a topic, without a group
         ({"group": "a b"}, pb.INVALID_NAME),
-        ({"max_unacked": 10_001}, pb.INVALID_REQUEST),
-        ({"start": 7}, pb.INVALID_REQUEST),
-        ({"topic": "jobs", "group": "", "temporary": True}, pb.INVALID_REQUEST),
-        ({"ack": ["x"]}, pb.INVALID_REQUEST),
+        ({"max_unacked": 10_001}, pb.INVALID_REQUEST),  # one above the limit
+        ({"start": 7}, pb.INVALID_REQUEST),  # no value of the enum
+        ({"topic": "jobs", "group": "", "temporary": True}, pb.INVALID_REQUEST),  # only for groups
+        ({"ack": ["x"]}, pb.INVALID_REQUEST),  # a malformed id
     ]:
-        assert Reader(world, world.nodes[2], **first).error(0.2).code == code, first
+        assert Reader(world, world.nodes[2], **first).error(seconds=0.2).code == code, first
+    # A malformed id, and fields that only the first request may have.
     for later in ({"ack": ["5"]}, {"topic": "t"}, {"lists": True}, {"use_lease": True}):
-        worker = Reader(world, world.nodes[2], "jobs", "").opened()
+        worker = Reader(world, world.nodes[2], "jobs", group="").opened()
         worker.send(**later)
-        assert worker.error(0.1).code == pb.INVALID_REQUEST
+        assert worker.error(seconds=0.1).code == pb.INVALID_REQUEST
     assert describe(world).error.code == pb.UNKNOWN_GROUP

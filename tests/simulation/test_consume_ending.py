@@ -1,4 +1,7 @@
-"""How a `Consume` stream ends: by draining, by silence, or by a crash."""
+"""How a `Consume` stream ends: by draining, by silence, or by a crash.
+
+A suspect is a message that a broken stream held, so it may be what crashed the client.
+"""
 
 import pytest
 
@@ -15,7 +18,9 @@ def alter(world, **policy):
 
 
 class Writer(Reader):
-    """Like grpc-go, it handles its buffer even after the stream has ended."""
+    """Appends the key and value of each message that it handles to `written`. Like grpc-go, it handles its buffer even
+    after the stream has ended.
+    """
 
     def __init__(self, world, node, written, **options):
         self._written = written
@@ -64,9 +69,9 @@ def test_a_stopping_node_waits_only_for_the_stop_timeout_and_blames_no_message()
     world.run(node.broker.config.stop_timeout_seconds / 2)
     assert not hung.stream.ended
     assert node.broker.parts.subscriptions.has_busy_streams
-    assert hung.error(2).code == pb.SHUTTING_DOWN
-    assert len(hung.got) == 3
-    assert [one.attempt for one in Reader(world, other).wait(4, 2)] == [1] * 4
+    assert hung.error(seconds=2).code == pb.SHUTTING_DOWN
+    assert len(hung.received) == 3
+    assert [one.attempt for one in Reader(world, other).wait(4, seconds=2)] == [1] * 4
 
 
 def test_stop_ends_a_stream_once_all_is_settled_and_committed():
@@ -82,7 +87,7 @@ def test_stop_ends_a_stream_once_all_is_settled_and_committed():
     assert other.values == [first.message.key + b"2"]
     stopping.send(stop=True, ack=[second.ack_id])
     assert stopping.error() is None
-    assert len(stopping.got) == 2
+    assert len(stopping.received) == 2
     assert [one.attempt for one in other.wait(2)] == [1, 1]
     other.send(stop=True)
     assert other.error() is None
@@ -103,15 +108,17 @@ def test_only_a_silent_stream_that_uses_the_lease_loses_its_messages():
     for use_lease in (False, True, True):
         readers.append(Reader(world, world.nodes[1], max_unacked=1, use_lease=use_lease))
         readers[-1].wait(1)
-    old, busy, silent = readers
+    without_lease, busy, silent = readers
     spare = Reader(world, world.nodes[2])
     for step in range(1, 13):
         world.run(0.5)
-        busy.send()
-        assert step > 3 or not spare.got
-        assert step < 6 or spare.values == silent.values
+        busy.send()  # even an empty request renews its leases
+        if step <= 3:  # within the lease
+            assert not spare.received
+        if step >= 6:  # a second or more after it
+            assert spare.values == silent.values
     assert silent.error().code == pb.TIMED_OUT
-    assert not old.stream.ended
+    assert not without_lease.stream.ended
     assert not busy.stream.ended
 
 
@@ -122,12 +129,12 @@ def test_a_message_that_crashes_its_handler_blocks_only_its_key(lists):
     for number in range(99):
         store(world, b"good", key=b"%d" % number, partition=number % 3)
     done = set()
-    for _ in range(10):
+    for _ in range(10):  # each client crashes as soon as it has received the bad message
         reader = Reader(world, world.nodes[1], lists=lists)
-        while not any(one.message.value == b"bad" for one in reader.got) and len(done) < 99:
-            reader.send(ack=[one.ack_id for one in reader.got])
-            done |= {one.message.key for one in reader.got}
-            reader.got.clear()
+        while not any(one.message.value == b"bad" for one in reader.received) and len(done) < 99:
+            reader.send(ack=[one.ack_id for one in reader.received])
+            done |= {one.message.key for one in reader.received}
+            reader.received.clear()
             world.run(0.02)
         reader.close()
         world.run(0.5)
@@ -140,18 +147,18 @@ def test_after_two_broken_streams_suspects_wait_and_come_one_at_a_time():
         store(world, *numbered(2), partition=partition)
     for attempt in (1, 2):
         broken = Reader(world, world.nodes[attempt], lists=True)
-        assert {one.attempt for one in broken.wait(6, 1)} == {attempt}
+        assert {one.attempt for one in broken.wait(6, seconds=1)} == {attempt}
         broken.close()
     reader = Reader(world, world.nodes[3], lists=True)
     world.run(1.5)
-    assert not reader.got
+    assert not reader.received
     world.run(2)
     for count in range(1, 7):
-        assert len(reader.got) == count
-        reader.send(ack=[reader.got[-1].ack_id])
+        assert len(reader.received) == count
+        reader.send(ack=[reader.received[-1].ack_id])
         world.run(0.5)
     store(world, *numbered(5))
-    reader.wait(11, 0.5)
+    reader.wait(11, seconds=0.5)  # with no suspects left, the five come together
 
 
 def test_a_client_that_acks_in_batches_is_held_up_by_suspects_only_for_the_lease():
@@ -162,7 +169,7 @@ def test_a_client_that_acks_in_batches_is_held_up_by_suspects_only_for_the_lease
         broken.wait(4)
         broken.close()
     alter(world, lease_ms=1000)
-    Reader(world, world.nodes[3]).wait(4, 6)
+    Reader(world, world.nodes[3]).wait(4, seconds=6)
 
 
 def test_the_death_of_a_node_makes_no_suspects():
@@ -170,12 +177,12 @@ def test_the_death_of_a_node_makes_no_suspects():
     store(world, *numbered(4))
     home = leader(world)
     for node in others(world, home):
-        Reader(world, node).wait(4, 30)
+        Reader(world, node).wait(4, seconds=30)
         node.crash()
         world.run(5)
         node.start()
         world.run(2)
     broken = Reader(world, home)
-    broken.wait(4, 1)
+    broken.wait(4, seconds=1)
     broken.close()
-    assert {one.attempt for one in Reader(world, home).wait(4, 1)} == {4}
+    assert {one.attempt for one in Reader(world, home).wait(4, seconds=1)} == {4}  # at once, as after one break

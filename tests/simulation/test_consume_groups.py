@@ -1,4 +1,4 @@
-"""What a `Consume` group gets and loses by itself: a dead-letter queue, and its life if it is temporary."""
+"""What the cluster does for a `Consume` group unasked: it adds a dead-letter queue, and deletes a temporary group."""
 
 import pytest
 
@@ -16,7 +16,8 @@ pytestmark = pytest.mark.slow
 
 
 def dead_letters(world, count, **options):
-    return [one.message.value for one in Reader(world, world.nodes[3], "g.dead", "", **options).wait(count)]
+    """Wait for `count` messages of the queue `g.dead`, and return their values."""
+    return [one.message.value for one in Reader(world, world.nodes[3], "g.dead", group="", **options).wait(count)]
 
 
 @pytest.mark.main_path
@@ -29,7 +30,7 @@ def test_a_group_gets_a_dead_letter_queue_when_it_first_rejects(ending):
     readers.append(Reader(world, world.nodes[2]))
     readers[1].wait(1)
     for reader in readers:
-        for delivery in reader.got:
+        for delivery in reader.received:
             reader.send(reject=[delivery.ack_id])
         if ending == "stop":
             reader.send(stop=True)
@@ -44,20 +45,28 @@ def test_a_leader_keeps_a_rejected_message_until_it_knows_the_new_dead_letter_qu
     store(world, b"bad")
     reader = Reader(world, world.nodes[1])
     reader.wait(1)
-    late = []
+    postponed = []
     with monkeypatch.context() as patch:
-        patch.setattr(Dispatcher, "configure", postponing(late))
-        reader.send(reject=[reader.got[0].ack_id])
+        patch.setattr(Dispatcher, "configure", postponing(postponed))
+        reader.send(reject=[reader.received[0].ack_id])
         again = reader.wait(2)[1]
-    for arguments in late:
+    for arguments in postponed:
         Dispatcher.configure(*arguments)
     reader.send(reject=[again.ack_id])
     assert dead_letters(world, 1) == [b"bad"]
 
 
 def postponing(calls):
+    """A `Dispatcher.configure` that, once the dispatcher is ready, only appends its arguments to `calls`."""
     configure = Dispatcher.configure
-    return lambda *arguments: calls.append(arguments) if arguments[0].ready else configure(*arguments)
+
+    def postpone(dispatcher, *arguments):
+        if dispatcher.ready:
+            calls.append((dispatcher, *arguments))
+        else:
+            configure(dispatcher, *arguments)
+
+    return postpone
 
 
 def test_a_dead_letter_queue_is_added_only_within_the_rights_of_the_user():
@@ -74,7 +83,7 @@ def test_a_dead_letter_queue_is_added_only_within_the_rights_of_the_user():
     assert "g.dead" not in world.nodes[1].broker.catalogue.queues
     bob = Reader(world, world.nodes[2], user="bob")
     world.run(0.5)
-    assert not bob.got, "it waits for the backoff"
+    assert not bob.received, "it waits for the backoff"
     bob.send(reject=[bob.wait(1)[0].ack_id])
     world.run(2)
     assert dead_letters(world, 1, user=ADMIN) == [b"bad"]
@@ -88,12 +97,12 @@ def test_without_a_dead_letter_queue_a_rejected_message_is_kept(cause):
     reader.wait(1)
     if cause == "level":
         for node in world.nodes.values():
-            node.broker.catalogue.feature_level = 12
+            node.broker.catalogue.feature_level = 12  # before temporary groups and automatic dead-letter queues
         assert Reader(world, world.nodes[2], group="new", temporary=True).error().code == pb.UNSUPPORTED_VERSION
     else:
         policy = pb.QueuePolicy(max_attempts=1, dead_letters="")
         change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=policy, fields=["max_attempts", "dead_letters"]))
-    reader.send(reject=[reader.got[0].ack_id])
+    reader.send(reject=[reader.received[0].ack_id])
     assert reader.error().code == pb.INVALID_REQUEST
     assert Reader(world, world.nodes[2]).wait(1)[0].message.value == b"bad"
 
@@ -101,7 +110,7 @@ def test_without_a_dead_letter_queue_a_rejected_message_is_kept(cause):
 def test_temporary_groups_end_with_their_last_stream_and_leave_nothing():
     world = with_topic()
     store(world, b"v")
-    for number in range(QUEUES_PER_TOPIC_MAX + 1):
+    for number in range(QUEUES_PER_TOPIC_MAX + 1):  # more than could exist at once
         reader = Reader(world, world.nodes[1 + number % 3], group=f"process-{number}", temporary=True)
         reader.send(reject=[reader.wait(1)[0].ack_id], stop=True)
         assert reader.error() is None
@@ -109,8 +118,8 @@ def test_temporary_groups_end_with_their_last_stream_and_leave_nothing():
     first.send(stop=True)
     world.run(2)
     assert list(coordinator(world).broker.catalogue.queues) == [QUEUE]
-    last.send(stop=True, ack=[one.ack_id for one in last.got])
-    first.send(ack=[one.ack_id for one in first.got])
+    last.send(stop=True, ack=[one.ack_id for one in last.received])
+    first.send(ack=[one.ack_id for one in first.received])
     world.run(2)
     assert not coordinator(world).broker.catalogue.queues
     assert describe(world).error.code == pb.UNKNOWN_GROUP
@@ -121,20 +130,21 @@ def test_a_temporary_group_waits_for_a_broken_stream_and_a_lasting_one_stays(mon
     world = with_topic()
     for temporary in (False, True):
         assert Reader(world, world.nodes[1], group="lasting", temporary=temporary, stop=True).error() is None
-    first = {"temporary": True, "start": mp.START_LATEST}
-    Reader(world, world.nodes[1], **first).opened().close()
+    options = {"temporary": True, "start": mp.START_LATEST}
+    Reader(world, world.nodes[1], **options).opened().close()
     store(world, b"meanwhile")
     world.run(3)
-    again = Reader(world, world.nodes[2], **first)
+    again = Reader(world, world.nodes[2], **options)
     assert again.wait(1)[0].message.value == b"meanwhile"
     world.run(3)
     again.close()
     crashed = coordinator(world)
     crashed.crash()
     crashed.start()
-    queues = world.nodes[1 + crashed.node_id % 3].broker.catalogue
-    world.run_until(lambda: QUEUE not in queues.queues, 30, "the group stays")
-    assert [one.group for one in queues.queues.values()] == ["lasting"]
+    other_node = world.nodes[1 + crashed.node_id % 3]
+    catalogue = other_node.broker.catalogue
+    world.run_until(lambda: QUEUE not in catalogue.queues, 30, "the group stays")
+    assert [one.group for one in catalogue.queues.values()] == ["lasting"]
 
 
 @pytest.mark.parametrize("cause", ["limit", "deleted topic"])
@@ -159,13 +169,13 @@ def test_a_stream_that_expects_a_lasting_group_cannot_join_a_temporary_one(monke
     temporary = Reader(world, world.nodes[1], temporary=True).opened()
     lasting = Reader(world, world.nodes[2])
     assert lasting.error().code == pb.INVALID_REQUEST
-    assert not lasting.got
+    assert not lasting.received
     assert not temporary.stream.ended
 
     temporary.close()
     for _ in range(8):  # its attempts must not keep the group alive
         lasting = Reader(world, world.nodes[2])
         world.run(2)
-        if lasting.got:
+        if lasting.received:
             break
-    assert lasting.got
+    assert lasting.received

@@ -21,10 +21,11 @@ from tests.simulation.scenes import acked, answer, batch, find_replica, leader, 
 pytestmark = pytest.mark.slow
 
 FLOOR_BYTES = 10_000_000
+"""The free disk space below which a node takes no copy of a partition."""
 
 
 def filled(nodes, batches=10):
-    """Topic `t` has batches of 100 kB on each of three nodes."""
+    """A cluster of `nodes` nodes. Three of them have the topic `t`, with `batches` batches of 100 kB."""
     world = world_of(nodes)
     settled(world)
     for _ in range(batches):
@@ -33,6 +34,7 @@ def filled(nodes, batches=10):
 
 
 def give_room(node, room_bytes):
+    """Set the node's free disk space to this much above the floor; below it, if negative."""
     node.broker.gate.copy_floor_bytes = FLOOR_BYTES
     node.broker.gate.disk_free_bytes = FLOOR_BYTES + room_bytes
 
@@ -41,14 +43,20 @@ def findings(world):
     return {one.code: one for one in decider(world).broker.parts.reporting.status().findings}
 
 
+def wait_for_route_to_leader(world, node):
+    """Wait until the node would send requests for `t` to its real leader."""
+    router = node.broker.context.router
+    world.run_until(lambda: router.live_leader(group_of(world).group_id)[0] == leader(world).node_id, 2.0, "no route")
+
+
 @pytest.mark.main_path
 @pytest.mark.parametrize("way_out", ["space", "cancel"])
 def test_a_move_pauses_below_the_floor_while_writes_go_on(way_out):
-    world = filled(4)
+    world = filled(nodes=4)
     before = list(group_of(world).replicas)
     (spare,) = (node for node in world.nodes.values() if find_replica(node) is None)
     target = [*before[:2], spare.node_id]
-    give_room(spare, 500_000)
+    give_room(spare, 500_000)  # half of what the partition takes
     assert answer(world, ask_to_reassign(world, target)).error.code == pb.INVALID_REQUEST
 
     give_room(spare, 5_000_000)
@@ -62,9 +70,8 @@ def test_a_move_pauses_below_the_floor_while_writes_go_on(way_out):
     assert (list(moving.paused_on), sorted(moving.before)) == ([spare.node_id], sorted(before))
     assert list(findings(world)["REASSIGNMENT_PAUSED"].node_ids) == [spare.node_id]
     assert reported(world, f"node {spare.node_id}", Metric.COPIES_WAITING) == (["WARNING"], 1)
-    assert reported(world, "", Metric.LEADERLESS)[1] == 0
-    router = spare.broker.context.router
-    world.run_until(lambda: router.live_leader(group_of(world).group_id)[0] == leader(world).node_id, 2.0, "no route")
+    assert reported(world, "", Metric.LEADERLESS).total == 0
+    wait_for_route_to_leader(world, spare)
 
     if way_out == "space":
         give_room(spare, 5_000_000)
@@ -77,9 +84,9 @@ def test_a_move_pauses_below_the_floor_while_writes_go_on(way_out):
 
 
 def test_a_rebuild_waits_for_room_and_tells_what_is_left():
-    world = filled(3)
+    world = filled(nodes=3)
     wiped = others(world, decider(world))[0]
-    Admission(world)
+    Admission(world)  # the members now admit a node that starts with an empty disk
     wiped.crash()
     wiped.lose_disk()
     wiped.start()
@@ -89,7 +96,7 @@ def test_a_rebuild_waits_for_room_and_tells_what_is_left():
     assert find_replica(wiped) is None
     (moving,) = decider(world).broker.parts.reporting.status().moving  # the small internal partitions are back
     assert moving.left_bytes == pytest.approx(1_000_000, rel=0.01)
-    assert reported(world, "", Metric.COPY_LEFT)[1] == moving.left_bytes
+    assert reported(world, "", Metric.COPY_LEFT).total == moving.left_bytes
     told = findings(world)
     assert f"node {wiped.node_id}" in told["NO_ROOM_FOR_REPLICA"].message
     assert "bring nodes back" not in told["TOO_FEW_REPLICAS"].fix
@@ -99,7 +106,7 @@ def test_a_rebuild_waits_for_room_and_tells_what_is_left():
 
 
 def test_a_voter_catches_up_below_the_floor():
-    world = filled(3)
+    world = filled(nodes=3)
     behind = others(world, leader(world))[0]
     give_room(behind, -1)
     behind.pause()
@@ -109,7 +116,7 @@ def test_a_voter_catches_up_below_the_floor():
 
 
 def test_the_time_left_follows_the_rate_of_copying():
-    world = filled(4, batches=50)
+    world = filled(nodes=4, batches=50)
     (spare,) = (node for node in world.nodes.values() if find_replica(node) is None)
     spare.link_bytes_per_second = 250_000
     reassign(world, [*group_of(world).replicas, spare.node_id])
@@ -122,7 +129,7 @@ def test_the_time_left_follows_the_rate_of_copying():
 
 
 def test_a_paused_move_keeps_no_node_unready():
-    world = filled(5)
+    world = filled(nodes=5)
     before = list(group_of(world).replicas)
     low, roomy = (node for node in world.nodes.values() if find_replica(node) is None)
     low.link_bytes_per_second = 100_000
@@ -134,11 +141,11 @@ def test_a_paused_move_keeps_no_node_unready():
     roomy.crash()
     roomy.start()
     world.run_until(lambda: roomy.broker and not roomy.broker.parts.catch_up.waits_for, 20.0, "a rollout would stop")
-    assert reported(world, "", Metric.LEADERLESS)[1] == 0
+    assert reported(world, "", Metric.LEADERLESS).total == 0
 
 
 def test_a_paused_replica_blocks_no_election_and_no_drain_and_names_no_former_leader():
-    world = filled(4)
+    world = filled(nodes=4)
     before = list(group_of(world).replicas)
     (spare,) = (node for node in world.nodes.values() if find_replica(node) is None)
     spare.link_bytes_per_second = 250_000
@@ -156,8 +163,7 @@ def test_a_paused_replica_blocks_no_election_and_no_drain_and_names_no_former_le
     former.resume()
     world.run(5.0)
     acked(world, produce(leader(world), batch([b"a"])))
-    router = spare.broker.context.router
-    world.run_until(lambda: router.live_leader(group_of(world).group_id)[0] == leader(world).node_id, 2.0, "no route")
+    wait_for_route_to_leader(world, spare)
 
     reassign(world, [*before[:2], spare.node_id])
     drain(world, spare.node_id)

@@ -46,7 +46,9 @@ REPLICAS_PER_VISITOR = 5
 LEAP_SECONDS = 8 * 86_400
 """A little more than a week, which is the longest default expiry."""
 COUNT_PER_VISITOR_MAX = 1 / 2
-"""One object for every tidy visitor, on one node, is a leak."""
+"""Every second visitor deletes what it made (see visitors.py). Even a leak of one object in only that half, on one
+node, must be found.
+"""
 BYTES_PER_VISITOR_MAX = 300
 """Logs and their snapshots rise and fall by some kilobytes between two trims."""
 
@@ -69,12 +71,12 @@ class VisitedCluster:
 
     def __init__(self):
         # Groups count the hours that their coordinator has seen end, and a leap of the clocks ends only one.
-        self.world = with_kafka(1, group_settings=GroupSettings(retention_seconds=3600), groups_partitions=3)
+        self.world = with_kafka(seed=1, group_settings=GroupSettings(retention_seconds=3600), groups_partitions=3)
         self.world.found()
         for broker in self.world.brokers().values():
-            broker.context.conversions._size_bytes_max = 1000
+            broker.context.conversions._size_bytes_max = 1000  # so that this cache is full after the warm-up
         create_topic(self.world, "t", 1, {"retention.ms": "3600000"})
-        self.world.faults.delay_min = self.world.faults.delay_max
+        self.world.faults.delay_min = self.world.faults.delay_max  # packets keep their order, as over TCP
         consumers.change_queue(self.world, pb.CreateQueueRequest(name="jobs", partitions=1))
         self.visitors = 0
         self._leaps = 0
@@ -109,7 +111,8 @@ class VisitedCluster:
                 counts[f"bytes in {family.name}"] += sum(len(key + node.storage.peek(family, key)) for key in keys)
         # Votes are kept for ever, and have a gauge and an alert. The cache of varints ends at those of two bytes.
         known = {id(kafka_records._VARINTS), *(id(node.opened.votes) for node in self.world.nodes.values())}
-        # Equal numbers below 257 are one object, so numbers multiply as counters pass that. Their containers count.
+        # Ints are not counted: CPython shares those up to 256, so a counter that passes 256 looks like a new object.
+        # The containers that hold them are still counted.
         census = take_census(roots, is_outside=lambda one: id(one) in known or type(one) is int or _is_simulator(one))
         counts.update({f"objects of {name}": count for name, count in census.objects.items()})
         counts.update({f"items in {name}": count for name, count in census.items.items()})
@@ -141,7 +144,7 @@ def _is_simulator(one):
 def test_ten_times_the_visitors_leave_no_more_behind_than_votes(caplog):
     caplog.set_level(logging.INFO, "quorumlog.audit")  # as in a real node
     cluster = VisitedCluster()
-    cluster.run_rounds(1)
+    cluster.run_rounds(1)  # the warm-up
     assert cluster.growth(rounds=10) == {}
     for node in cluster.world.nodes.values():
         assert node.broker.multi.removed_count == REPLICAS_PER_VISITOR * cluster.visitors
@@ -159,32 +162,36 @@ def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
     monkeypatch.setattr(ConsumeStream, "close", close_and_keep)
     monkeypatch.setattr(GroupsState, "_expire_groups", keep_groups)
     cluster = VisitedCluster()
-    cluster.run_rounds(1)
+    cluster.run_rounds(1)  # the warm-up
     leaks = {"objects of ConsumeStream", "items in ClientApi.closed_streams", "objects of Group", "bytes in STATE"}
     assert leaks <= cluster.growth(rounds=2).keys()
 
 
 def test_doctor_warns_once_of_a_limit_that_is_nearly_reached():
     world, _ = with_topic(partitions=5)
-    for limit, severities in ((7, []), (6, ["WARNING"])):
+    for limit, severities in ((7, []), (6, ["WARNING"])):  # it warns above 80%
         outcomes = []
         command = ClusterCommand(alter_quotas=pb.QuotaSettings(limits={"partitions": limit}))
         controller(world).broker.cluster.submit(command, 10, outcomes.append)
         assert not isinstance(answer(world, outcomes), pb.Error)
         world.run(1)
-        assert reported(world, "limit partitions", Metric.LIMIT_USED)[0] == severities
+        assert reported(world, "limit partitions", Metric.LIMIT_USED).severities == severities
 
 
 def test_doctor_warns_of_a_fixed_limit_until_some_are_deleted(monkeypatch):
     monkeypatch.setattr(quotas, "USERS_MAX", 5)
     world, _ = with_topic(partitions=1)
-    for users, rate, severities in (("abcd", 1000, []), ("e", 1000, ["WARNING"]), ("a", 0, [])):
+    for users, rate, severities in (
+        (["a", "b", "c", "d"], 1000, []),  # four of five
+        (["e"], 1000, ["WARNING"]),
+        (["a"], 0, []),  # a rate of 0 deletes the quota
+    ):
         outcomes = []
         settings = pb.QuotaSettings(quotas=[{"user": user, "rates": {PRODUCE_BYTES: rate}} for user in users])
         controller(world).broker.cluster.submit(ClusterCommand(alter_quotas=settings), 10, outcomes.append)
         assert not isinstance(answer(world, outcomes), pb.Error)
         world.run(1)
-        assert reported(world, "limit user_quotas", Metric.LIMIT_USED)[0] == severities
+        assert reported(world, "limit user_quotas", Metric.LIMIT_USED).severities == severities
 
 
 def test_the_votes_of_removed_replicas_have_a_gauge_and_a_warning(monkeypatch):
@@ -203,13 +210,13 @@ def test_doctor_warns_before_the_size_of_the_amqp_topology_refuses_a_declaration
     client = AmqpClient(world, leader(world)).open()
     severities = []
     while client.declare(f"queue-{len(severities)}", exclusive=True).name == "Queue.DeclareOk":
-        severities.append(reported(world, "limit amqp_topology_bytes", Metric.LIMIT_USED)[0])
+        severities.append(reported(world, "limit amqp_topology_bytes", Metric.LIMIT_USED).severities)
     assert severities[0] == []
-    assert severities[-2] == ["WARNING"]
+    assert severities[-2] == ["WARNING"]  # in time: one more declaration was accepted after this
 
     client.close()
     world.run(1)
-    assert reported(world, "limit amqp_topology_bytes", Metric.LIMIT_USED)[0] == []
+    assert reported(world, "limit amqp_topology_bytes", Metric.LIMIT_USED).severities == []
 
 
 def test_doctor_warns_before_a_topic_refuses_another_consume_group(monkeypatch):
@@ -221,7 +228,7 @@ def test_doctor_warns_before_a_topic_refuses_another_consume_group(monkeypatch):
         reader = consumers.Reader(world, leader(world), group=group)
         reader.wait(1)
         reader.close()
-        assert reported(world, "limit queues_per_topic", Metric.LIMIT_USED)[0] == severities
+        assert reported(world, "limit queues_per_topic", Metric.LIMIT_USED).severities == severities
 
 
 @pytest.mark.parametrize(
@@ -241,14 +248,14 @@ def test_doctor_warns_before_a_partition_refuses_another_timer(monkeypatch, cons
     world, _ = with_topic(partitions=1)
     for name in "abcd":
         scheduling.store(world, b"x", **when(name))
-    assert warnings()[0] == []
+    assert warnings().severities == []
     last = scheduling.store(world, b"x", **when("e"))
-    severities, used = warnings()
+    severities, used = warnings()  # each node's share of the limit, summed
     assert severities == ["WARNING"]
-    assert used >= len(world.nodes) * 0.83
+    assert used >= len(world.nodes) * 0.83  # five of six timers
 
     scheduling.resolve(world, **({"delete_schedule": "e"} if limit == "schedules" else {"cancel": last}))
-    assert warnings()[0] == []
+    assert warnings().severities == []
 
 
 def test_doctor_warns_before_a_virtual_host_refuses_another_policy(monkeypatch):
@@ -256,4 +263,4 @@ def test_doctor_warns_before_a_virtual_host_refuses_another_policy(monkeypatch):
     world, client, _ = with_queue()
     for name, severities in (("a", []), ("b", ["WARNING"])):
         assert not set_policy(client, {"max-length": 9}, name)
-        assert reported(world, "limit amqp_policies_per_vhost", Metric.LIMIT_USED)[0] == severities
+        assert reported(world, "limit amqp_policies_per_vhost", Metric.LIMIT_USED).severities == severities

@@ -76,7 +76,7 @@ def test_new_dead_letters_stand_out_from_old_ones():
     world.run(3)
     assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 1)
     redrive(world)
-    assert reported(world, "queue t.dead", Metric.NEW_DEAD)[0] == []
+    assert reported(world, "queue t.dead", Metric.NEW_DEAD).severities == []
 
 
 def test_a_dead_letter_is_new_for_an_hour():

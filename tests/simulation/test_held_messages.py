@@ -16,7 +16,7 @@ from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
 from quorumlog.raft import EntryKind
 from quorumlog.records import Offset, TopicPartition
 from tests.simulation.helpers import backup
-from tests.simulation.helpers.compaction import rows_on, state
+from tests.simulation.helpers.compaction import compaction_state, rows_on
 from tests.simulation.helpers.held_messages import (
     BULK,
     ack,
@@ -110,7 +110,7 @@ def test_a_backlog_at_the_end_is_not_copied(copies):  # noqa: F811
     for _ in range(30):
         put(world, record(b"", {"large": BULK}))
     world.run(3)
-    assert (state(world).offset, len(peek(world))) == (21, 31)
+    assert (compaction_state(world).offset, len(peek(world))) == (21, 31)
     assert sum(copies) < 3 * len(BULK)
 
 
@@ -121,7 +121,7 @@ def test_copies_of_a_low_priority_backlog_add_at_most_a_third(low, copies):  # n
         churn(world, 6, {PRIORITY: b"1"})
         world.run(0.6)
         assert sum(copies) < rounds * 6 * (len(BULK) + 500) / 3
-    assert state(world).passes
+    assert compaction_state(world).passes
     assert len(peek(world)) == 5
 
 
@@ -260,11 +260,11 @@ def test_two_queues_keep_exactly_their_unsettled_messages(seed):
         if rng.random() < 0.15:
             restart(world, rng.choice(list(world.nodes.values())))
         assert {name: contents(peek(world, name)) for name in unsettled} == unsettled
-    assert state(world).passes
+    assert compaction_state(world).passes
     for node in world.nodes.values():
         restart(world, node)
     for name, left in unsettled.items():
         for _ in range(100):
             take(name, 100, hold=False) if left else None
         assert not left
-    world.run_until(lambda: not state(world).segments, 10, "the copies stay")
+    world.run_until(lambda: not compaction_state(world).segments, 10, "the copies stay")

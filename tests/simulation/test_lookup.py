@@ -16,7 +16,15 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import TRANSACTIONAL, encode_columns, header_for, seal
 from quorumlog.proto.murmur2 import partition_for_key
 from tests.simulation.helpers.bugs import bug, failures, recovers
-from tests.simulation.helpers.compaction import EAGER, alter, call, control, put, small, state  # noqa: F401
+from tests.simulation.helpers.compaction import (
+    EAGER,
+    alter,
+    append_transaction_control,
+    call,
+    compaction_state,
+    put,
+    small_segments,  # noqa: F401
+)
 from tests.simulation.helpers.moving import reassign
 from tests.simulation.helpers.recovering import recovered
 from tests.simulation.helpers.security import change_security
@@ -107,10 +115,10 @@ def test_lookups_follow_a_model_through_transactions_deletions_and_lost_nodes(se
     events = ["COMMIT", "ABORT", "delete", "restart", "absence", "wipe"] * 2
     for number, event in enumerate(rng.sample(events, len(events)), 1):
         if event in ("COMMIT", "ABORT"):
-            control(world, "BEGIN", number)
+            append_transaction_control(world, "BEGIN", number)
             inside, behind = write(flags=TRANSACTIONAL, producer_id=number), write()
             check()
-            control(world, event, number)
+            append_transaction_control(world, event, number)
             model |= (inside if event == "COMMIT" else {}) | behind
         elif event == "delete":
             start = max(0, replica_of(leader(world)).high_watermark - rng.randrange(12))
@@ -132,7 +140,7 @@ def test_lookups_follow_a_model_through_transactions_deletions_and_lost_nodes(se
             check()
             model |= write()
     all_hold(world, len(check()))
-    assert state(world).tombstones_removed_below
+    assert compaction_state(world).tombstones_removed_below
 
 
 @pytest.mark.main_path
@@ -199,7 +207,7 @@ def test_a_bug_costs_only_the_index_which_then_notices_the_tombstone_that_it_mis
     with bug(key_index.Step, "add"):
         put(world, "a", value=None)
         put(world, "c")
-        world.run_until(lambda: state(world).tombstones_removed_below > 2, 10, "the tombstone stays")
+        world.run_until(lambda: compaction_state(world).tombstones_removed_below > 2, 10, "the tombstone stays")
         assert answer(world, ask(leader(world), "a")).error.code == pb.NOT_YET_AVAILABLE
         assert failures(world)
     recovers(world)

@@ -24,7 +24,7 @@ from quorumlog.proto.kafka_records import encode_record
 from quorumlog.proto.mirrors import health
 from quorumlog.proto.mirrors.problems import add_problem, problems_of
 from tests.simulation.helpers import backup
-from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets, rows_on
+from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets_on_all_replicas, rows_on
 from tests.simulation.helpers.mirror import call, change
 from tests.simulation.helpers.topics import controller
 from tests.simulation.helpers.transactions import Producer, start
@@ -128,7 +128,7 @@ def test_only_the_mirror_writes_before_promotion_and_only_clients_after_it():
     restart(world, leader(world))
     world.run(2)
     assert append(world, sparse(2, [0]), end_offset=3).end_offset == 1
-    assert offsets(world) == [0, 1]
+    assert offsets_on_all_replicas(world) == [0, 1]
     (partition := PartitionMachine()).restore(replica_of(leader(world)).partition.snapshot())
     assert partition.mirror.promoted_at == 1
 

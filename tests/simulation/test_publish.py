@@ -40,6 +40,7 @@ def request_of(*values, request_id="id", topic="t", key=b""):
 
 
 def begin(node, request, user=None, seconds=30.0, traceparent=""):
+    """Start a `Publish`. Its error, or None for success, will be appended to the list returned."""
     errors = []
     publish(node.api, RequestContext("test", user), request, errors.append, seconds, traceparent)
     node.pump()
@@ -47,7 +48,8 @@ def begin(node, request, user=None, seconds=30.0, traceparent=""):
 
 
 def published(world, node, request, **options):
-    return answer(world, begin(node, request, **options), 40)
+    """Publish, and return the error, or None for success."""
+    return answer(world, begin(node, request, **options), seconds=40)
 
 
 def stored(world, partition=0):
@@ -55,6 +57,7 @@ def stored(world, partition=0):
 
 
 def remembered(world):
+    """How many request ids each node remembers for partition 0 of `t`."""
     return [replica_of(node).partition.receipts.request_count for node in world.nodes.values()]
 
 
@@ -64,13 +67,13 @@ def test_a_repeat_has_the_same_user_id_and_messages():
     at_once = [begin(node, request_of(b"a", b"b")) for node in [*world.nodes.values()] * 2]
     assert [answer(world, errors) for errors in at_once] == [None] * 6
     assert stored(world) == [b"a", b"b"]
-    others_than_that = [
-        begin(world.nodes[1], request_of(b"a", b"b")),  # it shares a batch with the others
+    one_repeat_and_three_new = [
+        begin(world.nodes[1], request_of(b"a", b"b")),  # the repeat shares a batch with the new ones
         begin(world.nodes[1], request_of(b"a", b"c")),
         begin(world.nodes[1], request_of(b"a", b"b", request_id="other")),
         begin(world.nodes[1], request_of(b"a", b"b"), user="other"),
     ]
-    assert [answer(world, errors) for errors in others_than_that] == [None] * 4
+    assert [answer(world, errors) for errors in one_repeat_and_three_new] == [None] * 4
     for _ in range(2):
         assert published(world, world.nodes[2], request_of(b"d", request_id="")) is None
     assert b"".join(stored(world)) == b"ab" + b"ac" + b"ab" + b"ab" + b"dd"
@@ -80,18 +83,23 @@ def test_a_repeat_has_the_same_user_id_and_messages():
 def test_repeats_through_crashes_are_stored_once_and_in_key_order(seed, monkeypatch):
     monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 300)
     monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
-    (world, _), rng = with_topic(seed, 2, {"max.message.bytes": "1024"}), random.Random(seed)
-    keys, sent = [b"a", b"b", b"c", b"d"], []
+    world, _ = with_topic(seed, partitions=2, configs={"max.message.bytes": "1024"})
+    rng = random.Random(seed)
+    keys = [b"a", b"b", b"c", b"d"]
+    sent = []
     for number in range(15):
+        # Twelve numbered values of 200 bytes, which need several batches.
         messages = [Message(key=rng.choice(keys), value=b"%0200d" % (len(sent) + one)) for one in range(12)]
-        request, errors = PublishRequest(topic="t", request_id=str(number), messages=messages), []
+        request = PublishRequest(topic="t", request_id=str(number), messages=messages)
         sent += messages
         begin(rng.choice([*world.nodes.values()]), request)
         world.run(rng.uniform(0, 0.03))
         restart(world, rng.choice([*world.nodes.values()]))
-        while errors != [None]:
+        errors = []
+        while errors != [None]:  # repeat it until it succeeds
             errors = begin(rng.choice([*world.nodes.values()]), request, seconds=rng.choice([0.02, 5]))
-            assert (error := answer(world, errors)) is None or error.retriable
+            error = answer(world, errors)
+            assert error is None or error.retriable
     for partition in range(2):
         assert stored(world, partition) == [one.value for one in sent if partition_for_key(one.key, 2) == partition]
 
@@ -99,16 +107,19 @@ def test_repeats_through_crashes_are_stored_once_and_in_key_order(seed, monkeypa
 def test_a_crowd_of_requests_shares_batches_in_order_and_a_lone_one_is_not_held(monkeypatch):
     monkeypatch.setattr(linger, "GAP_SECONDS", 0.2)  # several commits fit into it
     world, _ = with_topic()
-    node, values = leader(world), [b"%d" % number for number in range(20)]
-    entries, answers = replica_of(node).applied, []
+    node = leader(world)
+    values = [b"%d" % number for number in range(20)]
+    applied_before = replica_of(node).applied
+    answers = []
     for number, value in enumerate(values):
         answers.append(begin(node, request_of(value)))
         if number >= linger.CONCURRENT_MIN:
             world.run(0.1)
-    given_up = publish(node.api, RequestContext("test"), request_of(b"given up"), pytest.fail)
-    given_up()
+    cancel = publish(node.api, RequestContext("test"), request_of(b"given up"), done=pytest.fail)
+    cancel()
     assert [answer(world, errors) for errors in answers] == [None] * len(values)
-    assert (stored(world), replica_of(node).applied - entries) == (values, 4)  # two batches, each with its receipt
+    assert stored(world) == values
+    assert replica_of(node).applied - applied_before == 4  # two batches, each with its receipt
     published(world, node, request_of(b"might begin the next crowd"))
     lone = begin(node, request_of(b"lone"))
     world.run(0.1)
@@ -152,9 +163,10 @@ def test_forgetting_a_deleted_queue_keeps_the_ids_of_a_partition_that_was_set_ba
 
 
 def test_the_window_is_bounded_by_count_and_by_memory_at_the_cost_of_the_largest(monkeypatch):
+    """The window is the ids that a partition remembers. When memory is short, the partition with the most forgets."""
     monkeypatch.setattr(receipts, "REQUEST_IDS_MAX", 40)
     monkeypatch.setattr(receipt_expiry, "CHECK_SECONDS", 3)
-    monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 4 << 20)  # 32 ids
+    monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 4 << 20)  # per id, so that a node has memory for 32
     world, _ = with_topic()
     create_topic(world, "quiet", 1, None)
     published(world, world.nodes[1], request_of(b"a", topic="quiet"))
@@ -162,14 +174,14 @@ def test_the_window_is_bounded_by_count_and_by_memory_at_the_cost_of_the_largest
         answer(world, errors)
     assert max(remembered(world)) == 40
     world.run(4)
-    assert remembered(world) == [31] * 3
+    assert remembered(world) == [31] * 3  # `quiet` keeps its one id
     published(world, world.nodes[2], request_of(b"a", request_id="49"))
     published(world, world.nodes[2], request_of(b"a", topic="quiet"))
     assert (len(stored(world)), values_on(world, leader(world, topic="quiet"), topic="quiet")) == (50, [b"a"])
 
 
 def test_doctor_warns_while_ids_last_under_a_minute(monkeypatch):
-    monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 16 << 20)  # 8 ids
+    monkeypatch.setattr(receipt_expiry, "REQUEST_MEMORY_BYTES", 16 << 20)  # per id, so that a node has memory for 8
     monkeypatch.setattr(receipt_expiry, "CLIENT_RETRY_SECONDS", 6)
     monkeypatch.setattr(receipt_expiry, "REPORT_SECONDS", 6)
     monkeypatch.setattr(receipt_expiry, "SAMPLE_SECONDS", 1)
@@ -177,20 +189,21 @@ def test_doctor_warns_while_ids_last_under_a_minute(monkeypatch):
     node = leader(world)
 
     def publish_every(seconds, count):
+        """Publish `count` times, `seconds` apart. Returns the codes of the findings about request ids."""
         for _ in range(count):
             published(world, node, request_of(b"a", request_id=str(world.clock.now())))
             world.run(seconds)
         return [one.code for one in node.broker.parts.reporting.status().findings if one.code.startswith("REQUEST")]
 
     assert publish_every(0.5, 20) == ["REQUEST_IDS_SHORT_LIVED"]
-    assert node.broker.parts.receipt_expiry.id_lifetime_seconds == pytest.approx(4, abs=1)
+    assert node.broker.parts.receipt_expiry.id_lifetime_seconds == pytest.approx(4, abs=1)  # 8 ids, two a second
     assert publish_every(1, 10) == []
 
 
 def test_the_trace_context_of_a_call_is_no_part_of_its_identity_and_never_makes_it_too_large():
     world, _ = with_topic(configs={"max.message.bytes": "1024"})
     node = leader(world)
-    first, second = (f"00-{'a' * 32}-{digit * 16}-01" for digit in "12")
+    first, second = (f"00-{'a' * 32}-{digit * 16}-01" for digit in "12")  # two spans of one trace
     own = [Message(headers={name: b"own"}) for name in ("traceparent", "ql.traceparent")]
     messages = [Message(value=b"v"), *own, Message(value=bytes(1000))]
     for traceparent in (first, second, ""):
@@ -202,8 +215,8 @@ def test_the_trace_context_of_a_call_is_no_part_of_its_identity_and_never_makes_
         [("traceparent", first.encode())],
         [("traceparent", b"own")],
         [("ql.traceparent", b"own")],
-        [],
-        [],
+        [],  # the header would have made it too large
+        [],  # its call's context was malformed
     ]
 
 
@@ -224,8 +237,8 @@ def test_bad_input_is_refused_before_anything_is_stored():
         ({"messages": [good, Message(key=b"k", value=bytes(2001))]}, pb.RECORD_TOO_LARGE),
         ({"messages": [good, Message(value=b"no key")]}, pb.INVALID_REQUEST),
         ({"messages": [good, Message(key=b"k", value=b"v", tombstone=True)]}, pb.INVALID_REQUEST),
-        ({"messages": [good, Message(key=b"k", headers={"ql.x": b""})]}, pb.INVALID_REQUEST),
-        ({"request_id": "é" * 129}, pb.INVALID_REQUEST),
+        ({"messages": [good, Message(key=b"k", headers={"ql.x": b""})]}, pb.INVALID_REQUEST),  # a reserved prefix
+        ({"request_id": "é" * 129}, pb.INVALID_REQUEST),  # too long in bytes, though not in characters
         ({"topic": ""}, pb.INVALID_REQUEST),
         ({"topic": "__groups"}, pb.INVALID_REQUEST),
         ({"topic": "none"}, pb.UNKNOWN_TOPIC),
@@ -236,7 +249,8 @@ def test_bad_input_is_refused_before_anything_is_stored():
 
 
 def test_a_full_queue_refuses_new_requests_but_confirms_a_repeat():
-    world, replies = founded(), []
+    world = founded()
+    replies = []
     create = pb.CreateQueueRequest(name="t", policy=pb.QueuePolicy(max_length=2))
     QueuesApi(world.nodes[1].api).change_queue(RequestContext("test"), create, replies.append)
     answer(world, replies)
@@ -249,9 +263,11 @@ def test_an_election_is_waited_out_and_a_node_that_is_cut_off_sends_its_client_a
     world, _ = with_topic()
     lone = leader(world)
     isolate(world, lone)
-    began, waiting = world.clock.now(), begin(lone, request_of(b"a"))
+    began = world.clock.now()
+    waiting = begin(lone, request_of(b"a"))
     assert published(world, others(world, lone)[0], request_of(b"a")) is None
-    assert (answer(world, waiting, 20).retriable, world.clock.now() - began < 12) == (True, True)
+    assert answer(world, waiting, seconds=20).retriable
+    assert world.clock.now() - began < 12  # long before its timeout of 30 seconds
     world.cut.clear()
     world.run(5)
     assert stored(world) == [b"a"]
@@ -261,7 +277,8 @@ def test_a_timeout_names_its_cause(monkeypatch):
     world, _ = with_topic()
     monkeypatch.setattr(ProduceHandler, "_disk_full", lambda *_: make_error(pb.STORAGE_FULL, "the disk is full"))
     error = published(world, world.nodes[1], request_of(b"a"), seconds=1)
-    assert (error.retriable, "the disk is full" in error.message) == (True, True)
+    assert error.retriable
+    assert "the disk is full" in error.message
 
 
 def test_a_request_that_has_ended_frees_what_it_has_not_sent():
@@ -282,6 +299,7 @@ def test_below_level_12_only_a_request_id_is_refused():
     assert (published(world, world.nodes[1], request_of(b"b", request_id="")), stored(world)) == (None, [b"b"])
 
 
+# The methods that a write passes through.
 STEPS = "_run_due _run _has_producer_id _take _seal _send_batch _call _transmit _finish"
 PLACES = [(internal_producer.InternalProducer, step) for step in STEPS.split()]
 PLACES += [(LeaderCalls, "_attempt_after"), (LeaderCalls, "_finish"), (ProducerIds, "_allocate")]
@@ -301,5 +319,7 @@ def test_an_exception_in_the_internal_producer_strands_no_later_write(place, ste
         world.run(2)
         assert failures
     assert published(world, node, request_of(b"later", request_id="")) is None
-    assert (len(first), stored(world)[-1], stored(world).count(b"first") <= 1) == (1, b"later", True)
+    assert len(first) == 1  # it was answered, with or without an error
+    assert stored(world)[-1] == b"later"
+    assert stored(world).count(b"first") <= 1
     world.run_until(lambda: not failures, 30, "it is still reported")

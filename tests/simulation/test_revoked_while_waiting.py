@@ -1,6 +1,9 @@
 """Each operation that can wait is refused if its caller loses the permission meanwhile.
 
 Two users make the same requests, which are all held. One user is denied everything, and then the requests go on.
+
+The functions `on_...` return the cases for one node. Each is (the operations of `RULES` that it covers, separated by
+spaces; a function `start(api, caller, reply)` that makes the request).
 """
 
 from functools import partial
@@ -39,10 +42,15 @@ FURTHER_CHECKS = "describe_exchange consume_exchange handle_any_timer route_to_a
 
 pytestmark = pytest.mark.slow
 
-T, QUEUE, END = {"topic": "t"}, {"queue": "t"}, {"topic": "t", "offset": 2}
+TOPIC = {"topic": "t"}
+QUEUE = {"queue": "t"}
+END = {"topic": "t", "offset": 2}
+"""The offset after the two visible records of `t`, where a reader has to wait."""
 
 
 def rpc(name, request):
+    """The `start` of a unary gRPC call. Each caller sends its own copy of the request."""
+
     def start(api, caller, reply):
         (method,) = (methods[name] for methods in unary_calls(api).values() if name in methods)
         method(caller, type(request).FromString(request.SerializeToString()), reply)
@@ -51,10 +59,12 @@ def rpc(name, request):
 
 
 def kafka(api_type, method, *arguments):
+    """The `start` of a call that the Kafka listener makes."""
     return lambda api, caller, reply: getattr(api_type(api, caller), method)(*arguments, reply)
 
 
 def amqp(**change):
+    """The `start` of a change of the AMQP topology."""
     return rpc("ChangeAmqpTopology", pb.ChangeAmqpTopologyRequest(**change))
 
 
@@ -63,7 +73,7 @@ def subscribe(api, caller, reply):
 
 
 def work(api, caller, reply):
-    opening = {"source": QUEUE, "worker_id": ord(caller.principal[0])}
+    opening = {"source": QUEUE, "worker_id": ord(caller.principal[0])}  # another id for each user
     QueuesApi(api).work(caller, reply).on_request(pb.WorkRequest(open=opening))
 
 
@@ -75,6 +85,14 @@ def checks(api, caller, reply):
     rpc("Checks", pb.ChecksRequest(checker=caller.principal))(api, caller, reply)
 
 
+def create_topic(api, caller, reply):
+    api.create_topic(caller, pb.CreateTopicRequest(name="t"), reply)
+
+
+def delete_topic(api, caller, reply):
+    api.delete_topic(caller, pb.DeleteTopicRequest(name="no"), reply)
+
+
 def add_node(api, caller, reply):
     """Its listener first dials the new node, which a simulated cluster cannot do."""
     with api.serving(caller, "add_node") as broker:
@@ -82,7 +100,8 @@ def add_node(api, caller, reply):
 
 
 def on_any_node():
-    exchange, binding = {"name": "e", "type": "direct"}, {"source": "amq.direct", "destination": "t"}
+    exchange = {"name": "e", "type": "direct"}
+    binding = {"source": "amq.direct", "destination": "t"}
     unknown = {"partition": {"topic_id": bytes(range(16))}}
     return [
         ("metadata", rpc("Metadata", pb.MetadataRequest(topics=["t", "unknown"]))),
@@ -114,8 +133,8 @@ def on_any_node():
         ("status", kafka(KafkaClusterApi, "quorum")),
         ("reassign", kafka(KafkaClusterApi, "reassign", pb.PartitionPlacement(topic="unknown"))),
         ("alter_group_configs", kafka(ShareGroupsApi, "configure", ShareGroupRequest(group="shared"), False)),
-        ("create_topic", lambda api, *call: api.create_topic(call[0], pb.CreateTopicRequest(name="t"), call[1])),
-        ("delete_topic", lambda api, *call: api.delete_topic(call[0], pb.DeleteTopicRequest(name="no"), call[1])),
+        ("create_topic", create_topic),
+        ("delete_topic", delete_topic),
         (
             "add_to_transaction produce commit_offsets",
             rpc("AddToTransaction", pb.AddToTransactionRequest(partitions=[{"topic": "unknown"}], groups=["g"])),
@@ -148,7 +167,7 @@ def on_the_queues_leader(replica):
     return [
         ("fetch", rpc("Fetch", pb.FetchRequest(partitions=[END], min_bytes=1, max_wait_ms=2000))),
         ("subscribe", subscribe),
-        ("list_offsets", rpc("ListOffsets", pb.ListOffsetsRequest(partitions=[T | {"latest": True}]))),
+        ("list_offsets", rpc("ListOffsets", pb.ListOffsetsRequest(partitions=[TOPIC | {"latest": True}]))),
         ("delete_records", rpc("DeleteRecords", pb.DeleteRecordsRequest(topic="t"))),
         ("describe_producers", kafka(KafkaProducersApi, "partition", "t", 0)),
         ("list_schedules", rpc("ListSchedules", pb.ListSchedulesRequest(topic="t"))),
@@ -178,14 +197,20 @@ def on_the_groups_coordinator():
 
 def is_refusal(operations, replies):
     """Listings leave out what is refused. A Kafka group's client is made to ask again, and then learns the code."""
-    if operations in ("list_groups", "checks"):
-        return any(not (one.groups if operations == "list_groups" else one.records) for one in replies)
+    if operations == "list_groups":
+        return any(not one.groups for one in replies)
+    if operations == "checks":
+        return any(not one.records for one in replies)
     return any(code in repr(replies) for code in ("NOT_AUTHORIZED", repr(GroupError.NOT_COORDINATOR)))
 
 
 def hold(scene, monkeypatch):
-    """Hold every request to the controller, confirmation of a leader and read of a partition. Returns the release."""
-    world, held = scene.world, []
+    """Hold every request to the controller, confirmation of a leader and read of a partition.
+
+    Returns a function that lets them all go on.
+    """
+    world = scene.world
+    held = []
 
     def holding(broker, method):
         return lambda *arguments: held.append(partial(broker.context.containment.bind(method), *arguments))
@@ -209,6 +234,7 @@ def hold(scene, monkeypatch):
 def test_a_permission_that_is_revoked_while_a_request_waits(monkeypatch):
     scene = Scene()
     world = scene.world
+    # What the cases need: a compacted topic, a queue with no message ready, half messages, groups and coordinators.
     keys = pb.CreateTopicRequest(name="keys", partitions=1, configs={"cleanup.policy": "compact"})
     assert not answer(world, scene.call(scene.controller.api.create_topic, keys)).error.code
     acked(world, produce(scene.home, batch([b"one", b"two"])))
@@ -216,21 +242,24 @@ def test_a_permission_that_is_revoked_while_a_request_waits(monkeypatch):
     assert answer(world, scene.call(QueuesApi(scene.home.api).receive, receive)).deliveries.records
     for user in "ann", "bob":
         half = {"batch": batch([b"half"]), "checker": user, "check_after_ms": 1}
-        acked(world, scene.call(scene.home.api.produce, pb.ProduceRequest(batches=[T | {"delayed": half}])))
+        acked(world, scene.call(scene.home.api.produce, pb.ProduceRequest(batches=[TOPIC | {"delayed": half}])))
     coordinator = at_coordinator(world, "g").node
-    commit = pb.CommitOffsetsRequest(group="g", offsets=[{"partition": T}])
+    commit = pb.CommitOffsetsRequest(group="g", offsets=[{"partition": TOPIC}])
     assert not answer(world, scene.call(coordinator.api.commit_offsets, commit)).error.code
     lookup = pb.LookupRequest(topic="keys", keys=[b"k"], known_offsets=[NO_RECORD], max_wait_ms=2000)
     init = pb.InitTransactionsRequest(transactional_id="x")
     scene.call(TransactionsApi(scene.third.api).init, init)  # creates __transactions
     world.run(3)
-    found = scene.third.broker.parts.transactions.find_coordinator("x").coordinator
+    transactions_coordinator = scene.third.broker.parts.transactions.find_coordinator("x").coordinator
     sharing = at_coordinator(world, "s").node
     ShareGroupsApi(sharing.api, ANN).reset("s", {}, lambda _: None)
     sharing.pump()
     table = [
         (sharing, [("delete_group", rpc("DeleteGroup", pb.DeleteGroupRequest(group="s")))]),
-        (world.nodes[found.node_id], [("list_transactions", kafka(KafkaProducersApi, "transaction", "x"))]),
+        (
+            world.nodes[transactions_coordinator.node_id],
+            [("list_transactions", kafka(KafkaProducersApi, "transaction", "x"))],
+        ),
         (scene.third, on_any_node()),
         (scene.controller, on_the_controller()),
         (scene.home, on_the_queues_leader(replica_of(scene.home))),
@@ -239,7 +268,8 @@ def test_a_permission_that_is_revoked_while_a_request_waits(monkeypatch):
     ]
     world.run(1)
 
-    release, cases = hold(scene, monkeypatch), []
+    release = hold(scene, monkeypatch)
+    cases = []  # (operations, ann's replies, bob's replies)
     scene.begin_denial()  # changes on the controller wait for their turn behind it
     for node, rows in table:
         for operations, start in rows:
@@ -256,5 +286,6 @@ def test_a_permission_that_is_revoked_while_a_request_waits(monkeypatch):
 
     assert [(operations, ann) for operations, ann, _ in cases if not is_refusal(operations, ann)] == []
     assert [(operations, bob) for operations, _, bob in cases if is_refusal(operations, bob)] == []
+    # Every operation that needs a permission has a case, or is listed as one that cannot wait.
     tested = " ".join([ACTS_AT_ONCE, FURTHER_CHECKS, *(operations for operations, _, _ in cases)]).split()
     assert {operation for operation, rule in RULES.items() if rule not in (PUBLIC, LOGGED_IN)} == set(tested)

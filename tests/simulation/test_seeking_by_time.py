@@ -13,6 +13,7 @@ from tests.simulation.scenes import acked, answer, isolate, leader, produce, rep
 pytestmark = pytest.mark.slow
 
 FUTURE_MS = 10**15
+"""A wrong timestamp, far ahead of all others."""
 
 
 @pytest.mark.sweep(quick=1)
@@ -20,15 +21,16 @@ FUTURE_MS = 10**15
 def test_each_leader_finds_the_first_record_at_or_after_a_time(seed):
     rng = random.Random(seed)
     world, _ = with_topic(seed=seed)
-    times_ms = []
+    times_ms = []  # of the committed records, by offset
     for _ in range(4):
         node = leader(world)
         for _ in range(rng.randrange(60, 120)):
+            # Times rise with the offset, but a quarter are ahead of their successors, and one is far ahead.
             times_ms.append(FUTURE_MS if len(times_ms) == 250 else len(times_ms) + rng.choice([1, 1, 1, 90]))
             results = produce(node, batch([b"kept"], timestamp_ms=times_ms[-1]))
         acked(world, results)
         isolate(world, node)
-        for _ in range(70):  # more than a span, which the next leader truncates
+        for _ in range(70):  # more than one span of the time index; the next leader truncates them
             produce(node, batch([b"lost"], timestamp_ms=rng.choice([1, FUTURE_MS])))
         world.run(5)
         replica = replica_of(node)

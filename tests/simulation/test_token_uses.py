@@ -15,7 +15,7 @@ from quorumlog.node.security.state import SecurityState
 from quorumlog.node.security.token_uses import decide_uses
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import TokenUse
-from tests.simulation.helpers.security import log_in, recorded
+from tests.simulation.helpers.security import log_in_by_token, recorded_groups
 from tests.simulation.scenes import restart, with_topic
 
 
@@ -54,23 +54,23 @@ def test_groups_names_and_deletions_follow_a_model_through_snapshots(seed, monke
 def test_a_group_lasts_as_long_as_any_token_on_any_node_and_until_the_next_login():
     world, _ = with_topic()
     first, second, third = world.nodes.values()
-    log_in(first, "ab", 20)  # before there is a record
+    log_in_by_token(first, "ab", valid_seconds=20)  # before there is a record
     world.run(1)
-    log_in(second, "ab", 2, owns=True)
-    assert recorded(world, 5) == "ab"
+    log_in_by_token(second, "ab", valid_seconds=2, stores_route=True)
+    assert recorded_groups(world, 5) == "ab"
     version = first.broker.catalogue.security.version
-    log_in(third, "a", 100)
-    assert recorded(world) == "ab"
-    log_in(first, "ab", 40)
+    log_in_by_token(third, "a", valid_seconds=100)
+    assert recorded_groups(world) == "ab"
+    log_in_by_token(first, "ab", valid_seconds=40)
     world.run(1)
     for node in world.nodes.values():
         restart(world, node)
     world.run(20)
-    log_in(third, "a", 100)
-    assert recorded(world, 30) == "ab"
+    log_in_by_token(third, "a", valid_seconds=100)
+    assert recorded_groups(world, 30) == "ab"
     assert first.broker.catalogue.security.version == version
-    log_in(third, "a", 100)
-    assert recorded(world) == "a"
+    log_in_by_token(third, "a", valid_seconds=100)
+    assert recorded_groups(world) == "a"
 
 
 def test_nothing_new_is_stored_before_the_upgrade_which_then_protects_open_connections(monkeypatch):
@@ -78,14 +78,14 @@ def test_nothing_new_is_stored_before_the_upgrade_which_then_protects_open_conne
     with monkeypatch.context() as patch:
         for node in world.nodes.values():
             patch.setattr(node.broker.catalogue, "feature_level", FeatureLevel.RELEASE_0_4)
-        log_in(node, "ab", 100, owns=True)
-        assert recorded(world) == "ab"
+        log_in_by_token(node, "ab", valid_seconds=100, stores_route=True)
+        assert recorded_groups(world) == "ab"
         state = node.broker.catalogue.security
         assert not state.seen_users
         assert not state.token_users["oidc:a"].shown
-    recorded(world)
-    log_in(node, "", 100)
-    assert recorded(world) == "ab"
+    recorded_groups(world)
+    log_in_by_token(node, "", valid_seconds=100)
+    assert recorded_groups(world) == "ab"
 
 
 def test_a_fleet_that_reconnects_causes_few_entries_and_lines_and_is_counted_in_full(caplog):
@@ -94,7 +94,7 @@ def test_a_fleet_that_reconnects_causes_few_entries_and_lines_and_is_counted_in_
     audit, applied = node.api.access.audit, node.broker.cluster.applied
     with caplog.at_level(logging.INFO, "quorumlog.audit"):
         for context in fleet * 3:
-            log_in(node, "a", 100, context.principal)
+            log_in_by_token(node, "a", valid_seconds=100, user=context.principal)
             audit.login(context)
             audit.login(context)  # a further call on the connection
             audit.allowed(replace(context, principal="worker"), "create_queue", "topic:jobs")

@@ -13,17 +13,18 @@ from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.groups.kafka import embedded
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp_fields import encode_table
 from quorumlog.proto.messaging_pb2 import PublishRequest
 from tests.simulation import consumers
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers import kafka, scheduling, transactions
+from tests.simulation.helpers.amqp_methods import NORMAL_CLOSE, basic_ack, exchange_declare, queue_bind
 from tests.simulation.helpers.topics import delete_topic
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.scenes import acked, answer, batch, fetch, fetched, leader, produce, replica_of
 from tests.simulation.share_client import ShareClient
 
-NO_ARGUMENTS = encode_table({})
+LEAVE_EPOCH = -1
+"""The member epoch of a Kafka heartbeat that leaves the group."""
 
 
 class TransactionalProducer(transactions.Producer):
@@ -40,6 +41,8 @@ class TransactionalProducer(transactions.Producer):
 
 
 class Visitor:
+    """`visit` uses each feature once, with one method for each. Every second visitor is tidy."""
+
     def __init__(self, world, number):
         self.world = world
         self.name = f"visitor-{number:04}"
@@ -105,14 +108,14 @@ class Visitor:
         name = f"queue-{self.name}"
         consumers.change_queue(self.world, pb.CreateQueueRequest(name=name, partitions=1))
         consumers.store(self.world, b"x", key=self.name.encode(), topic=name)
-        reader = consumers.Reader(self.world, self.node, name, "")
+        reader = consumers.Reader(self.world, self.node, name, group="")
         reader.send(ack=[reader.wait(1)[0].ack_id])
         reader.close()
         for made in (name, f"{name}.dead"):
             self._call(lambda api: QueuesApi(api).change_queue, pb.DeleteQueueRequest(name=made))
 
         consumers.store(self.world, b"x", key=self.name.encode(), topic="jobs")
-        reader = consumers.Reader(self.world, self.node, "jobs", "", user=self.name)
+        reader = consumers.Reader(self.world, self.node, "jobs", group="", user=self.name)
         reader.send(ack=[reader.wait(1)[0].ack_id])
         reader.finish()
 
@@ -126,11 +129,11 @@ class Visitor:
         reader = consumers.Reader(self.world, self.node, group=f"stream-{self.name}", temporary=True, user=self.name)
         errors = []
         request = PublishRequest(topic="t", request_id=self.name, messages=[{"key": self.name.encode(), "value": b"x"}])
-        self.node.enter(lambda: publish(self.node.api, CALLER, request, errors.append, 30.0, ""))
+        self.node.enter(lambda: publish(self.node.api, CALLER, request, errors.append, seconds=30.0))
         assert answer(self.world, errors) is None
         reader.wait(1)
         if self.is_tidy:
-            reader.send(ack=[one.ack_id for one in reader.got], stop=True)
+            reader.send(ack=[one.ack_id for one in reader.received], stop=True)
             self.world.run(0.1)
         reader.close()
 
@@ -139,8 +142,8 @@ class Visitor:
         client = ShareClient(self.world, node, principal=self.name)
         client.call("ApiVersions", client_software_name=self.name, client_software_version="1")
         client.call("Metadata", topics=[{"name": f"missing-{self.name}"}], allow_auto_topic_creation=False)
-        producer_id = client.call("InitProducerId", transactional_id=None, producer_id=-1, producer_epoch=-1)
-        records = encode_batch([b"x"], node.clock.wall_ms(), producer_id["producer_id"])
+        identity = client.call("InitProducerId", transactional_id=None, producer_id=-1, producer_epoch=-1)
+        records = encode_batch([b"x"], node.clock.wall_ms(), identity["producer_id"])
         (topic,) = client.call("Produce", **produce_request("t", 0, records))["responses"]
         assert not topic["partition_responses"][0]["error_code"]
         wanted = {"partition": 0, "fetch_offset": replica_of(node).log_start_offset, "partition_max_bytes": 100}
@@ -152,6 +155,7 @@ class Visitor:
         client = kafka.at_coordinator(self.world, f"classic-{self.name}", member="")
         protocols = [{"name": "range", "metadata": embedded.encode_subscription(["t"])}]
         join = {"session_timeout_ms": 6000, "rebalance_timeout_ms": 6000, "protocol_type": embedded.CONSUMER}
+        # The first JoinGroup only hands out a member id.
         client.ids["member_id"] = client.call("JoinGroup", **client.ids, **join, protocols=protocols)["member_id"]
         generation = client.call("JoinGroup", **client.ids, **join, protocols=protocols)["generation_id"]
         assert not client.call("SyncGroup", **client.ids, generation_id=generation, assignments=[])["error_code"]
@@ -166,7 +170,7 @@ class Visitor:
         joined = client.call("ConsumerGroupHeartbeat", **client.ids, member_epoch=0, **join)
         assert not joined["error_code"]
         if self.is_tidy:
-            client.call("ConsumerGroupHeartbeat", **client.ids, member_epoch=-1)
+            client.call("ConsumerGroupHeartbeat", **client.ids, member_epoch=LEAVE_EPOCH)
         self._hang_up(client)
 
     def _commit(self, client, generation):
@@ -181,15 +185,16 @@ class Visitor:
         fetcher = ShareClient(self.world, leader(self.world), self.name, group)
         assert fetcher.fetch()
         self._hang_up(fetcher)
-        assert not member.configure(dict.fromkeys(kafka.EARLIEST))  # as in Kafka, a group's configs outlast it
+        # As in Kafka, a group's configs outlast it. A value of None deletes them.
+        assert not member.configure(dict.fromkeys(kafka.EARLIEST))
         if self.is_tidy:
-            member.heartbeat(-1)
+            member.heartbeat(LEAVE_EPOCH)
             self._delete_group(member)
         self._hang_up(member)
 
     def amqp(self):
         client = AmqpClient(self.world, self.node).open()
-        client.call(Method.EXCHANGE_DECLARE, self.name, "topic", False, False, True, False, False, NO_ARGUMENTS)
+        client.call(*exchange_declare(self.name, "topic", durable=False, auto_delete=True))
         queues = {
             f"exclusive-{self.name}": {"exclusive": True},
             f"auto-{self.name}": {"auto_delete": True},
@@ -197,14 +202,14 @@ class Visitor:
         }
         for name, options in queues.items():
             assert client.declare(name, **options).name == "Queue.DeclareOk"
-            client.call(Method.QUEUE_BIND, name, self.name, self.name.encode(), False, NO_ARGUMENTS)
+            client.call(*queue_bind(name, exchange=self.name, key=self.name.encode()))
             client.consume(name)
         client.publish(b"x", key=self.name.encode(), exchange=self.name.encode())
         client.publish(b"unroutable", key=self.name.encode(), exchange=b"amq.topic")
         client.bodies(len(queues))
         if self.is_tidy:
-            client.send(Method.BASIC_ACK, len(queues), True)
-            client.call(Method.CONNECTION_CLOSE, 200, b"", 0, 0)
+            client.send(*basic_ack(len(queues), multiple=True))
+            client.call(Method.CONNECTION_CLOSE, *NORMAL_CLOSE)
         self._hang_up(client)
 
     def mqtt(self):

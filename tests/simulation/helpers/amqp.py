@@ -9,19 +9,21 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_table
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.amqp_methods import NORMAL_CLOSE, basic_ack
 from tests.simulation.helpers.queues import transfer
 from tests.simulation.scenes import answer, founded, isolate, leader, others, restart
 
 NUMBERS = [b"%d" % number for number in range(60)]
-CLOSE = Method.CONNECTION_CLOSE, 200, b"", 0, 0
+CLOSE = Method.CONNECTION_CLOSE, *NORMAL_CLOSE
 POOL_BYTES = 4 << 20
 LARGE = [number.ljust(100_000) for number in NUMBERS]
+"""Bodies that together exceed POOL_BYTES."""
 
 
 def with_queue(seed=1, **options):
     """A cluster with the queue `t`, and a client on each node that does not lead it."""
     world = founded(seed)
-    ServingRules(world)
+    ServingRules(world)  # from now on, the world checks the invariants of connections and queues
     assert AmqpClient(world, world.nodes[1]).open().declare(**options).queue == "t"
     return world, *(AmqpClient(world, node).open() for node in others(world, leader(world)))
 
@@ -29,11 +31,13 @@ def with_queue(seed=1, **options):
 def limit_transient(broker, size_bytes):
     """Give a node's transient queues this much memory, and no room on disk."""
     broker.gate.disk_free_bytes = broker.config.disk_free_bytes_min
-    (transient := broker.parts.amqp._transient)._size_bytes_max = size_bytes
+    transient = broker.parts.amqp._transient
+    transient._size_bytes_max = size_bytes
     return transient
 
 
 def lose_relay_packets(world, rng):
+    """From now on, a fifth of the relay's segments are lost, and another fifth arrive twice."""
     send = world.send
 
     def lossy(sender, peer, lane, packet):
@@ -51,10 +55,13 @@ FAULTS = {
     "transfer": lambda world, _: transfer(world, "t"),
     "loss": lose_relay_packets,
 }
+"""Each takes the world and a random generator. All but the last hit the leader of `t`."""
 
 
 def change(client, **operation):
-    replies, request = [], pb.ChangeAmqpTopologyRequest(**operation)
+    """Change the AMQP topology through the admin API of the client's node, and return the error code."""
+    request = pb.ChangeAmqpTopologyRequest(**operation)
+    replies = []
     AmqpAdminApi(client.node.api).change_topology(RequestContext("test", None), request, replies.append)
     client.node.pump()
     return answer(client.world, replies).error.code
@@ -65,7 +72,7 @@ def set_policy(client, definition, name="p", **more):
 
 
 class BusyClient(AmqpClient):
-    """It stops reading at its first delivery."""
+    """It stops reading at its first delivery, for as long as `busy` is set."""
 
     busy = True
 
@@ -75,6 +82,7 @@ class BusyClient(AmqpClient):
 
 
 def with_small_pools(**options):
+    """Like `with_queue`, but each node's relay has only POOL_BYTES, and the queue holds LARGE."""
     world, writer, other = with_queue(**options)
     for node in world.nodes.values():
         relay = node.broker.parts.amqp.cluster.relay
@@ -86,10 +94,12 @@ def with_small_pools(**options):
 
 
 def drain(world, clients, count):
+    """Ack everything until the clients have `count` messages in all, or 12 seconds have passed. Returns the bodies."""
     for _ in range(400):
         for client in clients:
-            client.send(Method.BASIC_ACK, 0, True)
-        if len(bodies := [body for client in clients for body in client.bodies(0)]) >= count:
+            client.send(*basic_ack(0, multiple=True))  # all that it holds
+        bodies = [body for client in clients for body in client.bodies(0)]
+        if len(bodies) >= count:
             break
         world.run(0.03)
     return bodies

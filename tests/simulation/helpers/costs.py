@@ -5,7 +5,7 @@ from collections import Counter
 
 
 def calls_in(action):
-    """Of the nodes' functions, by name."""
+    """Run `action`, and count the calls of functions in node/, by their qualified names."""
     with cProfile.Profile(builtins=False, subcalls=False) as profile:
         action()
     calls = Counter()
@@ -15,6 +15,13 @@ def calls_in(action):
 
 
 def calls_of(monkeypatch, owner, name):
-    calls, original = [], getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda self, *arguments: calls.append(arguments) or original(self, *arguments))
+    """Watch a method of the class `owner`. The arguments of each call will be appended to the list returned."""
+    calls = []
+    original = getattr(owner, name)
+
+    def watched(self, *arguments):
+        calls.append(arguments)
+        return original(self, *arguments)
+
+    monkeypatch.setattr(owner, name, watched)
     return calls

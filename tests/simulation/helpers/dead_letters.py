@@ -7,12 +7,15 @@ from tests.simulation.scenes import answer, founded, leader
 
 
 def attached(**configs):
-    create_topic(world := founded(), "t", 1, configs)
+    """A cluster with a topic `t` of these settings, and a queue `t` that reads it."""
+    world = founded()
+    create_topic(world, "t", 1, configs)
     return with_queue(world, "t")
 
 
 def kill(world, *values):
-    worker = Worker(world, 1, len(values))
+    """Send the values to the queue `t`, and reject them all, so that they become dead letters."""
+    worker = Worker(world, worker_id=1, prefetch=len(values))
     for value in values:
         work(world, worker, seconds=0.1)
         send(world, value)
@@ -28,11 +31,14 @@ def redrive(world, **options):
 
 
 def dead(world):
+    """The number of messages that are ready in `t.dead`."""
     return call(world, leader(world, topic="t.dead"), "describe_queue", pb.QueuePartition(queue="t.dead")).ready
 
 
 def delete_topic(world):
-    node, replies = leader(world), []
+    """Ask to delete the topic `t`, and return the response, which may be a refusal."""
+    node = leader(world)
+    replies = []
     node.broker.parts.forwarder.delete_topic(pb.DeleteTopicRequest(name="t"), replies.append)
     node.pump()
     return answer(world, replies)

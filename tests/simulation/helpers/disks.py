@@ -30,11 +30,12 @@ def flip(node: SimNode, group_id: int, index: int) -> None:
 
 
 def damaged(replica: Replica) -> list[int]:
+    """The indexes of the entries that the replica knows to be damaged."""
     return sorted(replica.log.damaged)
 
 
 def short_log_of_one(monkeypatch: pytest.MonkeyPatch, records: int) -> tuple[World, SimNode]:
-    """A partition with one replica that keeps 1,000 bytes, and so many written to it."""
+    """A partition with one replica that keeps 1,000 bytes, and its node. `records` records of 60 bytes were written."""
     snapshot_often(monkeypatch)
     world = founded()
     create_topic(world, "t", 1, {"retention.bytes": "1000", "max.message.bytes": "900"}, replicas=1)
@@ -45,7 +46,7 @@ def short_log_of_one(monkeypatch: pytest.MonkeyPatch, records: int) -> tuple[Wor
 
 
 def lose_snapshots(node: SimNode, group_id: int) -> None:
-    """Delete the folds of a group from a node that is stopped."""
+    """Delete the snapshots of a Raft group from a node that is stopped."""
     storage = node.database.storage
     assert storage is not None
     for key, _ in storage.scan(Family.STATE, *group_range(group_id)):
@@ -59,8 +60,8 @@ def snapshot_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
-    """Crash a node that has promised something in every group, and leave of its data folder the small files only:
-    identity, votes, watermark.
+    """Crash a node that has promised something in every Raft group, and restart it with a database that does not open.
+    Only its small files are left: identity, votes and durability marker.
 
     While its disk hangs, nothing that it takes becomes durable, and its repair does not end.
     """
@@ -81,8 +82,10 @@ def lose_identity(world: World, node: SimNode) -> None:
 
 
 def on_disk(node):
+    """The bytes in the node's spill files."""
     return sum(len(node.files.read(f"spill/{name}")) for name in node.files.list_names("spill"))
 
 
 def fail(*_):
+    """Stands in for a write to a full disk."""
     raise StorageFailed("no space left on device")

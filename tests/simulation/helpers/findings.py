@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import NamedTuple
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
@@ -19,18 +20,28 @@ TOLD_SECONDS = 2 * FAST.tick_seconds
 """By then a node has told the others how its disk is."""
 
 
+class Reported(NamedTuple):
+    severities: list[str]
+    """Of the subject's findings."""
+    total: float
+    """The metric's sum over all nodes and labels."""
+
+
 def reported(world, subject, metric):
-    """The severities of the subject's findings, and the metric's sum over the nodes."""
-    sample, found = Sample(), Examination()
+    """What `doctor` finds about a subject, such as "node 1", and what a metric shows."""
+    metrics = Sample()
+    examination = Examination()
     for node in world.nodes.values():
-        found.answers[str(node.node_id)] = node.broker.parts.reporting.status()
-        survey_archives(node.broker, sample)
-        survey_backup(node.broker, sample)
-        survey_queues(node.broker, Names(200), sample)
-        survey_quotas(node.broker, sample)
-        asyncio.run(survey_replicas(node.broker, sample))
-    findings = diagnoses_of(*[sample_of(found, 0)] * 2)
-    return [one.severity for one in findings if one.subject == subject], sum(sample.numbers[metric].values())
+        examination.answers[str(node.node_id)] = node.broker.parts.reporting.status()
+        survey_archives(node.broker, metrics)
+        survey_backup(node.broker, metrics)
+        survey_queues(node.broker, Names(limit=200), metrics)
+        survey_quotas(node.broker, metrics)
+        asyncio.run(survey_replicas(node.broker, metrics))
+    now = sample_of(examination, at=0)
+    findings = diagnoses_of(earlier=now, later=now)
+    severities = [one.severity for one in findings if one.subject == subject]
+    return Reported(severities, total=sum(metrics.numbers[metric].values()))
 
 
 def find(world: World, node: SimNode, *, full: bool) -> None:

@@ -23,10 +23,12 @@ def copies(monkeypatch):
     """Short logs get passes of many steps. Returns the sizes of the proposed segments."""
 
     def counted(self, run, kind, payload, done):
-        sizes.extend([len(payload)] * (kind is EntryKind.SEGMENT))
+        if kind is EntryKind.SEGMENT:
+            sizes.append(len(payload))
         propose(self, run, kind, payload, done)
 
-    sizes, propose = [], compaction.Compactor._propose
+    sizes = []
+    propose = compaction.Compactor._propose
     monkeypatch.setattr(compaction.Compactor, "_propose", counted)
     monkeypatch.setattr(compaction, "Thresholds", partial(Thresholds, freed_bytes=8000, age_seconds=0))
     monkeypatch.setattr(compaction, "READ_BYTES", 500)
@@ -38,20 +40,26 @@ def copies(monkeypatch):
 
 
 def queue(seed=1, **policy):
+    """A cluster with the queue `t`, whose leases last an hour."""
     return with_queue(founded(seed, make=partial(World, groups_partitions=1)), lease_ms=HOUR_MS, **policy)
 
 
 def record(value, headers=None, key=None):
-    return pb.Record(value=value, key=key, headers=[{"name": a, "value": b} for a, b in (headers or {}).items()])
+    return pb.Record(
+        value=value, key=key, headers=[{"name": name, "value": data} for name, data in (headers or {}).items()]
+    )
 
 
 def put(world, *records):
+    """Write the records as one batch, and return the offset of the first."""
     return acked(world, produce(leader(world), rows_to_batch(pb.Rows(records=records), 1))).base_offset
 
 
 def ask(world, method, request):
+    """Call the `QueuesApi` of the leader of `t`, and repeat that after retriable errors. It must succeed."""
     for _ in range(50):
-        if not (response := call(world, leader(world), method, request)).error.retriable:
+        response = call(world, leader(world), method, request)
+        if not response.error.retriable:
             break
         world.run(0.1)
     assert not response.error.code, response.error
@@ -74,6 +82,7 @@ def peek(world, name="t"):
 
 
 def churn(world, count=10, headers=None):
+    """Send, receive and ack `count` large messages, so that the log has much that compaction can free."""
     for _ in range(count):
         offset = put(world, record(BULK, headers))
         assert [one.offset for one in receive(world, 1).records] == [offset]
@@ -81,11 +90,14 @@ def churn(world, count=10, headers=None):
 
 
 def holding(**policy):
-    put(world := queue(**policy), record(b"held"))
+    """A cluster whose queue has one message that is delivered and not settled."""
+    world = queue(**policy)
+    put(world, record(b"held"))
     receive(world, 1)
     return world
 
 
 def freed(world):
+    """Wait until the log of every running node is smaller than six BULK messages."""
     running = [node for node in world.nodes.values() if node.broker]
     world.run_until(lambda: all(replica_of(one).log.size_bytes < 12_000 for one in running), 10, "the log stays")

@@ -11,18 +11,22 @@ EARLIEST = {shares.OFFSET_RESET: "earliest"}
 
 
 def listed(world, node, software):
+    """The ids of the brokers that a node lists to a client which gives this name for its software."""
     client = ShareClient(world, node)
     client.call("ApiVersions", client_software_name=software, client_software_version="1")
     return [one["node_id"] for one in client.call("Metadata", topics=[])["brokers"]]
 
 
 def with_kafka(*arguments, **options):
+    """A `World` whose nodes advertise a Kafka listener. It is not bootstrapped yet."""
     world = World(*arguments, **options)
     world.advertises_kafka = True
     return world
 
 
 def at_coordinator(world, group=GROUP, **options):
+    """A client that is connected to the group's coordinator, once there is exactly one."""
+
     def found():
         nodes = world.nodes.values()
         return [one for one in nodes if not isinstance(one.broker.parts.groups.coordinator_of(group), pb.Error)]
@@ -36,14 +40,19 @@ def send(world, count, partition=0, value=b"v"):
 
 
 def join(client, configs=EARLIEST):
-    assert not configs or not client.configure(configs)
+    """Give the client's share group these configs, if any, and join it. Returns the client."""
+    if configs:
+        error_code = client.configure(configs)
+        assert not error_code
     assert not client.heartbeat()["error_code"]
     client.world.run(0.5)
     return client
 
 
 def started(records=6, partitions=1, configs=EARLIEST):
-    """Returns the world, a member at the coordinator, and two at the leader of partition 0."""
+    """Returns a world with records in each partition of `t`, a member of the share group at its coordinator, and the
+    clients `a` and `b` at the leader of partition 0.
+    """
     world, _ = with_topic(partitions=partitions)
     for partition in range(partitions):
         send(world, records, partition)
@@ -51,6 +60,7 @@ def started(records=6, partitions=1, configs=EARLIEST):
 
 
 def alter_queue(client, **policy):
+    """Change the policy of the share group's only queue."""
     [queue] = shares.all_queues(client.broker.catalogue, GROUP)
     request = pb.AlterQueueRequest(name=queue.name, policy=policy, fields=list(policy))
     assert not answer(client.world, call(client.node, client.broker.parts.queue_admin.change, request)).error.code

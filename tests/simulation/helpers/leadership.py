@@ -8,10 +8,11 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import acked, batch, isolate, leader, leaders, others, produce, replica_of, with_topic
 
 CONFIGS = {"retention.bytes": "1000", "max.message.bytes": "900"}
+"""The settings of a topic whose log is trimmed after a few records."""
 
 
 def transfer(node: SimNode, target: int, *, validate_only: bool = False) -> list[pb.TransferLeadershipResponse]:
-    """Ask a node for it; its answer will be appended to the list returned."""
+    """Ask a node to make `target` the leader of `t`. Its answer will be appended to the list returned."""
     assert node.broker is not None
     answers: list[pb.TransferLeadershipResponse] = []
     request = pb.TransferLeadershipRequest(topic="t", partition=0, to_node_id=target, validate_only=validate_only)
@@ -21,8 +22,8 @@ def transfer(node: SimNode, target: int, *, validate_only: bool = False) -> list
 
 
 def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
-    """(a leader that has been cut off and does not know of its successor, the successor). `tail` is what the former
-    has appended alone.
+    """Returns a leader that is cut off and does not know of its successor, and that successor. `tail` is what the old
+    leader has appended alone.
     """
     old = leader(world)
     acked(world, produce(old, batch([b"a"])))
@@ -34,7 +35,7 @@ def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
     for node in rest:
         replica = replica_of(node)
         replica.raft.report_unreachable(replica.raft.leader_id)
-    rest[0].enter(replica_of(rest[0]).raft.campaign)  # shared votes would take until the old one steps down
+    rest[0].enter(replica_of(rest[0]).raft.campaign)  # a split vote would outlast the old leader
     world.run_until(lambda: any(node in rest for node in leaders(world)), 20.0, "the majority does not elect a leader")
     new = leaders(world)[0]
     assert replica_of(old).leads, "the scene needs a leader that does not know better"
@@ -42,7 +43,9 @@ def deposed_leader(world: World, tail: list[bytes]) -> tuple[SimNode, SimNode]:
 
 
 def behind(partitions: int = 1) -> tuple[World, SimNode, SimNode]:
-    """The leader of the first partition, and a node that is down and lacks what the logs of all have no more."""
+    """Returns the world, the leader of partition 0, and a node that is down. In every partition, the others have
+    trimmed entries that this node lacks.
+    """
     world, _ = with_topic(configs=CONFIGS, partitions=partitions)
     world.run(6.0)  # the preferred leaders lead
     node = leader(world)

@@ -9,15 +9,19 @@ WAYS = ["out", "in", "both"]
 
 
 def cut(world: World, node_id: int, other: int, ways: str) -> None:
-    """Let nothing go out from a node to another one, or come in from there, or neither."""
-    world.cut |= {link for way, link in (("out", (node_id, other)), ("in", (other, node_id))) if ways in (way, "both")}
+    """Cut the link "out" from a node to the other one, the link "in" from there, or "both"."""
+    if ways in ("out", "both"):
+        world.cut |= {(node_id, other)}
+    if ways in ("in", "both"):
+        world.cut |= {(other, node_id)}
 
 
 def under_load(round_trip_seconds: float, pause_seconds: float) -> World:
     """A world in which whoever leads is given a batch after each pause."""
     world, _ = with_topic(pace=Pace())
     world.run(11.0)
-    world.faults.delay_min = world.faults.delay_max = round_trip_seconds / 2
+    world.faults.delay_min = round_trip_seconds / 2
+    world.faults.delay_max = round_trip_seconds / 2
 
     def write() -> None:
         world.after(pause_seconds, write)

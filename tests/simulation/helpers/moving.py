@@ -15,12 +15,12 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, produce
 
 GROUPS_MAX = 8
-"""So many may be on their way at once."""
+"""How many Raft groups the cluster moves at once."""
 
 
 def world_of(nodes: int) -> World:
     """A founded cluster with a topic `t` of one partition and three replicas."""
-    world = World(1, nodes=nodes, pace=FAST)
+    world = World(seed=1, nodes=nodes, pace=FAST)
     world.found()
     create_topic(world, "t", 1)
     leader(world)
@@ -49,13 +49,13 @@ def decider(world: World) -> SimNode:
 
 
 def reassign(world: World, *replicas: Iterable[int]) -> None:
-    """Wish the replicas of the topic's partitions to be on these nodes, from the first partition on."""
+    """Assign the topic's partitions to these nodes, from the first partition on. The request must be accepted."""
     response: pb.ReassignResponse = answer(world, ask_to_reassign(world, *replicas))
     assert not response.HasField("error"), response.error
 
 
 def ask_to_reassign(world: World, *replicas: Iterable[int]) -> list[pb.ReassignResponse]:
-    """The same; the answer will be appended to the list returned."""
+    """Like `reassign`, but without waiting. The answer will be appended to the list returned."""
     node = decider(world)
     assert node.broker is not None
     answers: list[pb.ReassignResponse] = []
@@ -92,6 +92,7 @@ def drain(world: World, node_id: int, *, end: bool = False) -> None:
 
 
 def settled(world: World, seconds: float = 20.0) -> None:
+    """Wait until the topic's Raft group has reached its target assignment."""
     world.run_until(lambda: group_of(world).settled, seconds, "the group does not settle")
     world.run(0.5)
 
@@ -103,7 +104,7 @@ def hosts(world: World) -> list[int]:
 
 
 def written(world: World, first: int, count: int = 5) -> list[bytes]:
-    """Records that were acknowledged one by one."""
+    """Write `count` numbers from `first` on, each acknowledged before the next. Returns them."""
     values = [b"%d" % number for number in range(first, first + count)]
     for value in values:
         acked(world, produce(leader(world), batch([value])))
@@ -112,7 +113,7 @@ def written(world: World, first: int, count: int = 5) -> list[bytes]:
 
 def with_more_partitions_than_move_at_once() -> tuple[World, Broker]:
     """Four nodes with a topic `t`, and the broker that leads the metadata group."""
-    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
+    world = World(seed=1, nodes=4, pace=FAST, groups_partitions=1)
     world.found()
     create_topic(world, "t", GROUPS_MAX + 1)
     world.run(1.0)

@@ -34,6 +34,7 @@ def small(monkeypatch):
 
 
 def call(world, node, method, request):
+    """Call the node's `QueuesApi`, and return its response."""
     replies = []
     getattr(QueuesApi(node.api), method)(CONTEXT, request, replies.append)
     node.pump()
@@ -41,6 +42,7 @@ def call(world, node, method, request):
 
 
 def with_queue(world, topic="", **policy):
+    """Create the queue `t`, through a node that does not lead `__cluster`. Returns the world."""
     follower = next(node for node in world.nodes.values() if not node.broker.cluster.takes_requests)
     request = pb.CreateQueueRequest(name="t", topic=topic, policy=pb.QueuePolicy(**policy))
     assert call(world, follower, "change_queue", request).queue.name == "t"
@@ -59,7 +61,9 @@ def send(world, *values):
 
 
 def transfer(world, topic):
-    node, replies = leader(world, topic=topic), []
+    """Transfer the leadership of the topic's partition 0 to another node."""
+    node = leader(world, topic=topic)
+    replies = []
     request = pb.TransferLeadershipRequest(topic=topic, to_node_id=others(world, node)[0].node_id)
     node.api.transfer_leadership(CONTEXT, request, replies.append)
     node.pump()
@@ -67,20 +71,32 @@ def transfer(world, topic):
 
 
 class Worker:
-    """Follows the newest leader."""
+    """A worker of the queue `t` that follows the newest leader. `work` drives it, and the test settles its jobs."""
 
     def __init__(self, world, worker_id, prefetch=1):
-        self.world, self.session = world, WorkSession(SOURCE, worker_id, prefetch, lambda: None)
-        self.jobs, self.inbox = [], []
-        self.node = self.broker = self.stream = None
+        self.world = world
+        self.session = WorkSession(SOURCE, worker_id, prefetch, wake=lambda: None)
+        self.jobs = []
+        """All jobs that it has received."""
+        self.inbox = []
+        """The responses of its stream that it has not read yet."""
+        self.node = None
+        self.broker = None
+        """The broker that serves its stream. A restarted node has another one."""
+        self.stream = None
 
     def step(self):
+        """Read the responses, open a new stream after an error or a leader change, and send the next request."""
         while self.inbox and not self.inbox[0].HasField("error"):
             self.jobs += self.session.on_response(self.inbox.pop(0))
-        if not (led := leaders(self.world)):
+        leading = leaders(self.world)
+        if not leading:
             return
-        if self.inbox or led[0].broker is not self.broker:
-            self.node, self.broker, self.inbox = led[0], led[0].broker, []
+        has_failed = bool(self.inbox)  # the loop above stops only at an error
+        if has_failed or leading[0].broker is not self.broker:
+            self.node = leading[0]
+            self.broker = self.node.broker
+            self.inbox = []
             self.stream = QueuesApi(self.node.api).work(CONTEXT, self.inbox.append)
             self.stream.on_request(self.session.open_request())
         self.stream.on_request(self.session.next_request(renew=True))
@@ -88,6 +104,7 @@ class Worker:
 
 
 def work(world, *workers, seconds=0.4):
+    """Run the world, and give each worker a step every 20 ms."""
     for _ in range(round(seconds / 0.02)):
         for worker in workers:
             worker.step()

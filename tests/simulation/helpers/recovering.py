@@ -16,7 +16,7 @@ from tests.simulation.scenes import acked, answer, batch, leader, others, produc
 def recover(
     node: SimNode, topic: str, *, accept_loss: bool, partition: int = 0, from_quarantine: bool = False, folder: str = ""
 ) -> list[pb.RecoverResponse]:
-    """Ask a node; its answer will be appended to the list returned."""
+    """Ask a node to recover a partition. Its answer will be appended to the list returned."""
     assert node.broker is not None
     answers: list[pb.RecoverResponse] = []
     request = pb.RecoverRequest(
@@ -37,7 +37,9 @@ def go_on_from(world: World, node: SimNode) -> None:
 
 
 def left_alone(producer_ids: int = 0) -> tuple[World, SimNode]:
-    """A topic with a record, ids handed out to producers, and the one node of three that is left."""
+    """Returns a world whose topic has two records, and the one node of three that has not crashed. Before that,
+    `producer_ids` ids were allocated.
+    """
     world, _ = with_topic()
     node = leader(world)
     if producer_ids:
@@ -52,7 +54,7 @@ def left_alone(producer_ids: int = 0) -> tuple[World, SimNode]:
 
 
 def allocate(world: World, node: SimNode, count: int, times: int = 1) -> None:
-    """Take ids for producers, as a node does that has none left; `times` at once."""
+    """Allocate `count` producer ids, as a node does that has none left. It sends `times` such commands at once."""
     assert node.broker is not None
     incarnation = node.broker.catalogue.nodes[node.node_id].incarnation
     ids = internal_pb2.AllocateProducerIds(node_id=node.node_id, incarnation=incarnation, count=count)
@@ -64,14 +66,16 @@ def allocate(world: World, node: SimNode, count: int, times: int = 1) -> None:
 
 
 def recovered(world: World, node: SimNode, topic: str, partition: int = 0) -> pb.RecoverResponse:
-    """The answer to a recovery that must work."""
+    """Recover a partition from this node, accepting loss. Returns the response, which must be no error."""
     response: pb.RecoverResponse = answer(world, recover(node, topic, accept_loss=True, partition=partition))
     assert not response.HasField("error"), response.error
     return response
 
 
 def survivor_that_lacks(world: World, lost: int) -> SimNode:
-    """The one node that is left of three has missed the last records of `t`, topics, and a few elections."""
+    """Recover `__cluster` and `t` from one node, and return it. It has missed a few elections, `lost` records of `t`,
+    and as many new topics. The other two nodes are down.
+    """
     survivor = others(world, leader(world))[0]
     world.run(0.5)
     survivor.crash()
@@ -91,11 +95,11 @@ def survivor_that_lacks(world: World, lost: int) -> SimNode:
 
 
 def moved_unknown_to(world: World, behind: SimNode, before: Sequence[int]) -> list[SimNode]:
-    """Move the topic and write to it while a node is down, then recover the metadata group from that one. Returns the
-    nodes where the topic lives, all of them down.
+    """Move `t` away from the nodes `before` and write to it, while `behind` is down. Then recover the metadata group
+    from `behind`. Returns the nodes that have the topic now, all of them down.
     """
-    now = [node for node_id, node in world.nodes.items() if node_id not in before and node is not behind][:3]
-    reassign(world, [node.node_id for node in now])
+    new_hosts = [node for node_id, node in world.nodes.items() if node_id not in before and node is not behind][:3]
+    reassign(world, [node.node_id for node in new_hosts])
     settled(world)
     acked(world, produce(leader(world), batch([b"a"])))
     world.run(1.0)
@@ -104,15 +108,18 @@ def moved_unknown_to(world: World, behind: SimNode, before: Sequence[int]) -> li
     behind.start()
     world.run(3.0)
     recovered(world, behind, "__cluster")
-    return now
+    return new_hosts
 
 
 def settled_unknown_to_one(world: World) -> tuple[SimNode, Sequence[int]]:
-    """Found a cluster with a topic. Returns a node that went down before that had settled, and where it was born."""
+    """Bootstrap a cluster with a topic. Returns a node that went down before the topic's Raft group had settled, and
+    the ids of the nodes that had its first replicas.
+    """
     world.found()
     world.run(3.0)
     create_topic(world, "t", 1)
-    behind, before = decider(world), group_of(world).replicas
+    behind = decider(world)
+    before = group_of(world).replicas
     assert not group_of(world).settled
     behind.crash()
     world.run(5.0)
@@ -121,8 +128,9 @@ def settled_unknown_to_one(world: World) -> tuple[SimNode, Sequence[int]]:
 
 
 def admitted(world: World) -> SimNode:
-    """One node more, which an operator has added."""
-    node, broker = world.add_node(), decider(world).broker
+    """Add a node, as an operator does, and return it once it runs."""
+    node = world.add_node()
+    broker = decider(world).broker
     assert broker is not None
     broker.parts.members.add_node(node.descriptor(), lambda _: None)
     world.run_until(lambda: node.running, 10.0, "it is not taken in")
@@ -130,10 +138,13 @@ def admitted(world: World) -> SimNode:
 
 
 def with_a_stray() -> tuple[World, SimNode]:
-    """A group without a leader, and a node with an empty replica of it that a forgotten wish has placed."""
+    """Returns a world whose topic has no leader, and a node with an empty replica of it. The reassignment that placed
+    this replica was lost in a recovery of the metadata group.
+    """
     world = world_of(5)
     settled(world)
-    group, node = group_of(world), decider(world)
+    group = group_of(world)
+    node = decider(world)
     stray = next(one for one in others(world, node) if one.node_id not in group.replicas)
     down = [one for one in others(world, node) if one.node_id in group.replicas][:2]
     for one in down:
@@ -150,8 +161,8 @@ def with_a_stray() -> tuple[World, SimNode]:
 
 
 def moved_back(world: World) -> SimNode:
-    """A group goes back to where a recovered catalogue has it, and takes a record there. Returns a node that is down
-    since before that recovery, and remembers the move.
+    """Move `t`, and lose that move in a recovery of the metadata group. The topic goes back to its first nodes, and
+    takes a record there. Returns a node that has been down since before the recovery, and remembers the move.
     """
     settled(world)
     before = group_of(world).replicas

@@ -30,5 +30,6 @@ def decider(nodes: Iterable[SimNode]) -> SimNode | None:
 
 
 def controller(world):
+    """The node that leads `__cluster`, once there is one."""
     world.run_until(lambda: decider(world.nodes.values()) is not None, 20.0, "__cluster has no leader")
     return decider(world.nodes.values())
