@@ -13,7 +13,10 @@ from quorumlog.proto.client_pb2_grpc import LogStub
 
 
 class ArchivedTopic:
-    """Record number N of a partition has the value N, and the timestamp `EPOCH + N` seconds."""
+    """Creates a topic, with its archive in the folder `lake`.
+
+    `send` numbers the records of each partition. Number N has the value N, and the timestamp `EPOCH + N` seconds.
+    """
 
     EPOCH = 1_700_000_000.0
 
@@ -23,12 +26,14 @@ class ArchivedTopic:
         self.store = open_store(lake)
         self.partitions = range(partitions)
         self.sent = 0
+        """How many records `send` has given each partition, which is also the next number."""
         self._cluster = cluster
         self._client = client
         created = client.topics.create(self.name, partitions=partitions)
         self.id = ChainId(self.name, created.topic_id, created.created_at_ms)
 
     def send(self, count, padding=0):
+        """Add `count` records to each partition. `padding` spaces follow the number in each value."""
         with self._client.producer() as producer:
             for number in range(self.sent, self.sent + count):
                 for partition in self.partitions:
@@ -52,6 +57,7 @@ class ArchivedTopic:
             assert self.chain(partition).append(builder.build())
 
     def trim(self, before=None):
+        """Delete each partition's records from the log: those before this offset, or else all that are archived."""
         ends = {one: before or self.chain(one).newest().footer.end for one in self.partitions}
         self._client.topics.delete_records(self.name, before=ends)
 
@@ -63,7 +69,13 @@ class ArchivedTopic:
         self.trim()
         return self
 
+    def expire_files_before(self, name_offset):
+        """Expire partition 0's files that were appended before the one with this name. Return how many."""
+        chain = self.chain()
+        return chain.expire(appended_before_ms=chain.open(name_offset).footer.append_time_ms)
+
     def path(self, name_offset, partition=0):
+        """The path of a file. Its name is the offset at which the file before it ends, or 0 for the first."""
         return self.lake / self.chain(partition).path(name_offset)
 
     def _fetch(self, partition, offset):

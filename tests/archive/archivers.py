@@ -14,28 +14,36 @@ class Archive:
         self.program = Program(cluster.bootstrap)
         self.folder = folder
 
-    def command(self, verb, *arguments, code=0):
-        return self.program.run("archive", verb, self.folder, *arguments, code=code)
+    def command(self, subcommand, *arguments, code=0):
+        """Run `quorumlog archive SUBCOMMAND`, which must exit with `code`."""
+        return self.program.run("archive", subcommand, self.folder, *arguments, code=code)
 
     def run(self, *arguments, code=0):
-        """Archive what there is, and return the messages."""
+        """Archive what there is, and return what the command has printed to stderr."""
         return self.command("run", *arguments, "--until-idle", code=code).stderr
 
     def service(self, *arguments):
+        """A context manager that runs an archiver in the background, and gives its process."""
         return self.program.running("archive", "run", self.folder, *arguments)
 
     def status(self, *arguments, code=0):
         return json.loads(self.command("status", *arguments, "--output", "json", code=code).stdout)
 
     def problems(self, *arguments):
+        """The problems that `archive status` reports. It must find some."""
         return self.status(*arguments, code=1)["problems"]
 
     def files(self, topic):
-        """Oldest chain first."""
+        """The topic's files, oldest chain first. A path ends with TOPIC/CHAIN/PARTITION/FILE."""
+
+        def chain_created_ms(path):
+            return int(path.parents[1].name.partition("-")[2])
+
         paths = self.folder.glob(f"{topic}/*/*/*.parquet")
-        return sorted(paths, key=lambda path: (int(path.parents[1].name.partition("-")[2]), path))
+        return sorted(paths, key=lambda path: (chain_created_ms(path), path))
 
     def values(self, topic):
+        """The numbers in all of the topic's files."""
         return [int(value) for path in self.files(topic) for value in pq.read_table(path)["value"].to_pylist()]
 
 
@@ -46,5 +54,6 @@ def send(client, topic, numbers, **options):
 
 
 def read(client, topic, **options):
+    """The numbers that a consumer gets: only those still in the log, unless the option `archive` is given."""
     with client.consumer(topic, start="earliest", stop="latest", **options) as consumer:
         return [int(record.value) for record in consumer]

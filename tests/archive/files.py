@@ -5,7 +5,7 @@ from quorumlog.archive.names import ChainId
 from quorumlog.archive.writing import FileBuilder
 from quorumlog.proto.batch import encode_columns, header_for, seal
 
-CHAIN = ChainId("logs", bytes(range(16)), 1_700_000_000_000)
+CHAIN = ChainId("logs", topic_id=bytes(range(16)), created_ms=1_700_000_000_000)
 
 
 def batch(base_offset, values, *, keys=None, headers=None, timestamps=None, epoch=1, append_time_ms=1000, flags=0):
@@ -28,7 +28,7 @@ def next_file(chain, previous, count, *, start=None, **options):
 
 
 def write_chain(store, counts, chain_id=CHAIN, partition=0):
-    """File number N is appended at N seconds. Returns the chain and its files."""
+    """Write a file for each record count. File number N is appended at N seconds. Returns the chain and its files."""
     chain = Chain(store, chain_id, partition)
     files = []
     for number, count in enumerate(counts):

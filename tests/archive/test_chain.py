@@ -1,4 +1,7 @@
-"""Finding, extending and expiring a partition's files, in a folder and in a real bucket."""
+"""Finding, extending and expiring a partition's files, in a folder and in a real bucket.
+
+These files form a chain. Each is named by the offset at which the one before it ends; the first is named 0.
+"""
 
 import fcntl
 import random
@@ -7,7 +10,7 @@ import secrets
 import pytest
 
 from quorumlog import ArchiveDamaged, ArchiveError
-from quorumlog.archive.chain import Chain
+from quorumlog.archive.chain import OFFSET_MAX, Chain, Listing
 from quorumlog.archive.disk import TEMPORARY_FOLDER
 from quorumlog.archive.location import open_store
 from quorumlog.archive.names import file_name, list_chains, list_partitions, list_topics
@@ -28,7 +31,7 @@ def store(request, tmp_path, monkeypatch):
     if request.param == "folder":
         return open_store(tmp_path / "new" / "lake")
     log_in(monkeypatch, request.getfixturevalue("endpoint"))
-    monkeypatch.setattr(objects, "PAGE_OBJECTS", 3)
+    monkeypatch.setattr(objects, "PAGE_OBJECTS", 3)  # so that a short chain's listing has several pages
     return open_store(f"s3://{BUCKET}/{secrets.token_hex(4)}/für uns")
 
 
@@ -40,7 +43,7 @@ def test_files_are_found_from_either_end_and_by_offset(store):
     empty = Chain(store, CHAIN, 0)
     assert (empty.newest(), empty.oldest(), list_topics(store)) == (None, None, [])
     check_conditional_writes(store)
-    check_conditional_writes(store)
+    check_conditional_writes(store)  # a repeat passes too
     chain, files = write_chain(store, [10] * 9)
     write_chain(store, [1], partition=10)
     assert chain.newest().footer == chain.newest(known=30).footer == files[-1].footer
@@ -51,15 +54,15 @@ def test_files_are_found_from_either_end_and_by_offset(store):
     assert list_topics(store) == ["logs"]
     assert list_chains(store, "logs") == [CHAIN]
     assert list_partitions(store, CHAIN) == [0, 10]
-    assert store.read(chain.path(0), 4, 10**7) == files[0].data[4:]
+    assert store.read(chain.path(0), 4, 10**7) == files[0].data[4:]  # a range may reach past the file's end
     assert store.read(chain.path(0), 10**6, 10**7) == b""
 
 
 def test_of_two_writers_one_wins(store):
     chain, (first,) = write_chain(store, [10])
-    winner = next_file(chain, first.footer, 5)
+    winner = next_file(chain, first.footer, count=5)
     assert chain.append(winner)
-    assert not chain.append(next_file(chain, first.footer, 7))
+    assert not chain.append(next_file(chain, first.footer, count=7))
     assert chain.append(winner), "a repeat after a lost answer"
     assert chain.newest().footer.end == 15
 
@@ -67,12 +70,12 @@ def test_of_two_writers_one_wins(store):
 def test_a_name_that_a_frozen_writer_creates_again_is_no_part_of_the_chain(store):
     chain, files = write_chain(store, [10] * 5)
     assert chain.expire(appended_before_ms=0) == 0
-    assert chain.expire(appended_before_ms=2500) == 3
-    assert not chain.append(next_file(chain, files[0].footer, 100))
+    assert chain.expire(appended_before_ms=2500) == 3  # the files 0, 10 and 20
+    assert not chain.append(next_file(chain, files[0].footer, count=100))  # creates the file 10 again
     assert names([chain.oldest(), chain.locate(15), chain.follow(20), chain.newest()]) == [30, 30, 30, 40]
-    assert chain.expire(appended_before_ms=0) == 1
-    assert chain.expire(appended_before_ms=10**9) == 1
-    assert chain.listing() == (40, [40], [], [40])
+    assert chain.expire(appended_before_ms=0) == 1  # the frozen writer's file
+    assert chain.expire(appended_before_ms=10**9) == 1  # the file 30; the newest always stays
+    assert chain.listing() == Listing(first=40, files=[40], expired=[], marks=[40])
 
 
 def test_a_missing_or_empty_file_is_named(store):
@@ -91,12 +94,12 @@ def test_a_missing_or_empty_file_is_named(store):
 
 def test_an_accepted_gap_is_a_file_without_records(store):
     chain, (first,) = write_chain(store, [10])
-    assert chain.append(next_file(chain, first.footer, 0, start=25))
+    assert chain.append(next_file(chain, first.footer, count=0, start=25))
     found = chain.locate(12).footer
     assert (found.gap, found.end, found.records) == (range(10, 25), 25, 0)
 
 
-class Paged:
+class PagedStore:
     """Lists names ten at a time, and counts the requests."""
 
     def __init__(self, offsets):
@@ -112,11 +115,11 @@ class Paged:
 def test_a_search_lists_few_pages_of_a_long_chain():
     rng = random.Random(1)
     offsets = [0, *sorted(rng.sample(range(1, 10**7), 3000))]
-    for limit in [0, 2**63 - 1, offsets[-1], *rng.sample(range(10**7), 50), *rng.sample(offsets, 50)]:
-        store = Paged(offsets)
+    for limit in [0, OFFSET_MAX, offsets[-1], *rng.sample(range(10**7), 50), *rng.sample(offsets, 50)]:
+        store = PagedStore(offsets)
         found = Chain(store, CHAIN, 0)._last_name(limit, store.page(""))
         assert found == max(offset for offset in offsets if offset <= limit)
-        assert store.requests <= 30
+        assert store.requests <= 30  # a full listing has 300 pages
 
 
 def test_temporary_files_of_killed_writers_go_and_those_of_frozen_ones_stay(tmp_path):
@@ -126,7 +129,7 @@ def test_temporary_files_of_killed_writers_go_and_those_of_frozen_ones_stay(tmp_
     frozen = tmp_path / TEMPORARY_FOLDER / "frozen"
     killed.touch()
     with frozen.open("wb") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        fcntl.flock(file, fcntl.LOCK_EX)  # a writer that is alive holds this lock
         store.put_if_absent("a/2", b"")
     assert list(frozen.parent.iterdir()) == [frozen]
 

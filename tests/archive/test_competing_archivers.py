@@ -22,10 +22,12 @@ from tests.archive.files import CHAIN, batch
 
 pytestmark = pytest.mark.slow
 
-LOG = Log(CHAIN.topic, 0, CHAIN.topic_id, CHAIN.created_ms)
+LOG = Log(CHAIN.topic, partition=0, topic_id=CHAIN.topic_id, created_at_ms=CHAIN.created_ms)
 STEPS = 1200
-KEEP_MS = 120
 """Each step takes a millisecond."""
+KEEP_MS = 120
+"""The age at which files may expire."""
+PAGE_NAMES = 4
 
 
 class Killed(Exception):
@@ -33,6 +35,8 @@ class Killed(Exception):
 
 
 class MemoryStore:
+    """An archive's `Store`. Unless it `honours_conditions`, `put_if_absent` overwrites files."""
+
     location = "memory"
 
     def __init__(self, *, honours_conditions=True):
@@ -40,8 +44,9 @@ class MemoryStore:
         self.honours_conditions = honours_conditions
 
     def page(self, folder, after=""):
-        names = sorted(name for path in self.files if (name := path.removeprefix(f"{folder}/")) > after)
-        return Page(names[:4], is_last=len(names) < 4)
+        all_names = (path.removeprefix(f"{folder}/") for path in self.files)
+        names = sorted(name for name in all_names if name > after)
+        return Page(names[:PAGE_NAMES], is_last=len(names) < PAGE_NAMES)
 
     def read(self, path, start, end):
         return self.files[path][start:end] if path in self.files else None
@@ -69,7 +74,7 @@ class ModelLog:
         self.rng = rng
         self.batches = []
         self.appended_ms = {}
-        """Of each committed record, by offset."""
+        """When each committed record was appended, by offset."""
         self.start = 0
         self.end = 0
 
@@ -101,13 +106,15 @@ class ModelLog:
 
 
 class Process:
-    """One archiver. It waits for its turn before and after each call to the store or the log."""
+    """One archiver. It waits for its turn before each call to the store or the log, and again after a change."""
 
     def __init__(self, world, seed):
         self.world = world
         self.rng = random.Random(seed)
         self.turn = threading.Semaphore(0)
+        """Released by the world, to let this archiver take one step."""
         self.fault = None
+        """An exception to raise at its next step."""
         self.frozen_until_ms = 0
         self.store = Stepped(self, world.store, is_async=False)
         self.source = Stepped(self, world.log, is_async=True)
@@ -133,7 +140,7 @@ class Process:
             self.world.waiting.release()
 
     async def archive(self):
-        archiver = PartitionArchiver(self.source, self.store, LOG, [Stage(CHAIN, 0)])
+        archiver = PartitionArchiver(self.source, self.store, LOG, [Stage(CHAIN, start=0)])
         while True:
             with suppress(ArchiveUnavailable):
                 try:
@@ -141,7 +148,7 @@ class Process:
                 except OffsetOutOfRange as refusal:
                     await archiver.reposition(refusal)
                     continue
-                await archiver.write_file(self.rng.randint(1, 900), asyncio.Lock())
+                await archiver.write_file(size_bytes=self.rng.randint(1, 900), large_file_lock=asyncio.Lock())
                 if self.rng.random() < 0.6:
                     cutoff_ms = self.rng.choice([None, self.world.now_ms - 30])
                     await archiver.trim(await archiver.trimmable_end(cutoff_ms))
@@ -150,6 +157,8 @@ class Process:
 
 
 class Stepped:
+    """Passes a process's calls on to the store or the log, each in a step of its own."""
+
     def __init__(self, process, target, *, is_async):
         self.location = "memory"
         self._process = process
@@ -171,6 +180,8 @@ class Stepped:
 
 
 class World:
+    """One store, one log and three archivers, of which only one runs at a time. It checks them after each step."""
+
     def __init__(self, seed, store):
         self.rng = random.Random(seed)
         self.store = store
@@ -178,10 +189,13 @@ class World:
         self.chain = Chain(store, CHAIN, 0)
         self.now_ms = 0
         self.waiting = threading.Semaphore(0)
+        """Released by an archiver when its step is over."""
         self.is_over = False
         self.errors = []
         self.checked_files = {}
+        """The store's content at the last `check_files`."""
         self.stored_end = 0
+        """The offset at which the newest file ended then."""
         self.revived_names = 0
         """How often a frozen archiver has created a file whose name had expired."""
 
@@ -191,15 +205,17 @@ class World:
             for process in processes:
                 process.thread.start()
                 self.waiting.acquire()
-            for self.now_ms in range(STEPS):
-                self.step(self.rng.choice([one for one in processes if one.frozen_until_ms <= self.now_ms]), processes)
+            for now_ms in range(STEPS):
+                self.now_ms = now_ms
+                process = self.rng.choice([one for one in processes if one.frozen_until_ms <= now_ms])
+                self.step(process, may_freeze=process is not processes[0])  # so that one can always run
         finally:
             self.is_over = True
             for process in processes:
                 process.turn.release()
                 process.thread.join()
 
-    def step(self, process, processes):
+    def step(self, process, *, may_freeze):
         if self.rng.random() < 0.2:
             self.log.append(self.now_ms)
         chance = self.rng.random()
@@ -207,7 +223,7 @@ class World:
             process.fault = Killed()
         elif chance < 0.03:
             process.fault = ArchiveUnavailable("no answer")
-        elif chance < 0.06 and process is not processes[0]:
+        elif chance < 0.06 and may_freeze:
             process.frozen_until_ms = self.now_ms + self.rng.choice([20, 3 * KEEP_MS])
             return
         process.turn.release()
@@ -221,6 +237,7 @@ class World:
         listing = self.chain.listing()
         new_paths = self.store.files.keys() - self.checked_files.keys()
         self.revived_names += sum(self.chain.path(name) in new_paths for name in listing.expired)
+        # A file may be deleted, but never changes.
         assert all(self.store.files.get(path, data) == data for path, data in self.checked_files.items())
         files = list(self.chain.walk(listing.first))
         assert [file.footer.name_offset for file in files] == listing.files, "a file is outside the chain"
@@ -239,6 +256,7 @@ def test_the_chain_has_each_record_once_and_nothing_is_trimmed_before_it_is_stor
     for seed in range(6):
         world = World(seed, MemoryStore())
         world.run()
+        # `run` makes the checks. They prove little unless the archivers have trimmed and expired.
         assert world.log.start > world.log.end / 2, seed
         assert world.chain.listing().first > 0, seed
         world.chain.expire(STEPS - KEEP_MS)

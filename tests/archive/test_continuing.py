@@ -1,4 +1,8 @@
-"""After a restore, a recovery or a new topic of the same name, archiving goes on only where the operator says."""
+"""After a restore, a recovery or a new topic of the same name, archiving goes on only where the operator says.
+
+`--local 0s` trims all archived records from the log, and `--keep 0s` expires all files that may go. A value below 100
+is the record's offset. Higher values mark records that were written after the restore, recovery or new creation.
+"""
 
 import json
 
@@ -13,14 +17,22 @@ from tests.harness.waiting import until
 pytestmark = pytest.mark.slow
 
 
-def continued(archive, *arguments):
-    """The offset at which each partition goes on."""
+def run_continue(archive, *arguments):
+    """Run `archive continue`, and return the offset at which each partition goes on."""
     found = json.loads(archive.command("continue", *arguments, "--output", "json").stdout)
     return [one["offset"] for one in found["partitions"]]
 
 
+def wait_for_high_watermark(node, offset):
+    def has_reached_it():
+        replica = node.replica("logs", 0)
+        return replica and replica.high_watermark == offset
+
+    until(has_reached_it)
+
+
 def assert_refuses_late_trim(node, topic, copied):
-    """The trim of an archiver that was frozen just before it."""
+    """Send the trim of an archiver that was frozen just before it. `copied` describes the log that it has archived."""
     request = pb.DeleteRecordsRequest(topic_id=topic.topic_id, before_offset=copied.end_offset, copied=copied)
     with pytest.raises(grpc.RpcError) as refused:
         node.admin.DeleteRecords(request, timeout=30)
@@ -46,12 +58,12 @@ def test_a_restored_topic_continues_at_its_first_new_record_and_a_new_one_is_unr
         assert_refuses_late_trim(cluster.node(1), original, copied)
 
         assert "archive continue" in archive.run("logs", "--local", "0s", code=1)
-        assert continued(archive, "logs", "--dry-run") == [20]
-        assert continued(archive, "logs", "--dry-run", "--at", "0=15") == [15]
-        archive.command("continue", "logs", "--at", "0=31", code=2)
+        assert run_continue(archive, "logs", "--dry-run") == [20]
+        assert run_continue(archive, "logs", "--dry-run", "--at", "0=15") == [15]
+        archive.command("continue", "logs", "--at", "0=31", code=2)  # past the archive's end
         assert [problem["code"] for problem in archive.problems()] == ["ARCHIVE_UNDECIDED", "ARCHIVE_STALLED"]
-        assert continued(archive, "logs") == [20]
-        assert continued(archive, "logs") == []
+        assert run_continue(archive, "logs") == [20]
+        assert run_continue(archive, "logs") == []  # nothing is left to decide
         archive.run("logs", "--local", "0s")
         assert archive.values("logs") == [*range(30), *range(120, 140)]
         assert read(client, "logs") == []
@@ -76,7 +88,7 @@ def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_
         topic = client.topics.create("logs", replicas=3)
         send(client, "logs", range(10))
         behind = cluster.node(3)
-        until(lambda: (replica := behind.replica("logs", 0)) and replica.high_watermark == 10)
+        wait_for_high_watermark(behind, 10)
         behind.kill()
         send(client, "logs", range(10, 20))
         archive.run("logs")
@@ -92,7 +104,7 @@ def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_
         assert_refuses_late_trim(behind, topic, pb.CopiedLog(end_offset=20, leader_epoch=epoch))
         assert "archive continue" in archive.run("logs", "--local", "0s", code=1)
         assert read(client, "logs") == [*range(10), *range(110, 125)]
-        assert continued(archive, "logs") == [10]
+        assert run_continue(archive, "logs") == [10]
         archive.run("logs", "--local", "0s")
         assert (archive.values("logs"), read(client, "logs")) == ([*range(20), *range(110, 125)], [])
         assert read(client, "logs", archive=archive.folder) == [*range(10), *range(110, 125)]
@@ -110,7 +122,7 @@ def test_a_trim_spares_records_whose_file_in_the_older_chain_is_missing_but_not_
         archive.program.run("backup", "create", tmp_path / "backup")
         client.topics.delete("logs")
         archive.program.run("backup", "restore", tmp_path / "backup")
-        assert continued(archive, "logs") == [20]
+        assert run_continue(archive, "logs") == [20]
         send(client, "logs", range(20, 25))
 
         missing = archive.files("logs")[1]
@@ -133,7 +145,7 @@ def test_a_trim_spares_what_a_recovery_has_replaced_until_another_archive_has_st
         client.topics.create("logs", replicas=3)
         send(client, "logs", range(10))
         behind = cluster.node(3)
-        until(lambda: (replica := behind.replica("logs", 0)) and replica.high_watermark == 10)
+        wait_for_high_watermark(behind, 10)
         behind.kill()
         send(client, "logs", range(10, 20))
         archive.run("logs")
@@ -150,13 +162,13 @@ def test_a_trim_spares_what_a_recovery_has_replaced_until_another_archive_has_st
     commit = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic="logs", partition=0), offset=20, leader_epoch=epoch)
     with quorumlog.connect(behind.client_address) as client:
         commit.partition.topic_id = client.topics.describe("logs").topic_id
-        assert continued(archive, "logs") == [10]
+        assert run_continue(archive, "logs") == [10]
         behind.groups.CommitOffsets(pb.CommitOffsetsRequest(group=group, offsets=[commit]), timeout=30)
         for numbers in (range(110, 115), range(115, 125)):  # the log ends before that commit, and then after it
             send(client, "logs", numbers)
             assert group in archive.run("logs", "--local", "0s")
             assert read(client, "logs") == [*range(10), *range(110, numbers.stop)]
-        assert continued(other, "logs") == [10]
+        assert run_continue(other, "logs") == [10]
         other.run("logs")
         archive.run("logs", "--local", "0s")
         assert read(client, "logs") == []
@@ -183,7 +195,7 @@ def test_records_at_offsets_whose_files_have_expired_do_not_count_as_archived(ma
 
         client.topics.delete("logs")
         archive.program.run("backup", "restore", tmp_path / "backup")
-        assert continued(archive, "logs") == [20]  # one equal record vouches for all before it
+        assert run_continue(archive, "logs") == [20]  # one equal record vouches for all before it
 
 
 def test_the_old_clusters_archiver_stores_nothing_once_the_standby_has_continued(make_cluster, tmp_path):
@@ -201,8 +213,8 @@ def test_the_old_clusters_archiver_stores_nothing_once_the_standby_has_continued
             with new.program.running("mirror", "run", "old", "--from", source.bootstrap):
                 until(lambda: "logs" in new.program.run("topic", "list").stdout, "the standby has the topic", pause=0.2)
                 new.program.run("mirror", "promote", "old")
-            assert continued(new, "logs") == [10]
-            process.terminate()  # it would store what waits
+            assert run_continue(new, "logs") == [10]
+            process.terminate()  # on SIGTERM, an archiver normally stores the waiting records
             assert "another cluster" in process.stderr.read()
     new.run("logs")
     assert new.values("logs") == list(range(20))

@@ -14,8 +14,9 @@ pytestmark = pytest.mark.slow
 def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, capfd):
     bootstrap = make_cluster(nodes=1).up().bootstrap
 
-    def archive(verb, *options):
-        return main(["archive", verb, str(tmp_path / "lake"), "logs", *options, "-b", bootstrap])
+    def archive(subcommand, *options):
+        """Returns the exit code."""
+        return main(["archive", subcommand, str(tmp_path / "lake"), "logs", *options, "-b", bootstrap])
 
     def findings_of_groups():
         capfd.readouterr()
@@ -30,7 +31,7 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         producer.send("logs", b"waits for the next run").result()
         assert findings_of_groups() == []
 
-        client.topics.delete_records("logs", before={0: 2})
+        client.topics.delete_records("logs", before={0: 2})  # the second record is lost before it is archived
         assert archive("run", "--until-idle") == 1
         assert findings_of_groups() == ["ARCHIVE_STALLED"]
 
@@ -57,7 +58,7 @@ def test_a_group_whose_offset_is_archived_is_not_told_to_reset(make_cluster, tmp
     assert codes & {"GROUP_IN_ARCHIVE", "GROUP_OUT_OF_RANGE"} == {"GROUP_IN_ARCHIVE"}
 
 
-def test_a_healthy_archive_is_no_refused_client(make_cluster, tmp_path):
+def test_doctor_reports_no_refused_requests_after_normal_use_of_an_archive(make_cluster, tmp_path):
     cluster = make_cluster(nodes=1).up()
     archive = Archive(cluster, tmp_path / "lake")
     with cluster.connect() as client:

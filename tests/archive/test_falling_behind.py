@@ -33,9 +33,11 @@ RECORD_BYTES = 100_000
     ],
 )
 def test_it_is_behind_while_files_do_not_lower_the_lag(lags, verdicts):
+    """`lags` has the lag after each file, and `verdicts` a character for each: "!" if behind, otherwise "."."""
     partition = pace.Pace()
     found = ""
     for number, lag in enumerate(lags):
+        # At this interval, it takes three more files to exceed BEHIND_SECONDS.
         partition.note_file(lag, now=number * 0.4 * pace.BEHIND_SECONDS)
         found += "!" if partition.is_behind else "."
     assert found == verdicts
@@ -63,7 +65,7 @@ def test_doctor_warns_only_while_records_arrive_faster_than_they_are_stored(make
         run = ArchiveRun(source, DiskStore(tmp_path / "lake"), options, totals, notes.append)
 
         async def rounds(*arrivals):
-            """Each round writes one file at most."""
+            """For each count, send that many records and let the archiver write one file at most. Return findings."""
             for count in arrivals:
                 await asyncio.to_thread(send, count)
                 await run._round(is_finishing=False)
@@ -72,9 +74,9 @@ def test_doctor_warns_only_while_records_arrive_faster_than_they_are_stored(make
         assert await rounds(40, 1, 1) == []  # it catches up with an old topic
         assert await rounds(20, 20) == ["ARCHIVE_BEHIND"]
         assert sum("falls behind" in note for note in notes) == 1
-        assert await rounds(*[0] * 20) == []
+        assert await rounds(*[0] * 20) == []  # nothing arrives, so it catches up
         assert await rounds(*[1] * 12) == []  # records wait for their file
-        assert totals.lag < 5
+        assert totals.lag < 5  # less than one file
 
     async def main():
         connection = Cluster([cluster.bootstrap], "archiver", random.Random(0))

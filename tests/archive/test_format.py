@@ -1,4 +1,4 @@
-"""One file of an archive, and a link."""
+"""The format of an archive's files, and of a link, which says what older chain of files a topic continues."""
 
 import json
 import random
@@ -23,15 +23,20 @@ def read_all(file):
     return [file.read_row_group(number) for number in range(len(file.footer.row_groups))]
 
 
+def with_flipped_bit(data, at, bit):
+    return data[:at] + bytes([data[at] ^ (1 << bit)]) + data[at + 1 :]
+
+
 def test_every_field_comes_back_unchanged(tmp_path):
     fields = {
         "values": [None, b"", b"\xff\0", b"x"],
         "keys": [b"", None, b"k", None],
+        # A float cannot hold 2**53 + 1.
         "timestamps": [0, 2**63 - 1, 2**53 + 1, 5],
     }
     headers = [(), (("a", None), ("a", b""), ("a", b"1")), (("", b"\xff"), ("\0ü😀", None)), ()]
-    chain = Chain(open_store(tmp_path), CHAIN, 3)
-    builder = FileBuilder(CHAIN, 3, None, start=11)
+    chain = Chain(open_store(tmp_path), CHAIN, partition=3)
+    builder = FileBuilder(CHAIN, partition=3, previous=None, start=11)
     builder.add(batch(10, [b"before the start", b"first"], epoch=2))
     builder.add(batch(12, [b"marker"], flags=CONTROL))
     builder.add(batch(20, **fields, headers=dict(enumerate(headers)), epoch=3, append_time_ms=77_000))
@@ -44,7 +49,8 @@ def test_every_field_comes_back_unchanged(tmp_path):
     assert rows.leader_epochs == [2, 3, 3, 3, 3]
     assert rows.between(20, 25).columns == (*fields.values(), headers)
     found = file.footer
-    assert (found.start, found.end, found.leader_epoch, found.append_time_ms, found.records) == (11, 25, 4, 77_000, 5)
+    assert (found.start, found.end, found.records) == (11, 25, 5)
+    assert (found.leader_epoch, found.append_time_ms) == (4, 77_000)
     assert not found.gap
     (path,) = tmp_path.glob("logs/*/3/*.parquet")
     table = pq.read_table(path, page_checksum_verification=True)
@@ -58,9 +64,9 @@ def test_every_field_comes_back_unchanged(tmp_path):
 
 def test_a_large_file_is_read_by_row_groups(tmp_path, monkeypatch):
     monkeypatch.setattr(writing, "ROW_GROUP_BYTES", 10_000)
-    monkeypatch.setattr(reading, "TAIL_BYTES", 100)
+    monkeypatch.setattr(reading, "TAIL_BYTES", 100)  # so that the first read does not get the whole footer
     values = [random.Random(number).randbytes(1000) for number in range(100)]
-    builder = FileBuilder(CHAIN, 0, None)
+    builder = FileBuilder(CHAIN, partition=0, previous=None)
     for start in range(0, 100, 5):
         builder.add(batch(start, values[start : start + 5]))
     chain = Chain(open_store(tmp_path), CHAIN, 0)
@@ -73,7 +79,7 @@ def test_a_large_file_is_read_by_row_groups(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_any_changed_byte_and_any_cut_is_noticed_and_named(tmp_path, monkeypatch):
     monkeypatch.setattr(writing, "ROW_GROUP_BYTES", 1)
-    builder = FileBuilder(CHAIN, 0, None)
+    builder = FileBuilder(CHAIN, partition=0, previous=None)
     builder.add(batch(0, [b"a", None], headers={0: [("h", b"v")]}))
     builder.add(batch(2, [b"b"]))
     data = builder.build().data
@@ -81,7 +87,7 @@ def test_any_changed_byte_and_any_cut_is_noticed_and_named(tmp_path, monkeypatch
     path = tmp_path / chain.path(0)
     path.parent.mkdir(parents=True)
     rng = random.Random(1)
-    changed = [data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :] for at in range(len(data))]
+    changed = [with_flipped_bit(data, at, bit=rng.randrange(8)) for at in range(len(data))]
     cut = [part for at in range(1, len(data), 37) for part in (data[:at], data[at:])]
     for content in [b"", *changed, *cut]:
         path.write_bytes(content)
@@ -108,11 +114,11 @@ def test_a_newer_format_is_refused_and_not_called_damage(tmp_path, monkeypatch):
 def test_a_link_is_written_once_and_checked(tmp_path):
     store = open_store(tmp_path)
     newer = CHAIN._replace(created_ms=CHAIN.created_ms + 1)
-    link = Link(CHAIN, {0: 5, 2: 0, 10: 7})
+    link = Link(continues=CHAIN, offsets={0: 5, 2: 0, 10: 7})
     assert read_link(store, newer) is None
     assert write_link(store, newer, link)
-    assert write_link(store, newer, link)
-    assert not write_link(store, newer, Link(None))
+    assert write_link(store, newer, link), "the same link may be written again"
+    assert not write_link(store, newer, Link(continues=None))
     assert read_link(store, newer) == link
     path = tmp_path / newer.folder / "_link.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"offsets": {"0": 6}}))
@@ -124,7 +130,7 @@ def test_a_link_is_written_once_and_checked(tmp_path):
 def test_a_bad_location_is_refused(location):
     with pytest.raises(InvalidRequest) as refused:
         open_store(location)
-    assert "hush" not in str(refused.value)
+    assert "hush" not in str(refused.value)  # the password in one of the locations
 
 
 @pytest.mark.slow

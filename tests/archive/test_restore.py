@@ -1,4 +1,8 @@
-"""`archive restore`, against a real node."""
+"""`archive restore`, against a real node.
+
+`topic.fill(10, 10)` sends numbered records, archives them as two files of ten, and trims them from the log.
+`topic.send(5)` adds five that are only in the log. Record number N has the timestamp `EPOCH + N`.
+"""
 
 import json
 from functools import partial
@@ -30,12 +34,14 @@ def client(node):
 
 @pytest.fixture
 def new_topic(node, client, tmp_path, monkeypatch):
-    monkeypatch.setattr(writing, "ROW_GROUP_BYTES", 2000)
+    monkeypatch.setattr(writing, "ROW_GROUP_BYTES", 2000)  # so that small files have several row groups
     return partial(ArchivedTopic, node, client, tmp_path)
 
 
 @pytest.fixture
 def restore(node, tmp_path):
+    """Restores a topic as `target`, or else as TOPIC.copy. Returns the exit code: 1 if it fails, 2 for wrong usage."""
+
     def restore(topic, *options, target=None):
         names = [topic.name, "--as", target or f"{topic.name}.copy"]
         return main(["archive", "restore", str(tmp_path), *names, "-b", node.bootstrap, *map(str, options)])
@@ -78,6 +84,7 @@ def test_a_range_is_chosen_by_each_timestamp_or_by_offset(client, new_topic, res
         producer.send(topic.name, b"-2", timestamp=EPOCH + 6)
     topic.fill(10)
     topic.send(1)
+    # This date is EPOCH + 5.
     assert restore(topic, "--from", "2023-11-14T22:13:25Z", "--to", f"@{EPOCH + 15}", "--output", "json") == 0
     assert numbers(client, f"{topic.name}.copy") == [*range(5, 15), -2]
     assert "not archived yet" in json.loads(capsys.readouterr().out)["notes"][0]
@@ -102,8 +109,8 @@ def test_a_repeat_goes_on_and_stores_nothing_twice(client, new_topic, restore, m
         patch.setattr(restore_target, "append_at", append_twice_and_fail)
         for _ in range(4):
             assert restore(topic, "--from", 3) == 1
-    assert 0 < len(contents(client, f"{topic.name}.copy")) < 74
-    assert restore(topic, "--from", 4) == 2
+    assert 0 < len(contents(client, f"{topic.name}.copy")) < 74  # all would be 37 in each partition
+    assert restore(topic, "--from", 4) == 2  # another range does not match what is there
     assert restore(topic, "--from", 3) == restore(topic, "--from", 3) == 0
     assert numbers(client, f"{topic.name}.copy") == [*range(3, 40)] * 2
 
@@ -126,7 +133,7 @@ def test_missing_files_and_gaps_stop_it(client, new_topic, restore, capsys):
     topic.trim(before=30)
     assert restore(topic) == 1
     assert topic.path(20).name in capsys.readouterr().err
-    topic.archive(start=30)
+    topic.archive(start=30)  # accepts the gap from 20 to 29
     intact = topic.path(10).read_bytes()
     topic.path(10).unlink()
     assert restore(topic, "--skip-gaps") == 1
@@ -141,11 +148,11 @@ def test_missing_files_and_gaps_stop_it(client, new_topic, restore, capsys):
 def test_a_range_that_begins_among_lost_or_expired_records_says_so(client, new_topic, restore, capsys):
     topic = new_topic().fill(10, 10)
     topic.send(20)
-    topic.archive(start=30)
+    topic.archive(start=30)  # accepts the gap from 20 to 29
     assert restore(topic, "--from", f"@{EPOCH + 25}") == 1
     assert "20 to 29" in capsys.readouterr().err
     assert restore(topic, "--from", f"@{EPOCH + 31}") == 0
-    assert topic.chain().expire(topic.chain().open(10).footer.append_time_ms) == 1
+    assert topic.expire_files_before(10) == 1
     assert restore(topic, "--from", f"@{EPOCH + 5}", "--to", 15, target=f"{topic.name}.2") == 0
     assert "0 to 9" in capsys.readouterr().err
     assert numbers(client, f"{topic.name}.2") == [*range(10, 15)]

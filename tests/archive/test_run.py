@@ -1,4 +1,8 @@
-"""`archive run` and `archive status`, with a node and a folder."""
+"""`archive run` and `archive status`, with a node and a folder.
+
+`--local` says how long archived records stay in the log, and `--keep` how long files stay. `read` gives the numbers in
+the log, and `archive.values` those in the files.
+"""
 
 import errno
 import os
@@ -46,7 +50,7 @@ def test_committed_records_move_to_files_once_and_the_group_tells_how_far(client
         with suppress(KeyError), producer.transaction():
             producer.send("moved", b"-1", partition=1)
             producer.flush()
-            raise KeyError
+            raise KeyError  # aborts the transaction
         archive.run("moved")
         assert read(client, "moved") == archive.values("moved") == list(range(100))
         assert "retention.ms" not in client.topics.describe("moved").configs
@@ -54,7 +58,7 @@ def test_committed_records_move_to_files_once_and_the_group_tells_how_far(client
             producer.send("moved", b"100", partition=1)
             producer.flush()
             assert "retention.ms" in archive.run("moved", "--local", "0s")
-            assert archive.values("moved") == list(range(100))
+            assert archive.values("moved") == list(range(100))  # nothing of the open transaction
     assert read(client, "moved") == [100]
     assert client.topics.describe("moved").configs == {"retention.ms": "-1", "retention.bytes": "-1"}
     status = archive.status()
@@ -69,7 +73,7 @@ def test_committed_records_move_to_files_once_and_the_group_tells_how_far(client
 def test_local_and_keep_count_from_the_append(client, archive):
     client.topics.create("aged")
     for number in range(3):
-        send(client, "aged", [number], timestamp=1e9)
+        send(client, "aged", [number], timestamp=1e9)  # in 2001
     archive.run("aged", "--local", "1h", "--keep", "1h", "--file-size", "1B")
     assert read(client, "aged") == [0, 1, 2]
     assert archive.values("aged") == [0, 1, 2]
@@ -79,8 +83,8 @@ def test_local_and_keep_count_from_the_append(client, archive):
     boundary = time.time()
     time.sleep(3)
     send(client, "aged", [9])
-    young = f"{time.time() - boundary:.3f}s"
-    archive.run("aged", "--local", young, "--keep", young)
+    since_boundary = f"{time.time() - boundary:.3f}s"
+    archive.run("aged", "--local", since_boundary, "--keep", since_boundary)
     # On a busy machine even the last record may be old by now.
     assert read(client, "aged") == [9] or time.time() - boundary > 6
     assert archive.values("aged") == list(range(3, 10))
@@ -90,13 +94,13 @@ def test_a_trim_spares_what_queues_timers_and_running_groups_need(client, archiv
     client.topics.create("needed")
     client.queues.create("needed-jobs", topic="needed")
     with client.producer() as producer:
-        producer.send("needed", b"10", delay=8)
+        producer.send("needed", b"10", delay=8)  # a timer, which appends its record after the next ten
     send(client, "needed", range(10))
     assert "needed-jobs" in archive.run("needed", "--local", "0s")
     assert read(client, "needed")[:10] == list(range(10))
     client.queues.delete("needed-jobs")
     with client.consumer("needed", group="needed-readers", start="earliest", commit="manual") as consumer:
-        consumer.commit(list(islice(consumer, 4))[-1])
+        consumer.commit(list(islice(consumer, 4))[-1])  # the group has read four records
         assert "needed-readers" in archive.run("needed", "--local", "0s")
         assert "needed-readers" in archive.status()["chains"][0]["partitions"][0]["held_by"]
         assert client.offsets("needed", at="earliest") == {0: 4}
@@ -138,7 +142,7 @@ def test_a_service_stores_records_before_a_short_retention_would_delete_them(cli
 
 def test_the_default_retention_also_makes_a_file_due():
     week_ms = 7 * 24 * 3600 * 1000
-    assert FileLimits(1, age_ms=week_ms).within_retention({}).age_ms < week_ms / 2
+    assert FileLimits(size_bytes=1, age_ms=week_ms).within_retention({}).age_ms < week_ms / 2
 
 
 def test_topics_that_cannot_be_archived_are_refused_before_anything_changes(client, archive):
@@ -148,8 +152,8 @@ def test_topics_that_cannot_be_archived_are_refused_before_anything_changes(clie
     for topic, cause in (("latest", "compacted"), ("own", "queue"), ("absent", "absent")):
         assert cause in archive.run("plain", topic, "--local", "0s", code=1)
     archive.run("../plain", code=2)
-    assert "365d" in archive.run("plain", "--keep", "365", code=2)
-    assert "minutes" in archive.run("plain", "--local", "1d", "--keep", "12m", code=2)
+    assert "365d" in archive.run("plain", "--keep", "365", code=2)  # the unit is missing
+    assert "minutes" in archive.run("plain", "--local", "1d", "--keep", "12m", code=2)  # not months
     archive.command("status", code=1)
     assert not archive.folder.exists()
     assert client.topics.describe("plain").configs == {}
@@ -177,7 +181,7 @@ def test_damaged_and_missing_files_are_named(client, archive):
     client.topics.create("hurt")
     for number in range(5):
         send(client, "hurt", [number])
-        archive.run("hurt", "--local", "0s")
+        archive.run("hurt", "--local", "0s")  # one file each
     flipped, _, missing, _, cut = archive.files("hurt")
     content = bytearray(flipped.read_bytes())
     content[20] ^= 1
@@ -186,7 +190,7 @@ def test_damaged_and_missing_files_are_named(client, archive):
     cut.write_bytes(cut.read_bytes()[:-9])
     for path, problem in zip((flipped, missing, cut), archive.problems(), strict=True):
         assert str(path) in problem["message"]
-    with socket.socket() as closed:  # the files alone tell it
+    with socket.socket() as closed:  # `status` finds it without a cluster too
         closed.bind(("127.0.0.1", 0))
         no_cluster = f"127.0.0.1:{closed.getsockname()[1]}"
         assert str(missing) in archive.command("status", "-b", no_cluster, "--timeout", "0.2s", code=1).stdout
@@ -241,7 +245,7 @@ def test_a_trim_spares_what_another_archive_has_not_stored(node, client, archive
 
 
 @pytest.mark.parametrize("code", [errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS])
-def test_a_folder_without_hard_links_is_no_outage(tmp_path, monkeypatch, code):
+def test_a_folder_without_hard_links_gets_an_error_that_names_them(tmp_path, monkeypatch, code):
     def refuse(*_):
         raise OSError(code, os.strerror(code))
 

@@ -22,7 +22,7 @@ RUN = ("archive", "run", URL, "logs", "--local", "0s", "--file-age", "0.3s")
 
 
 class Writer:
-    """Sends rising numbers, to each partition in turn."""
+    """Sends rising numbers, to each partition in number."""
 
     def __init__(self, producer):
         self.producer = producer
@@ -36,6 +36,7 @@ class Writer:
 
 
 def abort_some(client):
+    """Write an aborted record to each partition. The KeyError aborts the transaction."""
     with client.producer(transactional_id="aborts") as producer, suppress(KeyError), producer.transaction():
         for partition in range(PARTITIONS):
             producer.send("logs", b"-1", partition=partition)
@@ -62,6 +63,7 @@ def test_each_committed_record_is_stored_once(make_cluster, tmp_path_factory, mo
         archivers = [stack.enter_context(program.running(*RUN)) for _ in range(2)]
 
         def archive_more():
+            """Send records, wait until some of them are archived and trimmed, and send more."""
             wanted = writer.count // PARTITIONS + 1
             writer.send()
             until(lambda: max(client.offsets("logs", at="earliest").values()) >= wanted, "more is trimmed", pause=0.1)
@@ -69,14 +71,14 @@ def test_each_committed_record_is_stored_once(make_cluster, tmp_path_factory, mo
             time.sleep(rng.uniform(0.2, 0.6))  # so that the next fault may meet a file on its way
 
         archive_more()
-        for turn in range(4):
-            victim = turn % 2
+        for number in range(4):
+            victim = number % 2
             assert archivers[victim].poll() is None
             archivers[victim].send_signal(signal.SIGSTOP)
             abort_some(client)
             archive_more()
             archivers[victim].send_signal(signal.SIGCONT)
-            leader = cluster.kill_leader("logs", turn % PARTITIONS)
+            leader = cluster.kill_leader("logs", number % PARTITIONS)
             archive_more()
             archivers[victim].kill()
             archivers[victim] = stack.enter_context(program.running(*RUN))

@@ -1,3 +1,5 @@
+"""`configure` gives a Celery app safe defaults, and leaves the app's own settings alone."""
+
 from types import SimpleNamespace
 
 import pytest
@@ -21,7 +23,7 @@ def test_an_app_without_settings_gets_the_safe_ones(app):
     assert task.reject_on_worker_lost
     assert app.connection_for_write().transport_options["confirm_publish"]
     assert app.conf.broker_connection_max_retries is None
-    assert not Celery(set_as_current=False).conf.broker_transport_options
+    assert not Celery(set_as_current=False).conf.broker_transport_options  # other apps are not changed
 
 
 @pytest.mark.parametrize("call_first", [True, False])
@@ -47,18 +49,19 @@ def test_the_apps_own_settings_win_and_its_options_are_merged(app, style, call_f
 
 def test_send_task_confirms_although_the_options_were_replaced(app):
     configure(app)
-    assert app.conf.task_acks_late
+    assert app.conf.task_acks_late  # reading a setting makes Celery load them all
     app.conf.broker_transport_options = {"max_retries": 7}
     assert app.connection_for_write().transport_options["confirm_publish"]
 
 
 def test_a_call_that_comes_too_late_is_refused(app):
-    assert not app.task(add, shared=False).acks_late
+    assert not app.task(add, shared=False).acks_late  # this task has taken its settings already
     with pytest.raises(ImproperlyConfigured):
         configure(app)
 
 
 def test_eventlet_is_refused(app):
     configure(app)
+    eventlet_pool = type("TaskPool", (), {"__module__": "celery.concurrency.eventlet"})  # needs no eventlet installed
     with pytest.raises(ImproperlyConfigured, match="eventlet"):
-        app.WorkController(pool_cls=type("TaskPool", (), {"__module__": "celery.concurrency.eventlet"}))
+        app.WorkController(pool_cls=eventlet_pool)

@@ -1,6 +1,10 @@
-"""No task or chord waits or repeats for ever in silence."""
+"""No task or chord waits or repeats for ever in silence. The tasks are those of shop.py.
 
-import json
+A chord runs its *members*, and then its *body*. A member that ends stores its result as a *part*. Records expire after
+`result_expires`, so each process has a *keeper* that *renews* those of unfinished chords, by writing them again. It
+fails a chord of which no worker has had a member for too long.
+"""
+
 import os
 import signal
 
@@ -12,14 +16,16 @@ from quorumlog.celery import chords, keeper
 from quorumlog.celery.capture import capture
 from quorumlog.celery.crashes import CRASHES_MAX
 from quorumlog.celery.store import Store
-from tests.celery.helpers import bodies, lines, members_of
+from tests.celery.helpers import chord_body_of, lines, new_chord, take_bodies
 from tests.celery.shop import WORKER
 from tests.compat.release import Release, in_history
 from tests.harness.waiting import WAIT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
+HOUR_MS = 3_600_000
 QUICK_LOSS = {"worker_lost_wait": 0.1}
+"""Makes a worker report the death of a pool process without Celery's usual delay."""
 
 
 def test_a_task_that_crashes_its_process_fails_with_its_chord_after_a_few_runs_on_any_workers(new_app, start, tmp_path):
@@ -70,12 +76,12 @@ def outlast_retention(app):
 
 def test_a_chord_that_outlasts_result_expires_runs_its_body(new_app):
     app = new_app(result_expires=3)
-    finish = members_of(app, 3)
+    finish = new_chord(app, 3)
     finish(0)
     outlast_retention(app)
     finish(1)
     finish(2)
-    assert bodies(app) == [[0, 1, 2]]
+    assert take_bodies(app) == [[0, 1, 2]]
 
 
 def test_a_slow_chord_outlives_the_pool_processes_that_ran_its_members(new_app, start, tmp_path):
@@ -84,9 +90,9 @@ def test_a_slow_chord_outlives_the_pool_processes_that_ran_its_members(new_app, 
     app.tasks["echo"].delay(0).get(4 * WAIT)
     result = chord([app.tasks["echo"].s(1), app.tasks["report"].s("release")], app.tasks["echo"].s()).delay()
     result.parent.results[0].get(WAIT)
-    app.tasks["echo"].delay(0).get(WAIT)  # it follows the member's part
+    app.tasks["echo"].delay(0).get(WAIT)  # it runs after the member has stored its part
     outlast_retention(app)
-    (tmp_path / "release").touch()
+    (tmp_path / "release").touch()  # the task `report` waits for this file
     assert result.get(WAIT) == [1, None]
 
 
@@ -103,10 +109,11 @@ class SlowChord:
         self.began_ms = keeper.wall_ms()
 
     def request(self, number, **more):
-        body = json.loads(self.messages[number].value)[2]["chord"]
+        body = chord_body_of(self.messages[number])
         return Context(id=self.result.parent.results[number].id, chord=body, acknowledged=False, **more)
 
     def receive(self, number):
+        """Let the keeper know of a member that waits or runs. It refers to the request only weakly, so keep it."""
         request = self.request(number)
         member = chords.Member(self.backend, request.chord, chords.tag_of(request.chord), request.id)
         self.backend.keeper.watch(member, request)
@@ -117,29 +124,31 @@ class SlowChord:
         self.backend.mark_as_done(request.id, result or number, request=request)
 
     def tend_after(self, hours):
-        self.monkeypatch.setattr(keeper, "wall_ms", lambda: self.began_ms + int(hours * 3_600_000))
+        """Set the clock to that long after the chord began, and let the keeper do its periodic work once."""
+        self.monkeypatch.setattr(keeper, "wall_ms", lambda: self.began_ms + int(hours * HOUR_MS))
         self.backend.keeper.tend()
 
     def renewed(self):
+        """What follows the "#" in the key of each renewed record, such as b"sent"."""
         return [one.key.rpartition(b"#")[2] for one in self.backend.store.scan() if chords.is_renewed(one)]
 
 
 def test_a_chord_is_kept_without_a_scan_while_a_worker_has_its_last_member(new_app, monkeypatch):
     app = new_app(result_expires=3600)
-    slow = SlowChord(app, monkeypatch, 2)
+    slow = SlowChord(app, monkeypatch, size=2)
     _waiting = slow.receive(1)
-    slow.finish(0, "large" * 200)
+    slow.finish(0, "large" * 200)  # too large for its part, so it gets a key "#result"
     with monkeypatch.context() as patched:
-        patched.delattr(Store, "scan")
+        patched.delattr(Store, "scan")  # a scan would now fail
         for hours in 0.5, 1 + keeper.PATIENCE_EXPIRIES:
             slow.tend_after(hours)
     assert slow.renewed().count(b"result") == 2
     slow.finish(1)
-    assert bodies(app) == [["large" * 200, 1]]
+    assert take_bodies(app) == [["large" * 200, 1]]
 
 
 def test_a_chord_is_known_to_have_ended_while_a_member_runs_for_a_second_time(new_app, monkeypatch):
-    slow = SlowChord(new_app(result_expires=3600), monkeypatch, 1)
+    slow = SlowChord(new_app(result_expires=3600), monkeypatch, size=1)
     repeated = slow.receive(0)
     slow.finish(0)
     slow.tend_after(0.5)
@@ -150,22 +159,23 @@ def test_a_chord_is_known_to_have_ended_while_a_member_runs_for_a_second_time(ne
 
 def test_a_chord_whose_first_member_ends_after_result_expires_runs_its_body(new_app, monkeypatch):
     app = new_app(result_expires=3600)
-    finish = members_of(app, 2)
-    later_ms = keeper.wall_ms() + 7_200_000
+    finish = new_chord(app, 2)
+    later_ms = keeper.wall_ms() + 2 * HOUR_MS
     monkeypatch.setattr(keeper, "wall_ms", lambda: later_ms)
     finish(0)
     app.backend.keeper.tend()
     assert sum(map(chords.is_renewed, app.backend.store.scan())) == 1
     finish(1)
-    assert bodies(app) == [[0, 1]]
+    assert take_bodies(app) == [[0, 1]]
 
 
 @pytest.mark.filterwarnings("ignore::celery.exceptions.CPendingDeprecationWarning")
 @pytest.mark.parametrize(("was_watched", "redelivered"), [(True, False), (False, False), (False, True)])
 def test_a_chord_that_cannot_end_fails_once_with_the_cause(new_app, monkeypatch, was_watched, redelivered):
     app = new_app(result_expires=3600)
-    slow = SlowChord(app, monkeypatch, 3)
+    slow = SlowChord(app, monkeypatch, size=3)
     slow.finish(0, redelivered=redelivered)
+    # If the chord went unwatched for longer than result_expires, the keeper waits only twice that long.
     first_hour = 0.5 if was_watched else 2
     patience_hours = keeper.PATIENCE_EXPIRIES if was_watched else 4
     slow.tend_after(first_hour)
@@ -176,28 +186,29 @@ def test_a_chord_that_cannot_end_fails_once_with_the_cause(new_app, monkeypatch,
     slow.finish(1)
     slow.tend_after(first_hour + patience_hours + 1)
     slow.finish(2)
-    assert bodies(app) == ["errback"]
+    assert take_bodies(app) == ["errback"]
 
 
 def test_a_tasks_two_chords_with_one_first_id_run_once_each_although_it_runs_twice(new_app, start, tmp_path):
     app = new_app()
     start(app, WORKER, **QUICK_LOSS)
-    (tmp_path / "crash").touch()
+    (tmp_path / "crash").touch()  # makes the task die once, after it has sent both chords
     app.tasks["send_two_chords"].delay().get(4 * WAIT)
     until(lambda: len(lines(tmp_path / "members")) == 4)
     for _ in range(3):  # what the members have sent is ahead of these
         app.tasks["echo"].delay(0).get(WAIT)
-    assert sorted(until(lambda: len(found := lines(tmp_path / "bodies")) >= 2 and found)) == ["first", "second"]
+    until(lambda: len(lines(tmp_path / "bodies")) >= 2)
+    assert sorted(lines(tmp_path / "bodies")) == ["first", "second"]
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_a_member_that_is_skipped_as_a_duplicate_still_ends_its_chord(new_app, start, tmp_path, pool):
     app = new_app()
-    (tmp_path / "die-before-part").touch()
+    (tmp_path / "die-before-part").touch()  # see `add_one` in shop.py
     result = chord([app.tasks["add_one"].s()], app.tasks["echo"].s()).delay()
     settings = QUICK_LOSS | {"worker_deduplicate_successful_tasks": True}
     worker = start(app, f"{WORKER} -P {pool}", **settings)
-    if pool == "solo":
+    if pool == "solo":  # there the task's death ends the whole worker
         worker.wait(WAIT)
         start(app, f"{WORKER} -P {pool}", **settings)
     assert result.get(4 * WAIT) == ["adder", "added"]
@@ -216,7 +227,8 @@ chord(header, app.signature("total").set(task_id="old"))()
 @pytest.mark.skipif(not in_history(), reason="needs the git history")
 def test_a_chord_that_release_0_6_has_sent_ends(new_app, start, tmp_path):
     app = new_app()
-    (folder := tmp_path / "0.6").mkdir()
+    folder = tmp_path / "0.6"
+    folder.mkdir()
     (folder / "old_sender.py").write_text(OLD_SENDER)
     Release(folder, "0.6").run("old_sender", app.conf.broker_url, app.conf.result_backend)
     start(app, WORKER)

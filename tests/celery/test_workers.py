@@ -1,4 +1,7 @@
-"""Workers of each pool, with `configure`."""
+"""Workers of each pool, with `configure`, while nodes die.
+
+The task `note(file, text, seconds)` of shop.py adds a line to the file, sleeps, and returns the text.
+"""
 
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -31,12 +34,13 @@ def test_each_pool_holds_tasks_for_long_and_goes_on_after_its_nodes_death(cluste
     workers = [start(app, f"{WORKER} -P {pool} -Q {pool} -n {pool}", broker_heartbeat=4) for pool in POOLS]
     for ready in [app.tasks["add"].apply_async((1, 1), queue=pool) for pool in POOLS]:
         ready.get(4 * WAIT)
+    # These stay unacknowledged for longer than the consumer timeout. The solo pool's task outlasts heartbeats too.
     held = [note.apply_async(("held", f"{pool}-later"), queue=pool, countdown=3) for pool in POOLS]
     held += [note.apply_async(("held", f"{pool}-long", 10 if pool == "solo" else 3), queue=pool) for pool in POOLS]
     runs = [one.get(WAIT) for one in held]
 
     busy = [note.apply_async((pool, n, 0.05), queue=pool) for n in range(25) for pool in POOLS]
-    assert sorted(lines(tmp_path / "held")) == sorted(runs)
+    assert sorted(lines(tmp_path / "held")) == sorted(runs)  # each has run once
     cluster.kill(1)
     try:
         busy += [note.apply_async((pool, "after"), queue=pool) for pool in POOLS]
@@ -51,8 +55,9 @@ def test_a_nodes_death_repeats_no_body_on_a_worker_of_another_node(cluster, new_
     app = new_app(f"amqp://{cluster.amqp_addresses[0]}/{name}")
     start(app, f"{WORKER} -P threads -c 4")
     app.tasks["add"].delay(1, 1).get(4 * WAIT)
+    # The worker is connected to node 1. Node 2, which will die, gets to lead the result topic and the queue.
     for topic in name, stored_name(name, "celery"):
-        cluster.move_leader(topic, 0, 2)
+        cluster.move_leader(topic, partition=0, node_id=2)
     header = [app.tasks["note"].si("members", n, 0.05) for n in range(3)]
     results = [chord(header, app.tasks["note"].si("bodies", n)).delay() for n in range(20)]
     cluster.restart(2)  # not `kill_leader`: on a busy machine, the worker's node may lead by now
@@ -67,7 +72,7 @@ def test_retry_waits_through_an_outage_in_a_process_that_has_not_yet_published(c
         )
         return task.retry(countdown=0, throw=False)
 
-    app = new_app(f"amqp://{cluster.amqp_addresses[2]}/{name}", broker_connection_timeout=0.1)
+    app = new_app(f"amqp://{cluster.amqp_addresses[2]}/{name}", broker_connection_timeout=0.1)  # only node 3
     task = app.tasks["add"]
     cluster.kill(3)
     with ThreadPoolExecutor() as threads:

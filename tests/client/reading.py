@@ -1,4 +1,4 @@
-"""Records to read, and the chunks that a loop reads them from."""
+"""Records for consumers to read, and wrappers that a program may put around a consumer that it iterates."""
 
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
@@ -8,9 +8,11 @@ from tests.client.fake_cluster import FakeCluster
 
 TP = TopicPartition("orders", 0)
 ID = b"i" * 16
+"""The topic id of TP."""
 
 
 def fill(cluster: FakeCluster, topic: str, partitions: int, count: int) -> None:
+    """Create the topic, and spread `count` records over its partitions. Number N has the value N."""
     cluster.create(topic, partitions)
     with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
         for number in range(count):
@@ -18,7 +20,9 @@ def fill(cluster: FakeCluster, topic: str, partitions: int, count: int) -> None:
 
 
 def batch(base_offset: int, count: int, epoch: int = 1) -> pb.RecordBatch:
-    payload = encode_columns([b"%d" % n for n in range(base_offset, base_offset + count)], None, None, [5] * count)
+    """A stored batch whose values are their offsets."""
+    values = [b"%d" % offset for offset in range(base_offset, base_offset + count)]
+    payload = encode_columns(values, keys=None, headers=None, timestamps_ms=[5] * count)
     sealed = seal(header_for(count, first_timestamp_ms=5), payload)
     sealed.base_offset = base_offset
     sealed.leader_epoch = epoch
@@ -26,6 +30,8 @@ def batch(base_offset: int, count: int, epoch: int = 1) -> pb.RecordBatch:
 
 
 class Passing:
+    """An iterable that hands out the source's own iterator, so that a loop bypasses this wrapper."""
+
     def __init__(self, source):
         self.source = source
 
@@ -37,6 +43,8 @@ class Passing:
 
 
 class Stepping:
+    """An iterator that asks the source's iterator for each item. For `async for`, `start` must be `aiter`."""
+
     def __init__(self, source, start=iter):
         self.source = start(source)
 

@@ -31,6 +31,8 @@ T = TypeVar("T")
 
 
 class Camel(BaseModel):
+    """Writes camelCase names, but by itself reads only the fields' own names."""
+
     model_config = ConfigDict(alias_generator=AliasGenerator(serialization_alias=to_camel))
 
 
@@ -60,6 +62,8 @@ class Page(Camel, Generic[T]):
 
 
 class Mixed(BaseModel):
+    """A field for each way to give an alias. `left` and `right` are written under each other's name."""
+
     both: int = Field(0, alias="Both")
     reads: int = Field(0, validation_alias="in")
     differs: int = Field(0, validation_alias=AliasChoices("x", "y"), serialization_alias="z")
@@ -69,6 +73,8 @@ class Mixed(BaseModel):
 
 
 class Translating(Camel, extra="forbid"):
+    """Reads its camelCase name with a validator of its own."""
+
     order_id: int
 
     @model_validator(mode="before")
@@ -80,6 +86,7 @@ class Translating(Camel, extra="forbid"):
 INVOICE = Invoice(discount_cents=250, sub_invoices=[Invoice(discount_cents=1)])
 EVENTS = [Paid(paid_on=date.min), Refunded(paid_on=date.max, note="late")]
 FOREIGN = b'{"Both":1,"in":2,"y":3,"outer":{"inner":[0,4]},"left":5,"right":6}'
+"""A `Mixed` as another program would write it, with the names that pydantic reads."""
 
 
 @pytest.mark.parametrize(
@@ -97,8 +104,9 @@ FOREIGN = b'{"Both":1,"in":2,"y":3,"outer":{"inner":[0,4]},"left":5,"right":6}'
 )
 def test_a_model_comes_back_from_the_bytes_that_its_aliases_give(annotation, value, caplog):
     codec = codec_for(annotation)
-    assert (data := codec.encode(value)) == TypeAdapter(annotation).dump_json(value, by_alias=True)
-    assert decode_reply(Reply(data, ()), codec).value == value
+    data = codec.encode(value)
+    assert data == TypeAdapter(annotation).dump_json(value, by_alias=True)
+    assert decode_reply(Reply(data, headers=()), codec).value == value
     assert not caplog.records
 
 
@@ -116,15 +124,16 @@ def test_other_programs_records_are_read_or_refused_as_by_pydantic():
         (Line, b'{"total":1}', "Line"),
         (Page[Invoice], b'{"firstItem":{"subInvoices":[{"total":1}]}}', "Invoice"),
         (dict[str, list[Line]], b'{"a":[{"total":1}]}', "Line"),
-        (pb.InboxRequest, b"\xf8\x07\x01", "InboxRequest"),
+        (pb.InboxRequest, b"\xf8\x07\x01", "InboxRequest"),  # the unknown field 127
         (Mixed, FOREIGN, None),
         (JSON, b'{"total":1}', None),
     ],
 )
 def test_a_reply_that_loses_fields_is_logged_once(codec, data, named, caplog, monkeypatch):
+    """`named` is the class that the warning names, or None if no field is lost. No class here has a field "total"."""
     monkeypatch.setattr(dropped_fields, "_warned", set())
     for _ in range(2):
-        decode_reply(Reply(data, ()), codec_for(codec))
+        decode_reply(Reply(data, headers=()), codec_for(codec))
     assert [line.args[0] for line in caplog.records] == ([named] if named else [])
 
 
@@ -134,6 +143,7 @@ def test_a_pydantic_dataclass_with_aliases_comes_back_in_the_same_bytes():
         count: int
         cents: int = Field(0, alias="unitPrice")
 
-    codec, line = codec_for(list[Line]), Line(COUNT=2, unitPrice=250)
+    codec = codec_for(list[Line])
+    line = Line(COUNT=2, unitPrice=250)
     assert codec.encode([line]) == b'[{"count":2,"cents":250}]'
     assert codec.decode(codec.encode([line])) == [line]

@@ -22,10 +22,13 @@ def client(cluster, monkeypatch):
 
 
 def errors(caplog):
+    """The classes of the exceptions that were logged as errors."""
     return [type(line.exc_info[1]) for line in caplog.records if line.levelno == logging.ERROR]
 
 
 def failing_at(value, handled):
+    """A handler that raises at this value, or never if it is None. It adds the other values to `handled`."""
+
     def handle(record):
         if record.value == value:
             raise ConnectionError("the database is restarting")
@@ -34,7 +37,7 @@ def failing_at(value, handled):
     return handle
 
 
-EVERY = [b"0a", b"0b", b"0c", b"1a", b"1b", b"1c"]
+ALL_VALUES = [b"0a", b"0b", b"0c", b"1a", b"1b", b"1c"]
 
 
 def test_another_member_takes_over_from_a_task_that_nobody_awaits(cluster, client, caplog):
@@ -50,13 +53,14 @@ def test_another_member_takes_over_from_a_task_that_nobody_awaits(cluster, clien
 
     handled = []
     asyncio.run(main())
-    assert sorted(handled) == EVERY
+    assert sorted(handled) == ALL_VALUES
     assert errors(caplog) == [ConnectionError]
 
 
 @pytest.mark.parametrize("commit", ["after", "manual"])
 def test_the_next_read_rejoins(cluster, client, commit):
-    handled, lost = [], []
+    handled = []
+    lost = []
     options = {"group": "g", "stop": "latest", "commit": commit, "release_timeout": 0.1}
     with client.consumer("orders", **options, on_lost=lost.extend if commit == "after" else None) as consumer:
         for value in b"0b", b"0c":
@@ -64,8 +68,8 @@ def test_the_next_read_rejoins(cluster, client, commit):
                 consumer.run(failing_at(value, handled))
             until(lambda: not cluster.groups["g"].members)
         consumer.run(failing_at(None, handled))
-    assert sorted(handled) == EVERY
-    assert len(lost) == (4 if commit == "after" else 0)
+    assert sorted(handled) == ALL_VALUES
+    assert len(lost) == (4 if commit == "after" else 0)  # two partitions, lost twice
 
 
 def test_a_consumer_that_is_read_again_or_cancelled_stays_however_slow_it_is(cluster, client, caplog):
@@ -76,7 +80,7 @@ def test_a_consumer_that_is_read_again_or_cancelled_stays_however_slow_it_is(clu
                 await consumer.run(failing_at(b"0b", []))
             await consumer.commit()
             slow = asyncio.create_task(consumer.run(lambda _: asyncio.sleep(60)))
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(0.3)  # longer than release_timeout
             slow.cancel()
             await asyncio.sleep(0.3)
             assert len(consumer.assignment()) == 2

@@ -1,4 +1,4 @@
-"""Lists by size and time, and their commits."""
+"""A consumer gathers records into lists, limited by size and by time, and commits only lists that were handled."""
 
 import asyncio
 import time
@@ -12,7 +12,8 @@ from quorumlog.core.consumer import turns
 from tests.client.send_target import SendTarget
 from tests.harness.waiting import until
 
-EVERY = [(partition, offset) for partition in range(3) for offset in range(4)]
+ALL_PLACES = [(partition, offset) for partition in range(3) for offset in range(4)]
+"""The partition and offset of each record in the topic "in"."""
 
 
 @pytest.fixture
@@ -50,10 +51,12 @@ def run(request, target):
 
 
 def places(*lists):
+    """The partition and offset of each record in these lists."""
     return [(record.partition, record.offset) for records in lists for record in records]
 
 
 def committed(target):
+    """How many records the group has committed, over all partitions."""
     return sum(offset for offset, _ in target.groups["g"].committed.values())
 
 
@@ -61,15 +64,17 @@ def test_lists_are_full_across_partitions_until_the_stop(target, run):
     lists = []
     assert run(lists.append, batch_size=5, batch_wait="1h") == []
     assert list(map(len, lists)) == [5, 5, 2]
-    assert sorted(places(*lists), key=lambda place: place[0]) == EVERY
+    assert sorted(places(*lists), key=lambda place: place[0]) == ALL_PLACES
     assert committed(target) == 12
 
 
 @pytest.mark.parametrize("error", [ConnectionError, quorumlog.DeliveryFailed])
 def test_a_failed_list_is_not_committed_and_comes_again(target, run, error):
-    good, again = [], []
+    good = []
+    again = []
 
     def handle(records):
+        """Accepts the first list. Later ones fail, by an exception or by a send that the cluster refuses."""
         if not good:
             good.append(records)
         elif error is ConnectionError:
@@ -80,21 +85,22 @@ def test_a_failed_list_is_not_committed_and_comes_again(target, run, error):
     assert run(handle, batch_size=6, batch_wait="1h") == [error]
     assert committed(target) == 6
     assert run(handle, again.append, batch_size=7, batch_wait="1h") == [error]
-    assert sorted(places(*good, *again)) == EVERY
+    assert sorted(places(*good, *again)) == ALL_PLACES
 
 
 @pytest.mark.parametrize("size", [1, 50])
 def test_a_backlog_does_not_keep_another_partition_out_of_the_lists(target, run, size, monkeypatch):
     def handle(records):
-        lists.append({record.partition for record in records})
+        partitions_by_list.append({record.partition for record in records})
         time.sleep(0.002)
 
-    lists = []
+    partitions_by_list = []
     monkeypatch.setattr(turns, "TURN_SECONDS_MAX", 0.001)
     for partition in range(3):
         target.producer.send_many("in", ["x"] * 20 * size, partition=partition).result()
     assert run(handle, batch_size=size, batch_wait="1h") == []
-    assert set().union(*lists[:15]) == {0, 1, 2}
+    # Each partition alone could fill 20 lists.
+    assert set().union(*partitions_by_list[:15]) == {0, 1, 2}
 
 
 def test_the_wait_begins_with_the_first_record_and_ends_a_short_list(target):
@@ -120,8 +126,8 @@ def test_waiting_records_are_not_committed_leave_with_their_partition_and_are_ha
                 running.result(30)
         finally:
             first.stop()
-    assert sorted(places(moved, *lists)) == EVERY
-    assert committed(target) == 8
+    assert sorted(places(moved, *lists)) == ALL_PLACES
+    assert committed(target) == 8  # the two partitions that `first` has kept
 
 
 def test_a_record_that_does_not_decode_ends_the_list_before_it(target):
@@ -137,5 +143,6 @@ def test_a_record_that_does_not_decode_ends_the_list_before_it(target):
 
 @pytest.mark.parametrize("limits", [{"size": 0}, {"size": 1.5}, {"size": "5"}, {"wait": -1}, {"wait": "soon"}])
 def test_bad_limits_are_refused(target, limits):
-    with pytest.raises(quorumlog.InvalidRequest, match=min(limits)):
+    (argument_name,) = limits
+    with pytest.raises(quorumlog.InvalidRequest, match=argument_name):
         target.client.consumer("in").batches(**limits)

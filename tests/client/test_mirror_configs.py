@@ -15,6 +15,7 @@ def test_every_config_with_an_effect_is_copied():
 
 
 def test_the_mark_of_mqtt_is_copied_only_where_it_is_set_and_known():
-    assert translate({MQTT_MARK: Config("true", True)}, 12) == ({MQTT_MARK: "true"}, [])
-    assert translate({MQTT_MARK: Config("true", True)}, 11) == ({}, [MQTT_MARK])
-    assert translate({MQTT_MARK: Config("false", False)}, 12) == ({}, [])
+    """MQTT came with feature level 12. `translate` returns the configs to set, and the names that it leaves out."""
+    assert translate({MQTT_MARK: Config("true", own=True)}, feature_level=12) == ({MQTT_MARK: "true"}, [])
+    assert translate({MQTT_MARK: Config("true", own=True)}, feature_level=11) == ({}, [MQTT_MARK])
+    assert translate({MQTT_MARK: Config("false", own=False)}, feature_level=12) == ({}, [])

@@ -1,4 +1,8 @@
-"""Requests that are written at once, and results that are read in the socket's callback."""
+"""A producer's stream writes small requests at once, without its writing task, and reads results in a socket callback.
+
+In `await (await producer.send(...))`, the inner await buffers the record, and the outer one waits for its result.
+The fake cluster's `requests` has a list for each request, with the number of records in each of its batches.
+"""
 
 import asyncio
 import time
@@ -22,6 +26,7 @@ def test_a_small_request_overtakes_none_that_waits_to_be_written(cluster, monkey
     try_write = Call.try_write
 
     def refuse_once(*_):
+        """As when HTTP/2's flow-control windows are full."""
         monkeypatch.setattr(Call, "try_write", try_write)
         return False
 
@@ -61,11 +66,11 @@ def test_a_callback_that_raises_or_blocks_leaves_the_stream_and_other_callbacks_
             streams = streams_of(producer)
             futures = [await producer.send("orders", b"v", partition=partition) for partition in (0, 0, 2)]
             futures[0].add_done_callback(callback)
-            told = []
+            called_back = []
             for future in futures:
-                future.add_done_callback(told.append)
+                future.add_done_callback(called_back.append)
             await producer.flush(timeout=20)
-            assert told == futures
+            assert called_back == futures
             assert (await (await producer.send("orders", b"last", partition=0))).offset == 3
             assert streams_of(producer) == streams
 
@@ -91,6 +96,7 @@ def test_handlers_that_are_answered_together_send_their_next_records_together(cl
     async def main():
         async with aio.connect(cluster.bootstrap) as client, client.producer(linger=60) as producer:
             await (await producer.send("orders", b"first", partition=0))
+            # These partitions have the same leader.
             await asyncio.gather(*(handle(producer, partition) for partition in (0, 2, 4, 6)))
 
     asyncio.run(main())

@@ -34,18 +34,23 @@ def read_by_kafka_python(cluster, topic, count):
         client.close()
 
 
-def listed(cluster, topic, spec):
+def list_offset(cluster, topic, spec):
+    """Ask ListOffsets about partition 0, and return the offset and the timestamp."""
     (future,) = cluster.admin.list_offsets({ck.TopicPartition(topic, 0): spec}).values()
     return future.result(WAIT).offset, future.result().timestamp
 
 
 def content(cluster, topic, partition=0, **more):
+    """The offset, key, value, headers and timestamp of each record, as a Kafka consumer reads them."""
     read = cluster.read(topic, partition, **more)
     return [(one.offset(), one.key(), one.value(), one.headers(), one.timestamp()[1]) for one in read]
 
 
 def transact(cluster, topic, *outcomes, **settings):
-    """Each transaction takes four offsets. One that ends with None stays open."""
+    """Run a transaction on partition 0 for each outcome: True commits, False aborts, and None leaves it open.
+
+    One that ends takes four offsets: three records and a marker. Returns the producer.
+    """
     producer = cluster.producer(transactional_id=fresh(), transaction_timeout_ms=600_000, **settings)
     producer.list_topics(topic, WAIT)
     producer.init_transactions(WAIT)

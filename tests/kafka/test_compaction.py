@@ -13,7 +13,7 @@ from confluent_kafka.admin import OffsetSpec
 import quorumlog
 from tests.compat.release import Release, in_history
 from tests.harness.waiting import until
-from tests.kafka.records import HEADERS, listed, read_by_aiokafka, read_by_kafka_python, read_natively
+from tests.kafka.records import HEADERS, list_offset, read_by_aiokafka, read_by_kafka_python, read_natively
 
 pytestmark = pytest.mark.slow
 
@@ -48,9 +48,9 @@ def test_kafka_clients_read_the_latest_record_of_each_key_at_its_offset(cluster,
     for read in (read_by_kafka_python, read_by_aiokafka):
         assert [(one.offset, one.value) for one in read(cluster, compacted, 4)] == LATEST
     assert cluster.read(compacted, offset=2)[0].offset() == 6
-    assert listed(cluster, compacted, OffsetSpec.earliest())[0] == 0
-    assert listed(cluster, compacted, OffsetSpec.for_timestamp(1003)) == (6, 1006)
-    assert listed(cluster, compacted, OffsetSpec.max_timestamp()) == (8, 1008)
+    assert list_offset(cluster, compacted, OffsetSpec.earliest())[0] == 0
+    assert list_offset(cluster, compacted, OffsetSpec.for_timestamp(1003)) == (6, 1006)
+    assert list_offset(cluster, compacted, OffsetSpec.max_timestamp()) == (8, 1008)
 
 
 @pytest.mark.parametrize("has_codecs", [True, False])

@@ -15,7 +15,7 @@ from tests.compat.release import Release, in_history
 from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
 from tests.kafka.cluster import fresh
-from tests.kafka.records import HEADERS, listed, read_by_aiokafka, read_by_kafka_python, read_natively
+from tests.kafka.records import HEADERS, list_offset, read_by_aiokafka, read_by_kafka_python, read_natively
 from tests.kafka.wire import Wire
 
 pytestmark = pytest.mark.slow
@@ -127,16 +127,16 @@ def test_the_client_of_release_0_1_reads_what_kafka_clients_wrote(cluster, tmp_p
 
 def test_offsets_by_time(cluster):
     topic, times = cluster.topic(), [1000, 3000, 2000, 9000, 500, 5000]
-    assert listed(cluster, topic, OffsetSpec.max_timestamp()) == (-1, -1)
+    assert list_offset(cluster, topic, OffsetSpec.max_timestamp()) == (-1, -1)
     for some in (times[:3], times[3:]):
         cluster.send(topic, [{"value": b"x" * 100, "timestamp": at} for at in some], compression_type="lz4")
-    found = [listed(cluster, topic, OffsetSpec.for_timestamp(at)) for at in (0, 1001, 2000, 9000, 9001)]
+    found = [list_offset(cluster, topic, OffsetSpec.for_timestamp(at)) for at in (0, 1001, 2000, 9000, 9001)]
     assert found == [(0, 1000), (1, 3000), (1, 3000), (3, 9000), (-1, -1)]
     specs = (OffsetSpec.earliest(), OffsetSpec.latest(), OffsetSpec.max_timestamp())
-    assert [listed(cluster, topic, spec) for spec in specs] == [(0, -1), (6, -1), (3, 9000)]
+    assert [list_offset(cluster, topic, spec) for spec in specs] == [(0, -1), (6, -1), (3, 9000)]
     (deleted,) = cluster.admin.delete_records([ck.TopicPartition(topic, 0, 4)]).values()
     deleted.result(WAIT)
-    assert [listed(cluster, topic, spec) for spec in specs] == [(4, -1), (6, -1), (5, 5000)]
+    assert [list_offset(cluster, topic, spec) for spec in specs] == [(4, -1), (6, -1), (5, 5000)]
 
 
 def test_a_consumer_that_rewinds_to_an_earlier_leader_epoch_can_commit(cluster):
@@ -166,7 +166,7 @@ def test_pipelined_batches_keep_their_order(cluster, settings):
     topic = cluster.topic()
     # With idempotence, librdkafka sends batches of five or more records one at a time.
     cluster.send(topic, numbered(600), batch_num_messages=2, linger_ms=0, **settings)
-    until(lambda: listed(cluster, topic, OffsetSpec.latest())[0] == 600, "records sent before the client left")
+    until(lambda: list_offset(cluster, topic, OffsetSpec.latest())[0] == 600, "records sent before the client left")
     assert values(cluster.read(topic)) == numbered(600)
 
 
@@ -198,7 +198,8 @@ def test_idempotence(cluster):
         ]:
             assert produce(wire, topic, batch_of(value, (who, epoch, sequence))) == expected
     assert values(cluster.read(topic)) == [b"a", b"b", b"c"]
-    assert listed(cluster, topic, OffsetSpec.for_timestamp(1000)) == (0, 5000), "the node finds the largest timestamp"
+    found = list_offset(cluster, topic, OffsetSpec.for_timestamp(1000))
+    assert found == (0, 5000), "the node finds the largest timestamp"
 
 
 def test_librdkafka_is_told_that_its_producer_id_is_unknown(cluster):

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 @contextmanager
 def serving(client, name, handler):
+    """Run a worker of the queue in a thread, for the length of the block."""
     with client.worker(name) as worker, ThreadPoolExecutor() as pool:
         pool.submit(worker.run, handler)
         try:
@@ -40,6 +41,7 @@ def test_a_failed_run_is_logged_and_gives_its_jobs_back(client, name, caplog):
         assert [type(line.exc_info[1]) for line in caplog.records if line.exc_info] == [quorumlog.InvalidRequest]
         with client.worker(name, prefetch=4) as other:
             jobs = [other.get() for _ in range(4)]
+            # Giving them back has used no attempt.
             assert sorted((job.value, job.attempt) for job in jobs) == [(b"b", 1), (b"c", 1), (b"d", 1), (b"e", 1)]
         assert failing.get(timeout=30) is not None
 
@@ -53,16 +55,19 @@ def reply_and_ack(job):
 def test_the_ack_waits_for_the_reply_but_not_for_a_caller_that_is_gone(cluster, client, name, handler, monkeypatch):
     async def run():
         async def send_late(*arguments):
+            """Hold each reply back until the test sets its event in `held`."""
             held.append(asyncio.Event())
             await held[-1].wait()
             return await send_reply(*arguments)
 
         async def acked(count):
+            """Wait until the queue has at least `count` acks, and return its totals."""
             while (totals := (await client.queues.describe(name)).totals).get("acked", 0) < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
             return totals
 
-        held, send_reply = [], replies.send_reply
+        held = []
+        send_reply = replies.send_reply
         monkeypatch.setattr(replies, "send_reply", send_late)
         async with quorumlog.aio.connect(cluster.bootstrap) as client, client.worker(name) as worker:
             running = asyncio.create_task(worker.run(handler))
@@ -84,13 +89,15 @@ def test_the_ack_waits_for_the_reply_but_not_for_a_caller_that_is_gone(cluster, 
 
 def test_requests_are_answered_while_the_node_of_their_inbox_and_queue_is_frozen(cluster, client, name):
     client.queues.create(name, partitions=1)
+    # The worker replies with the header ql-reply-to, which begins with the id of the inbox's node and a dot.
     with cluster.connect() as caller, serving(client, name, lambda job: dict(job.headers)["ql-reply-to"]):
         node = int(caller.request(name, "").value.split(b".")[0])
-        cluster.move_leader(name, 0, node)
+        cluster.move_leader(name, partition=0, node_id=node)
         caller.request(name, "")
         cluster.pause(node)
         try:
             time.sleep(4)
+            # The inbox has moved to another node.
             assert not any(caller.request(name, "", timeout=10).value.startswith(b"%d." % node) for _ in range(5))
         finally:
             cluster.resume(node)
@@ -117,13 +124,16 @@ def test_the_command_prints_the_reply_or_the_failure(cluster, client, name, caps
         return b"<%s%s%s>" % (job.key or b"", dict(job.headers).get("h", b""), job.value)
 
     def run(*words, given=b"", code=0):
+        """Run the command with `given` as stdin. Returns its stdout, or its stderr if it must fail."""
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(given)))
         assert main(["request", name, *words, "-b", cluster.bootstrap]) == code
-        return capsysbinary.readouterr()[code]
+        printed = capsysbinary.readouterr()
+        return printed.err if code else printed.out
 
     client.queues.create(name)
     with serving(client, name, answer):
         assert run("-k", "k", "-H", "h=1", "book") == b"<k1book>\n"
+        # Text loses its byte-order mark (UTF-8, then UTF-16) and its last line end. The output's line end is added.
         assert run(given=b"\xef\xbb\xbfa\nb\r\n") == run("-", given="a\nb\n".encode("utf-16")) == b"<a\nb>\n"
         assert run("--raw", given=b"\xff\n") == b"<\xff\n>"
         assert b"--raw" in run(given=b"\xff", code=1)
@@ -137,7 +147,10 @@ def test_asyncio_waits_for_replies_and_settlements(client, name):
     with ThreadPoolExecutor() as pool, client.worker(name) as worker:
         asking = pool.submit(client.request, name, "x")
         job = worker.get(timeout=30)
-        reply, ack = job.reply("y"), job.ack()
+        reply = job.reply("y")
+        ack = job.ack()
         assert isinstance(ack.done, bool)
-        assert asyncio.run(asyncio.wait([reply, ack], return_when=asyncio.FIRST_EXCEPTION)) == ({reply, ack}, set())
-        assert (reply.result(), reply.exception(), ack.done, asking.result().value) == (True, None, True, b"y")
+        done, pending = asyncio.run(asyncio.wait([reply, ack], return_when=asyncio.FIRST_EXCEPTION))
+        assert (done, pending) == ({reply, ack}, set())
+        assert (reply.result(), reply.exception(), ack.done) == (True, None, True)
+        assert asking.result().value == b"y"
