@@ -44,6 +44,8 @@ class _Finishing:
         self._rerun = f"then run `{folder.command('finish')}` again"
         self._is_plan_checked = False
         """Whether the plan was corrected by the answer of the cluster's leader."""
+        self._lacks_admin = False
+        """Whether the cluster is in use without an administrator. Permissions would lock its programs out."""
 
     def run(self) -> None:
         plan = self._plan
@@ -152,11 +154,7 @@ class _Finishing:
         if ADMIN in self._call(lambda client: client.users.list()) or self._call(lambda client: client.acls.enabled()):
             return
         if self._call(lambda client: client.topics.list()):
-            say(
-                "warning: permissions are off, and stay off because the cluster is in use. Create the users and ACLs "
-                "of its programs, then run `quorumlog acl enable`: see docs/security/security.md",
-                error=True,
-            )
+            self._lacks_admin = True
             return
         self._plan.cluster_id = ""
         self._folder.save(self._plan)  # first, so that an interrupted run is taken up again
@@ -261,7 +259,15 @@ class _Finishing:
             say(f"warning: the backup timer has left with {plan.backup_host}: {fix}", error=True)
         if added:
             say("Use new nodes:  quorumlog cluster reassign --balance")
-        if password_problem:
+        if self._lacks_admin:
+            password_file = shlex.quote(str(folder.password))
+            say(
+                f"warning: there is no user {ADMIN}, and permissions stay off, because the cluster is in use. Write a "
+                f"password into {password_file}, and run `quorumlog user create {ADMIN} --new-password-file "
+                f"{password_file}`. Add your programs' ACLs, then run `quorumlog acl enable --admin {ADMIN}`",
+                error=True,
+            )
+        elif password_problem:
             say(f"warning: {password_problem}; {folder.password_fix}", error=True)
         say(f"\nKeep a private copy of {folder.path}: you need it to add hosts and to renew certificates.")
 

@@ -1,6 +1,8 @@
 """Old and lost folders, returning hosts, patches, a new Python, and logins by password. The nodes are real."""
 
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -134,22 +136,11 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
     assert not finish_warns_of_password()
 
 
-def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel, capsys):
+def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel):
     assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
     assert machine("host").do("prod/127.0.0.1.pyz") == 0
     options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
-    assert main(["cluster", "init", "--expect=1", *options]) == 0
-
-    # Not while it is in use: that would lock its programs out.
-    with administrator() as client:
-        client.topics.create("orders")
-        capsys.readouterr()
-        assert setup("finish") == 0
-        assert "acl enable" in capsys.readouterr().err
-        assert not client.acls.enabled()
-        client.topics.delete("orders")
-
-    assert setup("finish") == 0
+    assert main(["cluster", "init", "--expect=1", *options]) == setup("finish") == 0
     assert main(["user", "list", "--user=admin", "--password-file=prod/admin-password", *options]) == 0
     with administrator() as client:
         assert client.acls.enabled()
@@ -161,6 +152,27 @@ def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel
     assert not Path("prod/admin-password").exists()
     with administrator() as client:
         assert not client.acls.enabled()
+
+
+def test_finish_locks_no_program_out_of_a_cluster_in_use_and_its_advice_works(setup, machine, wheel, capsys):
+    assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
+    assert machine("host").do("prod/127.0.0.1.pyz") == 0
+    options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
+    assert main(["cluster", "init", "--expect=1", *options]) == 0
+    with administrator() as client:
+        client.topics.create("orders")
+        capsys.readouterr()
+        assert setup("finish") == 0
+        assert not client.acls.enabled()
+
+        commands = re.findall("`quorumlog (.+?)`", capsys.readouterr().err)
+        Path("prod/admin-password").write_text("a new password")
+        for command in commands:
+            assert main([*shlex.split(command), *options]) == 0
+        assert client.acls.enabled()
+    capsys.readouterr()
+    assert setup("finish") == 0
+    assert "warning" not in capsys.readouterr().err
 
 
 @pytest.mark.usefixtures("machine")
