@@ -64,7 +64,6 @@ def test_metrics_the_console_and_doctor_know_a_device(cluster):
 def test_what_a_member_of_a_shared_subscription_holds_is_shown(cluster):
     def held():
         described = run_cli(["queue", "describe", consumer.queue, "-b", cluster.bootstrap]).stdout
-        assert "\nnote " in described  # that the lease and the backoff do not apply
         (row,) = [line.split() for line in described.splitlines() if line.startswith("member ")]
         return int(row[-1])
 
@@ -78,6 +77,15 @@ def test_what_a_member_of_a_shared_subscription_holds_is_shown(cluster):
         assert "Unacknowledged messages" in get(cluster, "console", f"/queues/{consumer.queue}?tab=consumers")
         member.ack(member.got[0].mid, qos=1)
         until(lambda: held() == 0, "the ack")
+
+
+def test_a_shared_subscription_is_noted_to_have_no_backoff_while_its_members_are_away(cluster):
+    with quorumlog.connect(cluster.bootstrap) as client:
+        with Device("away", clean_session=False).open(cluster.mqtt_addresses[0]) as member:
+            member.listen("$share/pool/away")
+            (queue,) = [one.queue for one in client.activity.consumers() if one.client == "away"]
+        until(lambda: not client.activity.consumers(queue), "the member to leave")
+    assert "\nnote " in run_cli(["queue", "describe", queue, "-b", cluster.bootstrap]).stdout
 
 
 def test_a_fleet_at_its_limit_leaves_room_for_other_clients(cluster):

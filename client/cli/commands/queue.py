@@ -36,7 +36,7 @@ from quorumlog.cli.people import labels_of
 from quorumlog.cli.queue_names import add_vhost, look_up
 from quorumlog.core.queues.settings import QueueChanges
 from quorumlog.errors import QuorumlogError, UnknownQueue
-from quorumlog.proto.names import MQTT_SHARE_PREFIX
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_SHARE_PREFIX
 from quorumlog.proto.queues.backoff import retry_seconds
 from quorumlog.proto.text import printable
 from quorumlog.sync import Client
@@ -231,7 +231,7 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
     if "max-attempts" in rows:
         rows["retries-last"] = "no retries" if found["max_attempts"] == 1 else _roughly(found["retry_seconds"])
         is_declared_by_amqp = queue is not None and queue.amqp is not None
-        is_mqtt_share = found["name"].startswith(MQTT_SHARE_PREFIX)
+        is_mqtt_share = found["topic"] == MQTT_MESSAGES and found["name"].startswith(MQTT_SHARE_PREFIX)
         if is_declared_by_amqp or is_mqtt_share or any(one.protocol == "amqp" for one in consumers):
             rows["note"] = "AMQP and MQTT consumers have no lease, and retry at once, without the backoff"
     if found["follow_retention"]:
