@@ -1,4 +1,8 @@
-"""What MQTT stores; see sample_data.py."""
+"""The parts of a sample that cover what MQTT stores; see sample_data.py.
+
+One release runs each part's `write`, and a later one its `check`. A backup has no MQTT sessions, so a `restored` sample
+lacks them, with their wills and shared subscriptions.
+"""
 
 import socket
 from contextlib import ExitStack
@@ -9,14 +13,31 @@ from tests.harness.waiting import WAIT, until
 
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBSCRIBE, SUBACK = range(1, 10)
 PINGREQ, PINGRESP, DISCONNECT = range(12, 15)
+VERSION_5 = 5
+NO_KEEPALIVE = b"\0\0"
+NO_PROPERTIES = b"\0"
+
+# Properties: an id, and then the value.
 NEVER_EXPIRES = b"\x11\xff\xff\xff\xff"
 WILL_DELAY = b"\x18" + DECADES.to_bytes(4)
 CONTENT_TYPE = b"\x03\x00\x0atext/plain"
+
+# Flags in a packet's first byte, whose upper four bits are its type.
 RETAIN = 1
+RESERVED_FLAGS = 2  # required in SUBSCRIBE and PUBREL
 DUP = 8
+
+# Flags of CONNECT.
+CLEAN_START = 0x02
+HAS_WILL = 0x04
+WILL_QOS_1 = 0x08
+WILL_RETAIN = 0x20
+HAS_PASSWORD = 0x40
+HAS_USER = 0x80
 
 
 def sized(data):
+    """Prefix the length in two bytes, as MQTT does for strings."""
     return len(data).to_bytes(2) + data
 
 
@@ -39,12 +60,13 @@ class RawDevice:
     def __init__(self, address, name, *, clean=False, will_topic=None, will_properties=b""):
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), WAIT)
-        flags = 0xC0 | (2 if clean else 0)
+        flags = HAS_USER | HAS_PASSWORD | (CLEAN_START if clean else 0)
         will = b""
         if will_topic is not None:
-            flags |= 4 | 8 | 32  # retained, with QoS 1
+            flags |= HAS_WILL | WILL_QOS_1 | WILL_RETAIN
             will = with_length(will_properties) + sized(will_topic.encode()) + sized(b"gone")
-        head = sized(b"MQTT") + bytes([5, flags, 0, 0]) + with_length(b"" if clean else NEVER_EXPIRES)
+        properties = b"" if clean else NEVER_EXPIRES
+        head = sized(b"MQTT") + bytes([VERSION_5, flags]) + NO_KEEPALIVE + with_length(properties)
         with ExitStack() as unless_accepted:
             unless_accepted.enter_context(self.socket)
             self.send(CONNECT, head + sized(name.encode()) + will + sized(USER.encode()) + sized(PASSWORD.encode()))
@@ -66,9 +88,10 @@ class RawDevice:
         return self.socket.recv(count, socket.MSG_WAITALL) if count else b""
 
     def packet(self):
+        """Read the next packet, and return its first byte and its body."""
         first, length = self.take(2)
-        if length >= 128:
-            length += 128 * (self.take(1)[0] - 1)
+        if length >= 128:  # the top bit says that a second byte of length follows
+            length = (length & 0x7F) + 128 * self.take(1)[0]
         return first, self.take(length)
 
     def expect(self, kind):
@@ -77,7 +100,7 @@ class RawDevice:
         return body
 
     def answer(self, kind, packet_id):
-        self.send(kind, packet_id.to_bytes(2), 2 if kind == PUBREL else 0)
+        self.send(kind, packet_id.to_bytes(2), RESERVED_FLAGS if kind == PUBREL else 0)
 
     def leave(self):
         """Disconnect, and wait until the node has closed the connection."""
@@ -86,25 +109,30 @@ class RawDevice:
             pass
 
     def subscribe(self, name, qos):
-        self.send(SUBSCRIBE, b"\0\1\0" + sized(name.encode()) + bytes([qos]), 2)
+        packet_id = 1
+        body = packet_id.to_bytes(2) + NO_PROPERTIES + sized(name.encode()) + bytes([qos])
+        self.send(SUBSCRIBE, body, RESERVED_FLAGS)
         assert self.expect(SUBACK)[-1] == qos
 
     def publish(self, topic, payload, *, qos=1, packet_id=1, flags=0, properties=b""):
         """With QoS 2, it stops after PUBREC."""
         body = sized(topic.encode()) + packet_id.to_bytes(2) + with_length(properties) + payload
         self.send(PUBLISH, body, qos << 1 | flags)
-        assert self.expect(PUBACK if qos == 1 else PUBREC)[2:3] in (b"", b"\0")
+        reason_code = self.expect(PUBACK if qos == 1 else PUBREC)[2:3]  # after the packet id
+        assert reason_code in (b"", b"\0")  # success, which may be left out
 
     def receive(self):
         """The next message, which has QoS 1 or 2."""
         body = self.expect(PUBLISH)
         topic_end = 2 + int.from_bytes(body[:2])
-        properties_end = topic_end + 3 + body[topic_end + 2]
+        packet_id_end = topic_end + 2
+        properties_start = packet_id_end + 1  # after their length, which takes one byte here
+        properties_end = properties_start + body[packet_id_end]
         return Received(
             topic=body[2:topic_end].decode(),
             payload=body[properties_end:],
-            packet_id=int.from_bytes(body[topic_end : topic_end + 2]),
-            properties=body[topic_end + 3 : properties_end],
+            packet_id=int.from_bytes(body[topic_end:packet_id_end]),
+            properties=body[properties_start:properties_end],
         )
 
 
@@ -112,12 +140,15 @@ class Mqtt(Part):
     level = 12
 
     def device(self, **options):
+        """The client with this part's own session."""
         return RawDevice(self.addresses["mqtt"], self.name, **options)
 
     def visitor(self):
+        """A client that leaves no session behind."""
         return RawDevice(self.addresses["mqtt"], "", clean=True)
 
     def logged(self, topic):
+        """The payloads that the log has for this MQTT topic."""
         return [record.value for record in self.read("mqtt") if record.key == topic.encode()]
 
 
@@ -136,7 +167,7 @@ class MqttRetained(Mqtt):
             device.subscribe(f"{self.name}/#", 1)
             received = [device.receive(), device.receive()]
             device.send(PINGREQ)
-            device.expect(PINGRESP)
+            device.expect(PINGRESP)  # and so no third message
         assert {one.topic[-1]: one.payload for one in received} == {"a": b"new", "b": self.large}
         assert {one.properties for one in received} == {CONTENT_TYPE}
 
@@ -177,6 +208,7 @@ class MqttWills(Mqtt):
     def write(self):
         with self.device(will_topic=f"{self.name}/delayed", will_properties=WILL_DELAY):
             pass
+        # `held` keeps it connected until the sample ends.
         self.held.enter_context(RawDevice(self.addresses["mqtt"], "", clean=True, will_topic=f"{self.name}/online"))
 
     def check(self):
@@ -200,6 +232,7 @@ class MqttShare(Mqtt):
         until(lambda: self.unsettled() == [b"waiting"])
 
     def unsettled(self):
+        """The payloads that are left in the work queue behind the shared subscription."""
         (name,) = [one.name for one in self.client.queues.list() if f"ql-key:{self.name}" in (one.tags or ())]
         return [record.value for record in self.client.queues.peek(name)]
 

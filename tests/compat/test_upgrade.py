@@ -196,7 +196,7 @@ def test_mqtt_waits_for_the_last_old_node_and_the_level(release, make_cluster):
     listen(new, {"mqtt"})
     with quorumlog.connect(cluster.up().bootstrap) as client:
         with Device().open(new.addresses["mqtt"]) as device:
-            assert device.answer == "Server unavailable"
+            assert device.connack_reason == "Server unavailable"
         assert not client.topics.list()
         restart(cluster, old)
         client.cluster.upgrade()

@@ -6,22 +6,28 @@ from tests.harness.waiting import until
 
 
 class Device(mqtt.Client):
+    """`open`, `listen` and `send` are paho's `connect`, `subscribe` and `publish`, but wait for the node's answer."""
+
     def __init__(self, name="", **options):
         super().__init__(mqtt.CallbackAPIVersion.VERSION2, name, reconnect_on_failure=False, **options)
-        self.got, self.granted, self.answer, self.present = [], [], None, None
-        self.on_message = lambda _, __, message: self.got.append(message)
-        self.on_subscribe = lambda _, __, ___, codes, ____: self.granted.append(codes[0])
-        self.on_connect = self._on_answer
+        self.got = []  # all messages so far
+        self.granted = []  # the code of each SUBACK since the last `listen`
+        self.connack_reason = None
+        self.session_present = None
+        self.on_message = lambda _client, _userdata, message: self.got.append(message)
+        self.on_subscribe = lambda _client, _userdata, _packet_id, codes, _properties: self.granted.append(codes[0])
+        self.on_connect = self._on_connack
 
-    def _on_answer(self, _, __, flags, reason, ___):
-        self.present, self.answer = flags.session_present, reason
+    def _on_connack(self, _client, _userdata, flags, reason, _properties):
+        self.session_present = flags.session_present
+        self.connack_reason = reason
 
     def open(self, address):
         host, port = address.rsplit(":", 1)
-        self.answer = None
+        self.connack_reason = None
         self.connect(host, int(port))
         self.loop_start()
-        until(lambda: self.answer is not None, "CONNACK")
+        until(lambda: self.connack_reason is not None, "CONNACK")
         return self
 
     def __enter__(self):
@@ -42,5 +48,6 @@ class Device(mqtt.Client):
         until(lambda: all(one.is_published() for one in sent), "acknowledgements")
 
     def payloads(self, count):
+        """Wait until `count` messages have come in all, and return the payloads of all so far."""
         until(lambda: len(self.got) >= count, f"{count} messages")
         return [one.payload for one in self.got]

@@ -1,4 +1,8 @@
-"""Backlogs as ranges, for sessions and for the filters that they share, under random histories."""
+"""Backlogs as ranges, for sessions and for the filters that they share, under random histories.
+
+A *backlog* says at which offsets of the log a session's messages are. The *keeper*, which is the log's leader, finds
+them by matching records against filters, and stores them in *checkpoints*. See "Backlogs" in docs/design/mqtt.md.
+"""
 
 from random import Random
 
@@ -13,7 +17,8 @@ from quorumlog.node.util.mqtt_filters import covers
 from quorumlog.proto import mqtt_pb2 as mq
 
 FILTERS = [b"a", b"b", b"c", b"+"]
-TOPICS = [b"a", b"b", b"c", b"x/y"]
+TOPICS = [b"a", b"b", b"c", b"x/y"]  # the last matches no filter
+CONNECTIONS = range(1, 5)  # each has a session of its own
 
 
 def offsets_in(ranges):
@@ -34,10 +39,10 @@ def test_ranges_are_a_set_that_only_grows_when_it_is_coarsened(seed):
         assert ranges.count(start, end) == sum(start <= one < end for one in model)
         assert offsets_in(ranges.tail(start)) == sorted(one for one in model if one >= start)
     newest = ranges.starts[-10:]
-    ranges.coarsen(40, 100)
-    assert len(ranges) == 30
+    ranges.coarsen(count_max=40, log_start=100)
+    assert len(ranges) == 30  # three quarters of `count_max`
     assert model <= set(offsets_in(ranges))
-    assert ranges.starts[-9:] == newest[1:]
+    assert ranges.starts[-9:] == newest[1:]  # the newest ranges stay exact
 
 
 class History:
@@ -45,17 +50,18 @@ class History:
 
     def __init__(self, rng):
         self.rng = rng
-        self.log = []
+        self.log = []  # the topic of the message at each offset
         self.state = StoredSessions()
-        self.pending = PendingMatches()
-        self.position = 0
-        self.is_raised = False
-        self.call(*(mq.Call(connection=one, claim={"key": b"\0%d" % one}) for one in range(1, 5)))
+        self.pending = PendingMatches()  # the matches since the last checkpoint
+        self.position = 0  # the log is matched below this offset
+        self.has_level_13 = False
+        self.call(*(mq.Call(connection=one, claim={"key": b"\0%d" % one}) for one in CONNECTIONS))
 
     def apply(self, **fields):
-        self.state.apply(mq.Step(size_bytes_max=1 << 30, fleets=self.is_raised, **fields), len(self.log))
+        self.state.apply(mq.Step(size_bytes_max=1 << 30, fleets=self.has_level_13, **fields), len(self.log))
 
     def call(self, *calls):
+        """Apply these requests of clients, as the next step from the only node that has any."""
         self.apply(hub=1, sequence=self.state.hubs[1].sequence + 1 if self.state.hubs else 1, calls=calls)
 
     def match(self):
@@ -65,9 +71,9 @@ class History:
         self.position = len(self.log)
 
     def checkpoint(self):
-        """The keeper may die half way. The next one starts from a snapshot, and is behind at first."""
+        """Store the pending matches. The keeper may die half way: the next one starts from a snapshot, and lags."""
         trims = list(filter(None, finished_matches(self.state, self.position)))
-        changes = trims + list(filter(None, self.pending.changes(self.state, as_ranges=self.is_raised)))
+        changes = trims + list(filter(None, self.pending.changes(self.state, as_ranges=self.has_level_13)))
         if self.rng.random() < 0.6:
             self.apply(matches=changes, matched=self.position)
         else:
@@ -78,9 +84,10 @@ class History:
         self.pending = PendingMatches()
 
     def read_by(self, session):
-        backlog = self.pending.backlog_of(self.state, session, as_ranges=self.is_raised)
+        """The offsets that the session's client would read if it returned now."""
+        backlog = self.pending.backlog_of(self.state, session, as_ranges=self.has_level_13)
         sent = session.stored(backlog)
-        assert self.is_raised or not sent.ends
+        assert self.has_level_13 or not sent.ends
         backlog = SessionBacklog.of(sent)
         read = set()
         offset = backlog.cursor
@@ -97,15 +104,15 @@ def test_a_session_reads_all_that_it_is_owed_whenever_keepers_die_or_the_level_r
         monkeypatch.setattr(module, "RANGES_MAX", 8)
     rng = Random(seed)
     history = History(rng)
-    cursors = dict.fromkeys(range(1, 5), 0)
+    cursors = dict.fromkeys(CONNECTIONS, 0)
     for turn in range(40):
-        history.is_raised = turn >= seed
+        history.has_level_13 = turn >= seed  # each seed raises the feature level at another turn
         number = rng.randint(1, 4)
         change = mq.ChangeFilters(added=[{"name": rng.choice(FILTERS), "options": 1}], removed=rng.sample(FILTERS, 2))
         cursors[number] = rng.randint(cursors[number], len(history.log))
         history.call(mq.Call(connection=number, progress={"cursor": cursors[number]}))
         history.call(mq.Call(connection=rng.randint(1, 4), change_filters=change))
-        history.log += rng.choices(TOPICS, [1, 1, 1, 4], k=rng.randrange(10))
+        history.log += rng.choices(TOPICS, weights=[1, 1, 1, 4], k=rng.randrange(10))
         history.match()
         if rng.random() < 0.6:
             history.checkpoint()
@@ -117,7 +124,9 @@ def test_a_session_reads_all_that_it_is_owed_whenever_keepers_die_or_the_level_r
                 if covers(one.name, history.log[offset])
             }
             assert owed <= history.read_by(session)
+
+    # Once all sessions have read everything, no offset stays stored.
     history.match()
-    history.call(*(mq.Call(connection=one, progress={"cursor": len(history.log)}) for one in range(1, 5)))
+    history.call(*(mq.Call(connection=one, progress={"cursor": len(history.log)}) for one in CONNECTIONS))
     history.apply(matches=list(filter(None, finished_matches(history.state, history.position))))
     assert history.state.stored().offsets == 0

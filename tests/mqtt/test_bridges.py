@@ -25,6 +25,7 @@ def shared_cluster():
 
 @pytest.fixture
 def centre(shared_cluster):
+    """The cluster's MQTT address."""
     return shared_cluster.mqtt_addresses[0]
 
 
@@ -35,6 +36,7 @@ def is_listening(port):
 
 @contextmanager
 def edge_broker(folder, centre, settings):
+    """Run a mosquitto with a bridge to `centre`, and yield its own address. `settings` are lines for that bridge."""
     (port,) = free_ports(1)
     config = folder / "edge.conf"
     config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nconnection site\naddress {centre}\n{settings}")
@@ -54,16 +56,16 @@ def watch(address, topic):
     return device
 
 
-@pytest.mark.parametrize("version", ["", "mqttv50", "mqttv31"])
+@pytest.mark.parametrize("version", ["", "mqttv50", "mqttv31"])  # "" leaves mosquitto's default
 def test_a_bridge_carries_both_directions_without_an_echo_and_keeps_retain_flags(centre, tmp_path, version):
     site = f"site-{version}"
-    settings = f"topic {site}/# both 1\nremote_clientid {site}\n" + f"bridge_protocol_version {version}\n" * bool(
-        version
-    )
+    settings = f"topic {site}/# both 1\nremote_clientid {site}\n"
+    if version:
+        settings += f"bridge_protocol_version {version}\n"
     with watch(centre, f"$SYS/broker/connection/{site}/state") as state, watch(centre, f"{site}/#") as office:
         office.send(f"{site}/config", b"before", retain=True)
         with edge_broker(tmp_path, centre, settings) as edge, watch(edge, f"{site}/#") as machine:
-            machine.payloads(1)
+            machine.payloads(1)  # the bridge is up
             for sender, payload, retain in (machine, b"up", True), (office, b"down", True), (machine, b"last", False):
                 sender.send(f"{site}/state", payload, retain=retain)
                 until(lambda last=payload: office.got[-1].payload == machine.got[-1].payload == last, "both sides")
@@ -72,18 +74,18 @@ def test_a_bridge_carries_both_directions_without_an_echo_and_keeps_retain_flags
                 side.payloads(5)
                 got = [(one.payload, one.retain) for one in side.got]
                 assert got == [(b"before", True), (b"up", True), (b"down", True), (b"last", False), (b"end", False)]
-        assert state.payloads(2) == [b"1", b"0"]
+        assert state.payloads(2) == [b"1", b"0"]  # the bridge was connected, and then gone
 
 
-@pytest.mark.parametrize("more", ["notifications false", "try_private false", "bridge_protocol_version mqttv50"])
-def test_a_bridge_loses_nothing_of_a_burst_with_qos_2(shared_cluster, centre, tmp_path, more):
-    site = more.split()[0]
+@pytest.mark.parametrize("option", ["notifications false", "try_private false", "bridge_protocol_version mqttv50"])
+def test_a_bridge_loses_nothing_of_a_burst_with_qos_2(shared_cluster, centre, tmp_path, option):
+    site = option.split()[0]
     payloads = [b"%d" % number for number in range(300)]
     with Device().open(centre) as office:
         office.send(f"{site}/ready", b"ready", retain=True)
-        settings = f"topic {site}/# in 2\nremote_clientid {site}\n{more}\n"
+        settings = f"topic {site}/# in 2\nremote_clientid {site}\n{option}\n"
         with edge_broker(tmp_path, centre, settings) as edge, watch(edge, f"{site}/#") as machine:
-            machine.payloads(1)
+            machine.payloads(1)  # the bridge is up
             with quorumlog.connect(shared_cluster.bootstrap) as client, client.producer() as producer:
                 for payload in payloads:
                     producer.send("mqtt", payload, key=f"{site}/order", headers={"ql-mqtt-qos": b"2"})

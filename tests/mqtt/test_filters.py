@@ -9,6 +9,7 @@ from quorumlog.proto import client_pb2 as pb
 
 
 def names(levels, depth):
+    """All paths of at most `depth` of these levels."""
     return [b"/".join(one) for count in range(1, depth + 1) for one in product(levels, repeat=count)]
 
 
@@ -17,12 +18,15 @@ TOPICS = list(filter(is_topic, names((b"a", b"b", b"$s", b""), 4)))
 
 
 def matched_by(name):
+    """The TOPICS that the filter `name` matches. In MQTT, a wildcard at the start matches no topic with a $ there."""
     pattern = name.replace(b"$", rb"\$").replace(b"+", b"[^/]*").replace(b"/#", b"(/.*)?").replace(b"#", b".*")
     return {one for one in TOPICS if re.fullmatch(pattern, one) and not (one[:1] == b"$" and name[:1] in b"+#")}
 
 
 def test_tries_and_comparisons_of_filters():
-    expected, by_filter, by_topic = {name: matched_by(name) for name in FILTERS}, Trie(), Trie()
+    expected = {name: matched_by(name) for name in FILTERS}
+    by_filter = Trie()
+    by_topic = Trie()
     for trie, paths in (by_filter, FILTERS), (by_topic, TOPICS):
         for path in paths:
             trie.put(path, path)
@@ -31,8 +35,10 @@ def test_tries_and_comparisons_of_filters():
     for topic in TOPICS:
         assert sorted(by_filter.of_filters(topic)) == sorted(one for one in FILTERS if topic in expected[one]), topic
     for one, other in product(FILTERS, repeat=2):
-        assert not covers(one, other) or expected[one] >= expected[other], (one, other)
-        assert overlap(one, other) or not expected[one] & expected[other], (one, other)
+        if covers(one, other):
+            assert expected[one] >= expected[other], (one, other)
+        if not overlap(one, other):
+            assert expected[one].isdisjoint(expected[other]), (one, other)
     assert covers(b"a/#", b"a/+/#")
     for name in FILTERS:
         by_filter.delete(name)
@@ -40,8 +46,10 @@ def test_tries_and_comparisons_of_filters():
 
 
 def test_an_acl_that_would_match_nothing_is_refused():
-    def check(name):
+    def refusal(name):
         return check_acl(pb.Acl(principal="*", operation="read", resource_type="mqtt-topic", name=name, deny=True))
 
-    assert all(map(check, ["$share/g/jobs/#", "a/{username}/#", "a/${user}", "a/${clientid}", "%u/#", "a/%c"]))
-    assert not any(map(check, ["a/{user}/#", "a/{6f1c}/#", "load/%cpu", "$aws/#", "*"]))
+    # A shared subscription's prefix, and the placeholders of other brokers.
+    assert all(map(refusal, ["$share/g/jobs/#", "a/{username}/#", "a/${user}", "a/${clientid}", "%u/#", "a/%c"]))
+    # quorumlog's own placeholder, and names that only look like such mistakes.
+    assert not any(map(refusal, ["a/{user}/#", "a/{6f1c}/#", "load/%cpu", "$aws/#", "*"]))

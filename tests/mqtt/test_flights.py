@@ -1,4 +1,8 @@
-"""Packet ids and stored progress, under random acknowledgements and reconnects."""
+"""Packet ids and stored progress, under random acknowledgements and reconnects.
+
+`Flights` tracks the unacknowledged messages of one connection. Its `Progress` is what the session stores of them for
+the next connection. Feature level 12 is that of release 0.6, which stores less.
+"""
 
 from random import Random
 
@@ -11,7 +15,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 
 
 def delivery(offset, qos):
-    return MqttDelivery(None, offset, qos, False, ())
+    return MqttDelivery(message=None, offset=offset, qos=qos, retain=False, subscription_ids=())
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -19,9 +23,12 @@ def test_exactly_the_unacknowledged_messages_come_again_with_their_ids(seed, mon
     monkeypatch.setattr(module, "PACKET_IDS", 16)  # so that ids collide
     rng = Random(seed)
     qos_of = {offset: rng.choice((1, 2)) for offset in sorted(rng.sample(range(2000), 300))}
-    progress, ids, finished = mq.Progress(), {}, set()
-    while len(finished) < len(qos_of):
-        flights, sent = Flights(rng.randint(1, 8), progress), []
+    progress = mq.Progress()
+    ids = {}  # by offset: the packet id with which the message was first sent
+    finished = set()  # the acknowledged offsets
+    while len(finished) < len(qos_of):  # each turn is one connection
+        flights = Flights(window=rng.randint(1, 8), stored=progress)
+        sent = []  # the offsets that this connection has sent, until they are acknowledged
         owed = [one for one in qos_of if one >= progress.cursor and not flights.is_done(one)]
         assert owed == [one for one in qos_of if one not in finished]
         for _ in range(rng.randrange(60)):
@@ -33,39 +40,45 @@ def test_exactly_the_unacknowledged_messages_come_again_with_their_ids(seed, mon
                 flights.begin(packet_id, delivery(offset, qos_of[offset]))
                 sent.append(offset)
             elif flights.releasing:
-                flights.releasing.popitem()
+                flights.releasing.popitem()  # PUBCOMP
             elif sent:
-                finished.add(offset := sent.pop(rng.choice((0, -1, -1, -1))))
+                offset = sent.pop(rng.choice((0, -1, -1, -1)))  # mostly the newest, which leaves gaps
+                finished.add(offset)
                 assert flights.on_ack(ids[offset], failed=False)
         progress = flights.progress(owed[0] if owed else 2000)
-        assert len(progress.done_bounds) <= 2 * 9
+        assert len(progress.done_bounds) <= 2 * 9  # two bounds to a range, and the largest window makes 9 ranges
 
 
 def test_a_packet_id_that_the_client_may_still_hold_is_released_before_it_is_used_again():
-    flights = Flights(10, mq.Progress(sending={5: NOT_IN_LOG}), is_level_12=True)
-    assert not flights.choose_id(delivery(4, 2))
+    # An earlier connection has sent a retained message with the id 5, which is also the id for offset 4.
+    flights = Flights(window=10, stored=mq.Progress(sending={5: NOT_IN_LOG}), is_level_12=True)
+    assert not flights.choose_id(delivery(offset=4, qos=2))
     assert flights.give_up_below(4) == [5]
-    del flights.releasing[5]
-    assert flights.choose_id(delivery(4, 2)) == 5
+    del flights.releasing[5]  # PUBCOMP
+    assert flights.choose_id(delivery(offset=4, qos=2)) == 5
 
 
 @pytest.mark.parametrize("qos", [1, 2])
 def test_level_12_stores_only_what_its_release_reads_and_never_stalls(qos):
-    flights = Flights(10, mq.Progress(), is_level_12=True)
+    flights = Flights(window=10, stored=mq.Progress(), is_level_12=True)
     for offset in range(1100):
-        flights.begin(packet_id := flights.choose_id(delivery(offset, qos)), delivery(offset, qos))
+        packet_id = flights.choose_id(delivery(offset, qos))
+        flights.begin(packet_id, delivery(offset, qos))
         assert packet_id
-        if offset:
+        if offset > 0:  # the first stays unacknowledged, so the others have to be listed
             flights.on_ack(packet_id, failed=False)
             flights.releasing.clear()
     progress = flights.progress(1100)
     assert {field.name for field, _ in progress.ListFields()} <= {"done", "sending"}
+    # With QoS 1, the list ends at LISTED_MAX and the rest would be resent. With QoS 2, none may be left out.
     assert (len(progress.done), flights.is_overfull) == ((1000, False) if qos == 1 else (1099, True))
 
 
 @pytest.mark.parametrize("pattern", [b"#", b"a/#", b"+/b", b"+/+/#", b"a/b", b"$s/+"])
 def test_a_walk_goes_on_after_any_topic(pattern):
-    rng, trie = Random(1), Trie()
+    """A walk sends a subscription's retained messages in the order of their topics, and a reconnect resumes it."""
+    rng = Random(1)
+    trie = Trie()
     topics = {b"/".join(rng.choices([b"a", b"a-", b"b", b"", b"$s"], k=rng.randint(1, 3))) for _ in range(200)} - {b""}
     for topic in topics:
         trie.put(topic, topic)

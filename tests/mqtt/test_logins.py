@@ -1,5 +1,6 @@
 """Certificates of the cluster's CA and of a device maker's, and passwords, on one port of a real node."""
 
+import codecs
 import socket
 import ssl
 from contextlib import suppress
@@ -9,7 +10,7 @@ import pytest
 from cryptography import x509
 
 import quorumlog
-from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import CertificateUnusable, ConfigError
 from quorumlog.node.tls import issuing
@@ -23,9 +24,16 @@ pytestmark = pytest.mark.slow
 
 LOGIN = b"app", b"long enough secret"
 
+# Whole packets of MQTT 3.1.1.
+CONNACK_ACCEPTED = b"\x20\2\0\0"
+PUBACK_FOR_ID_1 = b"\x40\2\0\1"
+
 
 def issue(folder, *names, subject=None, into=None):
-    """Make a CA, and a folder for each client. Returns the CA's certificate."""
+    """Make a CA in `folder` unless it has one, and return the path of its certificate, whose name may be `subject`.
+
+    Each client in `names` gets a folder of its own, in `into` or else in `folder`.
+    """
     now = datetime.now(UTC)
     authority = issuing.Authority(folder, now)
     if subject is not None:
@@ -38,10 +46,19 @@ def issue(folder, *names, subject=None, into=None):
 
 
 class Site:
-    """A node with TLS, and the user `app`. Its makers are not trusted unless the settings say so."""
+    """A node with TLS, and the user `app`. A `certificate` is one of these folders:
+
+    - client-admin, client-d1 and device:d7, from the cluster's CA;
+    - maker/d7, maker/admin and maker/*, from a device maker's CA;
+    - stranger/d8, from a third CA.
+
+    The node trusts only the cluster's CA, unless the settings say otherwise.
+    """
 
     def __init__(self, cluster, folder, **settings):
-        self.cluster, self.folder, self.port = cluster, folder, free_ports(1)[0]
+        self.cluster = cluster
+        self.folder = folder
+        self.port = free_ports(1)[0]
         self.program = Program(cluster.bootstrap)
         self.program.run("cert", folder, "--node=1=127.0.0.1", "--client=admin", "--client=d1")
         issue(folder / AUTHORITY_FOLDER, "device:d7", into=folder)
@@ -59,6 +76,7 @@ class Site:
         return quorumlog.connect(self.cluster.bootstrap, tls=self.folder / certificate)
 
     def allow(self, *rules):
+        """Let each (principal, MQTT topic) write, and turn permissions on."""
         for principal, topic in rules:
             self.program.run("acl", "add", principal, "--role", "writer", "--mqtt-topic", topic)
         self.program.run("acl", "enable", "--admin", "admin", "--certificate")
@@ -80,11 +98,12 @@ class Site:
 
 
 def publishes(connection, topic, login=()):
-    connection.sendall(sent.connect(b"", None, login=login))
-    if connection.recv(4) != b"\x20\2\0\0":
+    """Whether the node accepts both the login and a message to `topic`."""
+    connection.sendall(client_packets.connect(b"", properties=None, login=login))
+    if connection.recv(4) != CONNACK_ACCEPTED:
         return False
-    connection.sendall(sent.publish(topic.encode(), b"x", 1, 1, None))
-    return connection.recv(4) == b"\x40\2\0\1"
+    connection.sendall(client_packets.publish(topic.encode(), b"x", qos=1, packet_id=1, properties=None))
+    return connection.recv(4) == PUBACK_FOR_ID_1
 
 
 @pytest.mark.parametrize(
@@ -117,20 +136,27 @@ def test_a_makers_ca_gives_only_the_rights_of_devices_and_only_on_this_port(make
     assert site.may_publish("people/d1", "client-d1")
     assert site.may_publish("people/app", login=LOGIN)
     for topic, certificate in [
-        *(("public", "maker/d7"), ("devices/d1", "maker/d7"), ("public", "maker/admin"), ("devices/*", "maker/*")),
-        *(("devices/d1", "client-d1"), ("devices/d7", "device:d7"), ("public", "device:d7")),
-        ("devices/d8", "stranger/d8"),
+        ("public", "maker/d7"),  # rules for * are not for devices
+        ("devices/d1", "maker/d7"),  # another device's topic
+        ("public", "maker/admin"),  # a device with the admin's name
+        ("devices/*", "maker/*"),  # a device with a wildcard as its name
+        ("devices/d1", "client-d1"),  # rules for devices are not for others
+        ("devices/d7", "device:d7"),  # the cluster's CA cannot name a device
+        ("public", "device:d7"),  # and that name is no ordinary user either
+        ("devices/d8", "stranger/d8"),  # an untrusted CA
     ]:
         assert not site.may_publish(topic, certificate), (topic, certificate)
 
     for version in ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3:  # resuming must not make a device a person
-        context, session = site.context("maker/admin"), None
+        context = site.context("maker/admin")
+        session = None
         context.maximum_version = version
         for topic in "devices/admin", "devices/admin", "public":
             with site.open(context, session=session) as connection:
                 assert publishes(connection, topic) == (topic != "public")
                 session = connection.session
 
+    # Neither gets in on the native port, even if it trusts the node.
     (tmp_path / "maker/admin/ca.crt").write_bytes((tmp_path / "client-d1/ca.crt").read_bytes())
     for certificate in "maker/admin", "device:d7":
         with pytest.raises(quorumlog.QuorumlogError), site.client(certificate) as client:
@@ -141,15 +167,19 @@ def test_a_makers_ca_gives_only_the_rights_of_devices_and_only_on_this_port(make
 
 
 def test_the_file_may_be_saved_in_any_usual_way_or_is_refused_with_its_cause(tmp_path):
-    pem, own = issue(tmp_path / "maker").read_bytes(), issue(tmp_path / "own").read_bytes()
+    pem = issue(tmp_path / "maker").read_bytes()
+    own = issue(tmp_path / "own").read_bytes()  # the cluster's CA
     path = tmp_path / "saved"
 
     def read(content):
         path.write_bytes(content)
         return read_device_ca(path, own).certificates
 
-    assert read(b"\xef\xbb\xbf" + pem.replace(b"\n", b"\r\n")) == read("Müller\n".encode() + pem.strip()) == read(pem)
-    for content, cause in (b"", "PEM"), (*read(pem), "DER"), (pem + own, "every port"), (pem * 3000, "bytes"):
+    saved_on_windows = codecs.BOM_UTF8 + pem.replace(b"\n", b"\r\n")
+    with_a_comment = "Müller\n".encode() + pem.strip()
+    assert read(saved_on_windows) == read(with_a_comment) == read(pem)
+    (der,) = read(pem)
+    for content, cause in (b"", "PEM"), (der, "DER"), (pem + own, "every port"), (pem * 3000, "bytes"):
         with pytest.raises(CertificateUnusable, match=cause):
             read(content)
 
@@ -163,5 +193,6 @@ def test_the_file_may_be_saved_in_any_usual_way_or_is_refused_with_its_cause(tmp
     ],
 )
 def test_a_setting_that_would_have_no_effect_is_refused(tmp_path, settings):
-    with pytest.raises(ConfigError, match=next(iter(settings))):
+    without_effect = next(iter(settings))  # the first of them
+    with pytest.raises(ConfigError, match=without_effect):
         NodeConfig(1, tmp_path, "127.0.0.1:1", "127.0.0.1:2", **settings)

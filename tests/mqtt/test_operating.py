@@ -26,6 +26,8 @@ def cluster():
 
 
 def get(cluster, listener, path):
+    """The text of a page from one of the node's HTTP listeners, as soon as that takes connections."""
+
     def attempt():
         try:
             with urlopen(f"http://{cluster.node(1).address(f'{listener}_address')}{path}", timeout=WAIT) as page:
@@ -43,7 +45,7 @@ def test_metrics_the_console_and_doctor_know_a_device(cluster):
         device.send("plant/3/heat", b"21", retain=True)
         assert device.payloads(1) == [b"21"]
         lines = get(cluster, "http", "/metrics").splitlines()
-        values = {line.partition("{")[0].split()[0]: line.split()[-1] for line in lines}
+        values = {line.partition("{")[0].split()[0]: line.split()[-1] for line in lines}  # by name, without labels
         counted = "mqtt_connections", "mqtt_sessions", "fetch_records_total"
         assert [float(values[f"quorumlog_{name}"]) for name in counted] == [1, 1, 1]
 
@@ -63,6 +65,7 @@ def test_metrics_the_console_and_doctor_know_a_device(cluster):
 
 def test_what_a_member_of_a_shared_subscription_holds_is_shown(cluster):
     def held():
+        """How many messages the member holds, according to `queue describe`."""
         described = run_cli(["queue", "describe", consumer.queue, "-b", cluster.bootstrap]).stdout
         (row,) = [line.split() for line in described.splitlines() if line.startswith("member ")]
         return int(row[-1])
@@ -89,12 +92,13 @@ def test_a_shared_subscription_is_noted_to_have_no_backoff_while_its_members_are
 
 
 def test_a_fleet_at_its_limit_leaves_room_for_other_clients(cluster):
-    host, port = (address := cluster.mqtt_addresses[0]).rsplit(":", 1)
+    address = cluster.mqtt_addresses[0]
+    host, port = address.rsplit(":", 1)
     with ExitStack() as stack:
         for _ in range(CONNECTIONS):
             stack.enter_context(Device().open(address))
         with socket.create_connection((host, int(port)), WAIT) as further:
-            assert further.recv(1) == b""
+            assert further.recv(1) == b""  # closed by the node
         assert "ok" in get(cluster, "management", "/api/health/checks/ready-to-serve-clients")
 
 
@@ -105,10 +109,10 @@ def test_an_operator_lists_and_ends_sessions_and_clears_retained_messages(cluste
     def as_json(*words):
         return json.loads(cli(*words, "--output", "json").stdout)
 
-    name = "=<b>rig\u202e"
+    name = "=<b>rig\u202e"  # needs escaping in CSV, HTML and a terminal
     with Device(name, clean_session=False).open(cluster.mqtt_addresses[0]) as device:
         device.listen("rig/#")
-        device.send("rig/<i>", b"\x1b[2J\xff", retain=True)
+        device.send("rig/<i>", b"\x1b[2J\xff", retain=True)  # would clear a terminal, and is not UTF-8
     (session,) = until(lambda: as_json("sessions", "--offline", "--filter", "rig/#"), "the session to be offline")
     assert (session["client_id"], session["user"], session["expiry_seconds"]) == (name, "", 7 * 24 * 3600)
     assert as_json("retained", "list", "rig/+")[0]["payload_base64"] == "G1sySv8="

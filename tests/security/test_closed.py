@@ -176,7 +176,7 @@ def test_login_required_holds_on_every_port_while_permissions_are_off(tmp_path):
         for login, answer in ((None,), "Not authorized"), (("admin", PASSWORD), "Success"):
             (device := Device()).username_pw_set(*login)
             with device.open(node.address("mqtt_address")):
-                assert device.answer == answer
+                assert device.connack_reason == answer
         with Wire(node.address("kafka_address")) as wire:
             wire.send("Metadata", 1, topics=None)
             assert wire.is_closed()

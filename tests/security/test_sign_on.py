@@ -179,7 +179,7 @@ def test_a_device_logs_in_with_a_token_and_gets_its_own_topics(site, provider):
     token = provider.sign(sub="d7", groups=[site.group("all mqtt-topic devices/{user}/#")])
     with device(token) as own, device(forged(token)) as stranger:
         assert [own.listen(f"devices/oidc:{name}/#").is_failure for name in ("d7", "d8")] == [False, True]
-        assert stranger.answer == "Bad user name or password"
+        assert stranger.connack_reason == "Bad user name or password"
 
 
 def test_a_renewal_replaces_the_groups_and_keeps_the_user(site, provider):

@@ -18,7 +18,7 @@ def answer_to(*login, certificate=None):
     device.tls_set("prod/pki/authority/ca.crt", *files)
     device.username_pw_set(*login or (None,))
     with device.open(f"127.0.0.1:{PORTS['mqtt']}"):
-        return device.answer
+        return device.connack_reason
 
 
 def test_a_later_bundle_lets_devices_and_apps_share_the_port(setup, machine, wheel):

@@ -5,26 +5,30 @@ from dataclasses import replace
 
 import pytest
 
-from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.api.mqtt.admin import MqttAdminApi
 from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.broker.mqtt import retained_admin, session_admin, session_review, subscriber
 from quorumlog.node.broker.mqtt.reading import read_to_end
 from quorumlog.node.mqtt.expiry import ExpiryLimits
+from quorumlog.node.mqtt.packets import PUBACK
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.survey import survey_mqtt
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
 from tests.security.site import CREDENTIALS
-from tests.simulation.mqtt_client import PacketTypes, decoded, encoded
-from tests.simulation.mqtt_scene import limit_memory, retained, subscribe_all
+from tests.simulation.mqtt_client import PacketTypes, disconnect_body, encode_properties
+from tests.simulation.mqtt_scene import limit_retained_memory, retained_record, subscribe_all
 from tests.simulation.scenes import leader, restart
 
 pytestmark = pytest.mark.slow
 
+NEVER_EXPIRES = 0xFFFF_FFFF  # as a session's expiry interval
+
 
 def pages(fleet, method, request, node=1):
+    """Yield each page of the answer of the admin API's `method`."""
     while True:
         page = fleet.call(getattr(MqttAdminApi(fleet.nodes[node].api), method), request)
         assert not page.error.code, page.error
@@ -43,17 +47,19 @@ def client_ids(fleet, **selector):
     return [one.client_id for one in sessions(fleet, **selector)]
 
 
-def end(fleet, *, dry_run=False, **selector):
+def end_sessions(fleet, *, dry_run=False, **selector):
+    """Returns how many were ended."""
     request = ma.EndSessionsRequest(selector=selector, dry_run=dry_run)
     return sum(page.ended for page in pages(fleet, "end_sessions", request))
 
 
-def topics(fleet, node=1, **selector):
+def retained_topics(fleet, node=1, **selector):
     request = ma.ListRetainedRequest(selector=selector)
     return [one.topic for page in pages(fleet, "list_retained", request, node) for one in page.messages]
 
 
-def clear(fleet, **selector):
+def clear_retained(fleet, **selector):
+    """Returns how many were cleared."""
     return sum(page.cleared for page in pages(fleet, "clear_retained", ma.ClearRetainedRequest(selector=selector)))
 
 
@@ -66,6 +72,7 @@ def findings(fleet, code):
 
 
 def metric(fleet, name):
+    """The metric's values from all nodes, by the tuple of label values."""
     sample = Sample()
     for node in fleet.nodes:
         survey_mqtt(node.broker, sample)
@@ -73,10 +80,12 @@ def metric(fleet, name):
 
 
 def delayed_will(topic):
-    return sent.Will(topic, b"gone", properties=encoded(PacketTypes.WILLMESSAGE, WillDelayInterval=20))
+    delay = encode_properties(PacketTypes.WILLMESSAGE, WillDelayInterval=20)
+    return client_packets.Will(topic, b"gone", properties=delay)
 
 
 def replace_keeper(fleet):
+    """Crash and restart the keeper, so that the next one has only what is stored."""
     old = fleet.keeper
     old.crash()
     restart(fleet.world, old)
@@ -89,10 +98,10 @@ def test_sessions_are_selected_across_pages(fleet, monkeypatch):
     for name in "old-2", "old-1", "old-10":
         fleet.client(0, user="ann").resume(name).subscribe("a/#").disconnect()
     fleet.world.run(10)
-    fleet.client(0, user="anna").resume("new", SessionExpiryInterval=0xFFFF_FFFF).subscribe("b").disconnect()
-    fleet.client(2).connect("writer", will=sent.Will(b"gone", b"x")).publish("a/1", b"x", b"y")
+    fleet.client(0, user="anna").resume("new", SessionExpiryInterval=NEVER_EXPIRES).subscribe("b").disconnect()
+    fleet.client(2).connect("writer", will=client_packets.Will(b"gone", b"x")).publish("a/1", b"x", b"y")
     fleet.world.run(0.5)
-    writer, old, _, _, new = sessions(fleet)
+    writer, old, _, _, new = sessions(fleet)  # sorted by user: none, ann three times, anna
     assert (writer.node_id, writer.offline_since_ms, writer.will_topic) == (fleet.nodes[2].broker.node_id, 0, "gone")
     assert (old.user, old.filters, old.backlog, old.expiry_seconds) == ("ann", ["a/#"], 2, 3600)
     assert (new.backlog, new.HasField("expiry_seconds")) == (0, False)
@@ -101,7 +110,7 @@ def test_sessions_are_selected_across_pages(fleet, monkeypatch):
     assert client_ids(fleet, client_id="old-1") == ["old-1"]
     assert client_ids(fleet, client_id_prefix="old-1") == ["old-1", "old-10"]
     assert client_ids(fleet, filter="b") == ["new"]
-    assert end(fleet, online=False, dry_run=True) == end(fleet, online=False) == 4
+    assert end_sessions(fleet, online=False, dry_run=True) == end_sessions(fleet, online=False) == 4
     assert client_ids(fleet) == ["writer"]
 
 
@@ -111,28 +120,29 @@ def test_an_ended_session_loses_its_connection_and_backlog_and_its_will_is_sent(
     online = fleet.client(2, user="ann").resume("online", will=delayed_will(b"wills/online")).subscribe("$share/g/a")
     fleet.client(2, user="ann").resume("away", will=delayed_will(b"wills/away")).subscribe("a").drop()
     fleet.produce(pb.Record(key=b"b", value=b"x"))
-    assert end(fleet, user="ann") == 2
+    assert end_sessions(fleet, user="ann") == 2
     (audited,) = [json.loads(one) for one in caplog.messages if "mqtt_sessions_ended" in one]
     assert (audited["selector"], audited["count"]) == ({"user": "ann"}, 2)
     assert online.ended() == Reason.ADMINISTRATIVE_ACTION
-    assert watcher.got(3) == [b"gone"] * 2
+    assert watcher.take_payloads(3) == [b"gone"] * 2
     assert not fleet.keeper.broker.catalogue.queues
     replace_keeper(fleet)
-    assert not any(fleet.client(1, user="ann").resume(name).present for name in ("online", "away"))
+    assert not any(fleet.client(1, user="ann").resume(name).session_present for name in ("online", "away"))
 
 
 @pytest.mark.parametrize("node_dies", [False, True])
 def test_the_will_of_a_user_who_is_deleted_while_connected_is_not_sent(fleet, node_dies):
     alter_users(fleet, create_users=[pb.User(name="ann", credentials=CREDENTIALS)])
-    keeper = fleet.nodes.index(fleet.keeper)
-    watcher = fleet.client(keeper).connect().subscribe("will")
+    keeper_index = fleet.nodes.index(fleet.keeper)
+    other_index = keeper_index - 1
+    watcher = fleet.client(keeper_index).connect().subscribe("will")
     for user in "ann", "bob":
-        device = fleet.client(keeper - 1, user=user).connect(will=sent.Will(b"will", user.encode()))
+        device = fleet.client(other_index, user=user).connect(will=client_packets.Will(b"will", user.encode()))
     if node_dies:
         device.node.crash()
     request = pb.AlterSecurityRequest(delete_users=["ann"])
     assert not fleet.call(SecurityApi(fleet.keeper.api).alter, request).error.code
-    assert watcher.got(10) == [b"bob"] * node_dies
+    assert watcher.take_payloads(10) == ([b"bob"] if node_dies else [])
     assert not any(key.startswith(b"ann") for key in fleet.replica.partition.mqtt.by_key)
 
 
@@ -148,32 +158,34 @@ def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
     old.drop()
     watcher = fleet.client(0).connect().subscribe("will")
     with monkeypatch.context() as patch:
-        if returns_before_the_review:
+        if returns_before_the_review:  # which is the keeper's search for the sessions of deleted users
             patch.setattr(session_review.SessionReview, "tick", lambda *_: None)
         alter_users(fleet, delete_users=["ann"])
         alter_users(fleet, create_users=[user])
         fleet.world.run(1)
-        assert client_ids(fleet, user="ann") == ["device"] * returns_before_the_review
+        assert client_ids(fleet, user="ann") == (["device"] if returns_before_the_review else [])
         new = fleet.client(1, user="ann").resume("device")
-    assert not new.present
+    assert not new.session_present
     new.disconnect()
-    assert watcher.got(25) == []
+    assert watcher.take_payloads(25) == []
     replace_keeper(fleet)
     assert [one.user for one in sessions(fleet, online=False) if one.user] == ["ann", "bob"]
-    assert len(fleet.keeper.broker.catalogue.queues) == 1
-    assert topics(fleet) == ["state"]
+    assert len(fleet.keeper.broker.catalogue.queues) == 1  # bob's shared subscription
+    assert retained_topics(fleet) == ["state"]
 
 
 def test_lowered_limits_end_the_stored_sessions_whose_protocol_is_known(fleet):
+    # Only from feature level 13 on does a session store its protocol version.
     for level, name in (12, "old"), (13, "new"):
         fleet.nodes[0].broker.catalogue.feature_level = level
         fleet.client(0, version=4).resume(f"{name}-v3").disconnect()
         fleet.client(0).resume(f"{name}-v5").disconnect()
     fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=5, v5=15)
+    # In the order new-v3, new-v5, old-v3, old-v5.
     assert [one.expiry_seconds for one in sessions(fleet)] == [5, 15, 7 * 24 * 3600, 3600]
-    for left in 3, 2:
+    for sessions_left in 3, 2:
         fleet.world.run(10)
-        assert len(fleet.keeper.broker.parts.mqtt.keeper.state.by_key) == left
+        assert len(fleet.keeper.broker.parts.mqtt.keeper.state.by_key) == sessions_left
     assert client_ids(fleet) == ["old-v3", "old-v5"]
 
 
@@ -183,8 +195,8 @@ def test_a_client_of_mqtt_5_is_told_the_cap_and_cannot_pass_it_when_it_leaves(fl
     broker.config = capped
     object.__setattr__(broker.context, "config", capped)
     device = fleet.client(0).resume("device")
-    assert decoded(device.connack[3:], PacketTypes.CONNACK)["SessionExpiryInterval"] == 60
-    device.disconnect(b"\0\5\x11\xff\xff\xff\xff")
+    assert device.connack_properties()["SessionExpiryInterval"] == 60
+    device.disconnect(disconnect_body(session_expiry_seconds=NEVER_EXPIRES))
     fleet.world.run(0.5)
     assert [one.expiry_seconds for one in sessions(fleet)] == [60]
 
@@ -198,23 +210,24 @@ def test_below_level_13_sessions_and_retained_messages_are_stored_as_0_6_reads_t
     fleet.client(1, user="ann").connect().publish("a", b"x", b"y", retain=True)
     fleet.world.run(6)
     stored = fleet.replica.partition.mqtt.stored()
+    # The fields that level 13, MQTT_FLEETS, has added are all unset.
     assert not stored.fleets
     assert not stored.filter_backlogs
     assert not any(one.stored().ends or one.protocol for one in fleet.replica.partition.mqtt.by_key.values())
-    assert topics(fleet, user="") == ["a"]
+    assert retained_topics(fleet, user="") == ["a"]
     refused = fleet.call(MqttAdminApi(fleet.nodes[0].api).list_sessions, ma.ListSessionsRequest())
     assert refused.error.code == pb.UNSUPPORTED_VERSION
     for node in fleet.nodes:
         node.broker.catalogue.feature_level = 13
     fleet.produce(pb.Record(key=b"a", value=b"z"))
     fleet.world.run(6)
-    assert fleet.client(2, user="ann").resume("one").got() == [b"x", b"y", b"z"]
+    assert fleet.client(2, user="ann").resume("one").take_payloads() == [b"x", b"y", b"z"]
 
 
 def test_sessions_on_one_filter_share_a_backlog_and_read_only_what_matches(fleet, monkeypatch):
     for name in "one", "two":
         fleet.client(0).resume(name).subscribe("a").disconnect()
-    payloads = [b"%d" % number for number in range(1100)]
+    payloads = [b"%d" % number for number in range(1100)]  # more than a session could list as single offsets
     other = pb.Record(key=b"other", value=b"x")
     fleet.produce(*(record for one in payloads for record in (pb.Record(key=b"a", value=one), other, other)))
     fleet.world.run(6)
@@ -224,9 +237,9 @@ def test_sessions_on_one_filter_share_a_backlog_and_read_only_what_matches(fleet
     looked_at = []
     of_filters = subscriber.Trie.of_filters
     monkeypatch.setattr(subscriber.Trie, "of_filters", lambda trie, key: looked_at.append(key) or of_filters(trie, key))
-    assert fleet.client(1).resume("one").got(5) == payloads
+    assert fleet.client(1).resume("one").take_payloads(5) == payloads
     assert b"other" not in looked_at
-    assert end(fleet, client_id="two") == 1
+    assert end_sessions(fleet, client_id="two") == 1
     fleet.world.run(30)
     fleet.produce(other)
     fleet.world.run(6)
@@ -243,7 +256,7 @@ def test_a_connected_subscriber_that_falls_behind_is_named_until_it_catches_up(f
     assert "quick" not in found.message
     assert 30 < metric(fleet, Metric.MQTT_SUBSCRIBER_LAG)["ann",] <= 35
     slow.acks = True
-    slow.feed(sent.ack(4, slow.messages[0].packet_id))
+    slow.feed(client_packets.ack(PUBACK, slow.messages[0].packet_id))
     fleet.world.run(3)
     assert not findings(fleet, "MQTT_SUBSCRIBER_BEHIND")
 
@@ -252,8 +265,11 @@ def test_a_connected_subscriber_that_falls_behind_is_named_until_it_catches_up(f
 def test_filters_are_reported_before_a_client_or_its_node_is_refused_any(fleet, clients):
     fleet.client(0, user="bob").connect().subscribe("a")
     memory = fleet.nodes[0].broker.parts.mqtt.hub.filter_memory
-    memory.size_bytes_max = 160 * clients * memory.size_bytes
+    one_filter_bytes = memory.size_bytes
+    memory.size_bytes_max = 160 * clients * one_filter_bytes
     houses = [fleet.client(0, user="ann", version=3).connect() for _ in range(clients)]
+    # The warning begins at 80% of a limit. One client may take 3/4 of the memory, so 108 filters are 90% of its own
+    # limit. Four clients with 140 each take 88% of the node's.
     names = [b"%d" % number for number in range(108 if clients == 1 else 140)]
     for house in houses:
         assert not findings(fleet, "MQTT_FILTERS_FULL")
@@ -272,49 +288,50 @@ def test_retained_messages_are_listed_in_pages_and_cleared_on_all_nodes(fleet, m
     names = ["/a", "$own/a", "a", "a/", "a/b", "a/b/c", "a!", "b/b"]
     for number, name in enumerate(names):
         fleet.client(0, user=("ann", "bob")[number % 2]).connect().publish(name, b"x", retain=True)
-    assert topics(fleet) == names
-    assert topics(fleet, user="bob") == names[1::2]
-    assert topics(fleet, filter="+/b") == ["a/b", "b/b"]
+    assert retained_topics(fleet) == names
+    assert retained_topics(fleet, user="bob") == names[1::2]
+    assert retained_topics(fleet, filter="+/b") == ["a/b", "b/b"]
     watcher = fleet.client(2).connect().subscribe("a/b")
-    assert clear(fleet, filter="a/#") == 4
-    assert watcher.got() == [b"x", b""]
+    assert clear_retained(fleet, filter="a/#") == 4
+    assert watcher.take_payloads() == [b"x", b""]  # the retained message, and the empty one that clears it
     replace_keeper(fleet)
-    assert [topics(fleet, node) for node in range(3)] == [["/a", "$own/a", "a!", "b/b"]] * 3
+    assert [retained_topics(fleet, node) for node in range(3)] == [["/a", "$own/a", "a!", "b/b"]] * 3
 
 
 def test_a_user_who_fills_the_retained_messages_is_refused_alone_and_named(fleet, monkeypatch):
-    limit_memory(monkeypatch, 20_000)
+    limit_retained_memory(monkeypatch, 20_000)
     faulty = fleet.client(1, user="faulty").connect()
     codes = [faulty.publish(f"heat/{number}", b"x", retain=True) for number in range(25)]
     assert codes[-1] == Reason.QUOTA_EXCEEDED
     for number in range(40):  # wills are never refused
-        will = sent.Will(b"wills/%d" % number, b"x", retain=True)
+        will = client_packets.Will(b"wills/%d" % number, b"x", retain=True)
         fleet.client(1, user="faulty").connect(will=will).drop()
-    device = fleet.client(1, user="new").connect(will=sent.Will(b"state", b"offline", retain=True))
-    assert device.publish("state", b"online", retain=True) == 0
+    device = fleet.client(1, user="new").connect(will=client_packets.Will(b"state", b"offline", retain=True))
+    assert device.publish("state", b"online", retain=True) == Reason.SUCCESS
     device.drop()
     fleet.world.run(1)
-    assert fleet.client(1).connect().subscribe("state").got() == [b"offline"]
+    assert fleet.client(1).connect().subscribe("state").take_payloads() == [b"offline"]
     assert not fleet.nodes[1].broker.parts.mqtt.hub.retained.left_out
     assert "--for-user faulty" in findings(fleet, "MQTT_RETAINED_FULL")[0].fix
     assert metric(fleet, Metric.MQTT_USER_LIMIT_USED)["retained", "faulty"] > 0.9
-    clear(fleet, user="faulty")
-    assert topics(fleet) == ["state"]
+    clear_retained(fleet, user="faulty")
+    assert retained_topics(fleet) == ["state"]
     assert not findings(fleet, "MQTT_RETAINED_FULL")
 
 
 def test_a_node_loads_what_it_had_left_out_once_there_is_memory(fleet, monkeypatch):
-    limit_memory(monkeypatch, 5000)
+    limit_retained_memory(monkeypatch, 5000)
     connected = fleet.client(1).connect()
-    fleet.produce(*(retained(b"many/%d" % number, b"x") for number in range(11)), retained(b"last", b"x"))
-    assert "last" not in topics(fleet)
-    clear(fleet, filter="many/#")
+    fleet.produce(*(retained_record(b"many/%d" % number, b"x") for number in range(11)), retained_record(b"last", b"x"))
+    assert "last" not in retained_topics(fleet)
+    clear_retained(fleet, filter="many/#")
     fleet.world.run(3)
-    assert connected.subscribe("#").got() == [b"x"]
-    assert topics(fleet) == topics(fleet, 0) == ["last"]
+    assert connected.subscribe("#").take_payloads() == [b"x"]
+    assert retained_topics(fleet) == retained_topics(fleet, 0) == ["last"]
 
 
 def stored_records(fleet):
+    """All records of the topic `mqtt.retained`."""
     node = fleet.keeper
     records = []
 
@@ -328,6 +345,7 @@ def stored_records(fleet):
 
 
 def stored_copies(fleet):
+    """The payload that `mqtt.retained` has for each topic whose last record is no tombstone."""
     latest = {one.key: one for one in stored_records(fleet)}
     return {key: one.value for key, one in latest.items() if one.HasField("value")}
 
@@ -350,17 +368,17 @@ def test_a_cleared_message_leaves_a_topic_that_was_created_without_a_compaction_
     request = pb.AlterTopicRequest(name="mqtt.retained", reset=["max.compaction.lag.ms"])
     assert not fleet.call(node.api.alter_topic, request).error.code
 
-    def pass_days(days):
+    def go_to_day(days):
         for one in fleet.nodes:
             one.clock.set_wall_offset(days * 24 * 3600)
         fleet.world.run(60)
 
-    fleet.produce(*(retained(b"%d" % number, b"state") for number in range(100)))
+    fleet.produce(*(retained_record(b"%d" % number, b"state") for number in range(100)))
     fleet.world.run(1)
-    pass_days(1.1)
-    fleet.produce(retained(b"7", b""))  # far less than half of the topic
+    go_to_day(1.1)  # the lag that a new topic would have is one day
+    fleet.produce(retained_record(b"7", b""))  # too small a part of the topic to cause a compaction by its size
     fleet.world.run(1)
-    pass_days(2.2)
+    go_to_day(2.2)
     assert [one.value for one in stored_records(fleet) if one.key == b"7"] in ([], [b""])
 
 

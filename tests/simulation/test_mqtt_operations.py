@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.api.security import SecurityApi
@@ -17,7 +17,7 @@ from quorumlog.node.security.principals import SigningKey, Token
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.survey import survey_mqtt
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.mqtt_client import MqttClient
+from tests.simulation.mqtt_client import MqttClient, publish_packet
 from tests.simulation.scenes import founded
 
 pytestmark = pytest.mark.slow
@@ -31,23 +31,24 @@ def test_stalled_subscribers_do_not_fill_the_pool_and_lose_nothing(fleet):
     fleet.client(1).connect().publish("a", *payloads)
     fleet.world.run(0.5)
     assert pool.held_bytes < pool.size_bytes_max / 2
-    assert fleet.client(0).connect().publish("b", b"served") == 0
+    assert fleet.client(0).connect().publish("b", b"served") == Reason.SUCCESS
     for one in stalled:
         one.acks = True
-        one.feed(sent.ack(PUBACK, one.messages[0].packet_id))
-    assert [one.got(0.2) for one in stalled] == [payloads] * 10
+        one.feed(client_packets.ack(PUBACK, one.messages[0].packet_id))
+    assert [one.take_payloads(0.2) for one in stalled] == [payloads] * 10
 
 
 def test_half_read_packets_that_fill_the_pool_finish_one_after_another(fleet):
     writers = [fleet.client(0).connect() for _ in range(4)]
     fleet.nodes[0].api.pool.size_bytes_max = 200_000
-    packet = sent.publish(b"a", bytes(100_000), 1, 1, b"")
+    packet = publish_packet(b"a", bytes(100_000))
     for one in writers:
         one.feed(packet[:-1])
     assert not all(one.reading for one in writers)
     while writers:
         fleet.world.run_until(lambda: any(one.reading for one in writers), 5, "all wait for each other")
-        writers.remove(first := next(one for one in writers if one.reading))
+        first = next(one for one in writers if one.reading)
+        writers.remove(first)
         first.feed(packet[-1:])
         first.next(PUBACK)
 
@@ -57,21 +58,24 @@ def test_a_quota_slows_deliveries_down(fleet):
     assert not fleet.call(QuotasApi(fleet.keeper.api).alter, pb.AlterQuotasRequest(settings=settings)).error.code
     reader = fleet.client(0, user="ann").connect().subscribe("a")
     fleet.client(1).connect().publish("a", *[bytes(50_000)] * 8)
-    early = len(reader.got())
+    early = len(reader.take_payloads())
     assert 0 < early < 8
-    assert len(reader.got(4)) == 8 - early
+    assert len(reader.take_payloads(4)) == 8 - early
 
 
 def test_with_login_required_a_token_works_until_it_expires(fleet):
-    node, now = fleet.nodes[0], fleet.nodes[0].broker.clock.wall_ms() / 1000
+    node = fleet.nodes[0]
+    now = node.broker.clock.wall_ms() / 1000
     config = replace(node.broker.config, oidc_issuer="https://login.example.org", oidc_audience="q")
     node.listeners["mqtt"] = mqtt_connections(ListenerContext(node.api, config, node.clock))
     node.api.access.login_required = True
-    token = Token("oidc:d1", frozenset(), now, now + 3, now + 3, SigningKey(None, (), None))
+    key = SigningKey(key_id=None, algorithms=(), public_key=None)
+    token = Token("oidc:d1", groups=frozenset(), issued_at=now, expires_at=now + 3, accepted_until=now + 3, key=key)
+    # This verifier takes any text for that token.
     node.api.tokens.enable(SimpleNamespace(clock=node.broker.clock, verify=lambda _, done: done(token)))
     assert fleet.client(0).try_connect("") == Reason.NOT_AUTHORIZED
-    device = fleet.client(0).connect(login=(b"", b"t" * 5000))
-    assert device.publish("a", b"x") == 0
+    device = fleet.client(0).connect(login=(b"", b"t" * 5000))  # no user, and a long token as the password
+    assert device.publish("a", b"x") == Reason.SUCCESS
     fleet.world.run(4)
     node.enter(node.api.tokens.tick)
     assert device.ended() == Reason.NOT_AUTHORIZED
@@ -80,9 +84,10 @@ def test_with_login_required_a_token_works_until_it_expires(fleet):
 def test_below_level_12_nothing_of_mqtt_is_stored(fleet):
     for node in fleet.nodes:
         node.broker.catalogue.feature_level = 11
-    api, client = fleet.keeper.api, fleet.client(0)
+    api = fleet.keeper.api
+    client = fleet.client(0)
     assert client.try_connect("") == Reason.SERVER_UNAVAILABLE
-    assert "cluster upgrade" in client.reason
+    assert "cluster upgrade" in client.close_reason
     acl = pb.Acl(principal="*", operation="read", resource_type="mqtt-topic", name="#")
     requests = {
         SecurityApi(api).alter: pb.AlterSecurityRequest(add_acls=[acl]),
@@ -94,7 +99,8 @@ def test_below_level_12_nothing_of_mqtt_is_stored(fleet):
 
 
 def test_only_nodes_that_serve_mqtt_report_it():
-    world, sample = founded(), Sample()
+    world = founded()
+    sample = Sample()  # its `numbers` are by metric, and then by the tuple of label values
     survey_mqtt(world.nodes[1].broker, sample)
     assert not sample.numbers
     MqttClient(world.nodes[1]).connect().publish("a", b"x", retain=True)

@@ -1,15 +1,19 @@
-"""MQTT after a restore and a promotion, under virtual time."""
+"""MQTT after a restore and a promotion, under virtual time.
+
+A *checkpoint* is the offset of the log `mqtt` below which all retained messages are copied to `mqtt.retained`.
+A restore *seals* a log before it replaces it: from then on, the log takes no records.
+"""
 
 import random
 
 import pytest
 
-from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.api.backup import BackupApi
 from quorumlog.node.api.mirror import MirrorApi
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
-from quorumlog.node.mqtt.packets import PINGREQ, PUBACK, SUBACK
+from quorumlog.node.mqtt.packets import PINGREQ, PINGRESP, PUBACK, SUBACK
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
@@ -18,7 +22,8 @@ from quorumlog.proto.internal_pb2 import MirrorReport, PartitionSnapshot, Restor
 from quorumlog.proto.names import MQTT_MARK
 from quorumlog.proto.rows import rows_to_batch
 from tests.simulation.helpers import backup, mirror
-from tests.simulation.mqtt_scene import Fleet
+from tests.simulation.mqtt_client import publish_packet
+from tests.simulation.mqtt_scene import Fleet, retained_record
 from tests.simulation.scenes import leader, replica_of, restart
 
 pytestmark = pytest.mark.slow
@@ -27,16 +32,15 @@ pytestmark = pytest.mark.slow
 LOGS = {"mqtt.retained": [(b"a", b"copied")], "mqtt": [(b"a", b"logged"), (b"b", b"after the checkpoint")]}
 WITH_CHECKPOINT = [b"after the checkpoint", b"copied"]
 WITHOUT_CHECKPOINT = [b"after the checkpoint", b"logged"]
-PINGRESP = PINGREQ + 1
 
 
 def batch_of(name):
-    headers = [{"name": "ql-mqtt-retain", "value": b"1"}]
-    records = [pb.Record(key=topic, value=payload, headers=headers) for topic, payload in LOGS[name]]
+    records = [retained_record(topic, payload) for topic, payload in LOGS[name]]
     return rows_to_batch(pb.Rows(records=records), 100)
 
 
 def call_leader(fleet, name, method_of, request):
+    """Address `request` to the topic `name`, and call `method_of(api)` with it on the topic's leader."""
     node = leader(fleet.world, topic=name)
     request.group_id = replica_of(node, topic=name).group_id
     return fleet.call(method_of(node.api), request)
@@ -47,11 +51,11 @@ def import_log(fleet, name, **fields):
 
 
 def retained_payloads(fleet):
-    return sorted(fleet.client(0).connect().subscribe("#").got())
+    return sorted(fleet.client(0).connect().subscribe("#").take_payloads())
 
 
 def restore(fleet, names):
-    """The backup says that the retained message at offset 0 is copied."""
+    """Restore these topics of LOGS from a backup whose checkpoint is at offset 1."""
     for name in names:
         known = fleet.nodes[0].broker.catalogue.topic(name)
         create = pb.CreateTopicRequest(name=name, partitions=1, configs=NEW_CONFIGS[name])
@@ -74,7 +78,8 @@ def restore(fleet, names):
 
 @pytest.mark.parametrize(("names", "expected"), [(LOGS, WITH_CHECKPOINT), (["mqtt"], WITHOUT_CHECKPOINT)])
 def test_a_restore_skips_the_copied_part_of_the_log_only_if_it_brings_the_copies(names, expected):
-    restore(fleet := Fleet(first_client=False), names)
+    fleet = Fleet(first_client=False)
+    restore(fleet, names)
     assert retained_payloads(fleet) == expected
 
 
@@ -86,7 +91,7 @@ def test_empty_topics_are_replaced_with_their_shared_subscriptions():
     assert "RESTORE_UNFINISHED" in fleet.findings()
     restore(fleet, LOGS)
     assert device.closed
-    assert not fleet.client(0).resume("early").present
+    assert not fleet.client(0).resume("early").session_present
     assert retained_payloads(fleet) == WITH_CHECKPOINT
     assert "RESTORE_UNFINISHED" not in fleet.findings()
 
@@ -105,7 +110,7 @@ def test_a_seal_counts_every_message_that_is_ever_acknowledged(seed):
     response = import_log(fleet, "mqtt", seal=bp.SealLog(only_if_empty=only_if_empty))
     if response.error.code:
         assert (response.error.code, only_if_empty) == (pb.TOPIC_EXISTS, True)
-        assert fleet.client(0).connect().publish("state", b"goes on") == 0
+        assert fleet.client(0).connect().publish("state", b"goes on") == Reason.SUCCESS
         return
     sealed_end = fleet.replica.log_end_offset
     assert response.has_records == (sealed_end > 0)
@@ -120,24 +125,31 @@ def test_a_seal_counts_every_message_that_is_ever_acknowledged(seed):
             node.pump()
         world.run(0.005)
     for device in devices:
-        if not device.closed and device.broker is device.node.broker:
+        if not device.closed and device.broker is device.node.broker:  # its node has not restarted
             device.send("late")
     world.run(20)
 
     assert all(result.error.code for result in results)
     assert fleet.replica.log_end_offset == sealed_end
-    assert sum(kind == PUBACK and len(body) == 2 for one in devices for kind, body in one.packets) <= sealed_end
+    # A PUBACK of two bytes has only a packet id, and so reports success.
+    acknowledged = sum(kind == PUBACK and len(body) == 2 for one in devices for kind, body in one.packets)
+    assert acknowledged <= sealed_end
 
 
 def promoted(*, retained_end=1, is_marked=True):
-    """A standby whose mirror has reported a checkpoint at offset 1."""
+    """A promoted standby with LOGS, whose mirror has reported a checkpoint at offset 1.
+
+    The checkpoint needs `mqtt.retained` up to `retained_end`; the standby has it up to 1. Without `is_marked`, the
+    mirror is an old one, which copies neither the topic setting MQTT_MARK nor the checkpoint.
+    """
     fleet = Fleet(first_client=False)
     for name in LOGS:
         configs = {key: value for key, value in NEW_CONFIGS[name].items() if is_marked or key != MQTT_MARK}
         topic = pb.CreateTopicRequest(name=name, partitions=1, configs=configs)
         mirror.change(fleet.world, create=mp.CreateMirroredTopic(topic=topic, mirror=TopicMirror(name="old")))
-        assert (device := fleet.client(0)).try_connect("") == Reason.SERVER_UNAVAILABLE
-        assert "promote" in device.reason
+        device = fleet.client(0)
+        assert device.try_connect("") == Reason.SERVER_UNAVAILABLE
+        assert "promote" in device.close_reason
     for name, messages in LOGS.items():
         for step in {"append": mp.SourceRange(batches=[batch_of(name)], end_offset=len(messages))}, {"promote": True}:
             request = mp.MirrorLogRequest(**step)
@@ -171,11 +183,11 @@ def test_pings_are_answered_while_a_subscription_waits_for_the_log(monkeypatch):
         await reach(hub, offset)
 
     monkeypatch.setattr(Hub, "reach", reach_late)
-    ping = sent.packet(PINGREQ << 4)
-    device.feed(sent.subscribe(b"a", 1, b""))
-    device.feed(sent.publish(b"b", ping, 1, 1, b"")[:-2])
-    device.feed(ping)  # the payload of that message
-    device.feed(ping)
+    ping = client_packets.packet(PINGREQ << 4)
+    device.feed(client_packets.subscribe(b"a", options=1, properties=b""))
+    device.feed(publish_packet(b"b", payload=ping)[: -len(ping)])
+    device.feed(ping)  # the payload of that message, which only looks like a ping
+    device.feed(ping)  # a real one
     fleet.world.run(1)
     assert [kind for kind, _ in device.packets] == [PINGRESP]
     fleet.world.run(35)

@@ -15,10 +15,12 @@ pytestmark = pytest.mark.slow
 
 
 def stats(fleet):
+    """The statistics of each queue. Every shared subscription is a work queue on the topic `mqtt`."""
     return [one for _, one in fleet.keeper.broker.parts.queues.stats()]
 
 
 def counted(monkeypatch, owner, name):
+    """Patch the method `name` of `owner`, and return a list that grows by one with each call."""
     calls = []
     original = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *given: calls.append(name) or original(*given))
@@ -35,7 +37,7 @@ def test_shared_subscriptions_that_a_message_does_not_match_do_no_work(fleet, mo
     for _ in range(20):
         fleet.produce(*[pb.Record(key=b"other", value=b"x")] * 10)
     fleet.produce(pb.Record(key=b"kind/69", value=b"wanted"))
-    assert service.got() == [b"wanted"]
+    assert service.take_payloads() == [b"wanted"]
     assert len(reads) < 5
     assert len(runs) < 100
     assert sum(one.ready for one in stats(fleet)) == 0
@@ -46,10 +48,11 @@ def test_each_gets_its_messages_through_absence_and_a_change_of_leader(fleet, mo
     monkeypatch.setattr(key_scan, "OFFSETS_MAX", 4)
     monkeypatch.setattr(key_scan, "STEP_RECORDS", 16)
     rng = Random(seed)
+    # Each filter with the keys that it matches. It is also the client id of its only member.
     filters = {"a/0": ["a/0"], "a/+": ["a/0", "a/1"], "#": ["a/0", "a/1", "b", "c"], "b": ["b"], "none": []}
     for name in filters:
         fleet.client(0).resume(name).subscribe(f"$share/g/{name}").disconnect()
-    sent = []
+    sent = []  # the keys; a message's payload is its index here
     got = {name: set() for name in filters}
     for turn in range(8):
         keys = rng.choices(["a/0", "a/1", "b", "c"], [1, 2, 1, 20], k=rng.randint(1, 150))
@@ -60,9 +63,11 @@ def test_each_gets_its_messages_through_absence_and_a_change_of_leader(fleet, mo
             old.crash()
             restart(fleet.world, old)
             fleet.world.run(5)
-        for name in filters if turn == 7 else rng.sample(sorted(filters), 2):
+        is_last_turn = turn == 7
+        returning = filters if is_last_turn else rng.sample(sorted(filters), 2)
+        for name in returning:
             member = fleet.client(rng.randrange(3)).resume(name)
-            while payloads := member.got(3 if turn == 7 else 0.3):
+            while payloads := member.take_payloads(3 if is_last_turn else 0.3):
                 got[name].update(map(int, payloads))
             member.disconnect()
     assert got == {name: {at for at, key in enumerate(sent) if key in keys} for name, keys in filters.items()}
@@ -89,7 +94,7 @@ def test_a_queue_whose_key_filter_is_altered_gets_the_new_keys(fleet):
     fleet.world.run(1)
     fleet.produce(pb.Record(key=b"b", value=b"x"), pb.Record(key=b"a", value=b"x"))
     fleet.world.run(1)
-    assert [one.ready for one in stats(fleet)] == [2]
+    assert [one.ready for one in stats(fleet)] == [2]  # both with the key b, also the one from before the change
 
 
 def test_the_queue_of_a_shared_subscription_cannot_be_deleted(fleet):
@@ -109,4 +114,4 @@ def test_a_subscription_is_granted_although_the_cluster_is_busy_at_first(fleet, 
         reply(pb.QueueResponse(error={"code": pb.THROTTLED, "retriable": True}))
 
     monkeypatch.setattr(admin, "change", refuse_once)
-    assert fleet.client(0).connect().try_subscribe("$share/g/a") == 1
+    assert fleet.client(0).connect().try_subscribe("$share/g/a") == 1  # the granted QoS
