@@ -8,6 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from quorumlog.chaos.checkers.verdict import APPLICATION_FAILED
 from quorumlog.chaos.history.reading import read
 from quorumlog.chaos.report.timeline import timeline
 from quorumlog.chaos.report.transcript import transcript
@@ -26,6 +27,7 @@ def blocks(language):
 
 
 def save_program(folder, *, is_repaired):
+    """Write the guide's worker.py and check.py. The repair replaces the loop at the worker's end."""
     worker, check, repaired_loop = (one["code"] for one in blocks("python"))
     if is_repaired:
         worker = worker[: worker.index(repaired_loop.splitlines()[0])] + repaired_loop
@@ -34,6 +36,7 @@ def save_program(folder, *, is_repaired):
 
 
 def around_the_loss(history, printed):
+    """The lines of the run's transcript around the sending of the first invoice that was lost."""
     first_lost = re.search(r"^lost invoices: \[(\d+)", printed, re.MULTILINE)[1]
     entries = transcript(history)
     index = [entry.text for entry in entries].index(f"sending invoice {first_lost}")
@@ -50,11 +53,12 @@ def record(folder):
     ran = subprocess.run(
         ["sh", "-c", command], cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False
     )
-    assert ran.returncode == 6, ran.stdout
+    assert ran.returncode == APPLICATION_FAILED, ran.stdout
     printed = ran.stdout[ran.stdout.rindex("lost invoices:") :]
     history = read(Path(re.search(r"^the run is in (\S+);", printed, re.MULTILINE)[1]))
     recorded = printed, around_the_loss(history, printed)
     text = GUIDE.read_text()
+    # From the end, so that the positions of the earlier blocks stay valid.
     for block, content in reversed(list(zip(blocks("text"), recorded, strict=True))):
         text = text[: block.start("code")] + content + text[block.end("code") :]
     GUIDE.write_text(text)

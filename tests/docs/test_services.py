@@ -20,9 +20,11 @@ pytestmark = pytest.mark.slow
 
 
 def block(page, word):
+    """The page's first code block that contains the word."""
     return next(one["code"] for one in FENCE.finditer((ROOT / "docs" / page).read_text()) if word in one["code"])
 
 
+# Appended to the service. Its handler fails while the file "broken" exists, and takes a second for the order "slow".
 FAULTS = """
 import os
 working = ship
@@ -60,12 +62,14 @@ def test_the_service_outlasts_a_failing_handler_and_a_dead_node_and_stops_in_ord
 
     (tmp_path / "service.py").write_text(block("applications/fastapi.md", "FastAPI(") + FAULTS)
     (tmp_path / "pricing.py").write_text(block("applications/fastapi.md", "worker.run"))
-    log, broken = tmp_path / "log", tmp_path / "broken"
+    log = tmp_path / "log"
+    broken = tmp_path / "broken"
     with ExitStack() as stack, cluster.connect() as client, socket.create_server(("127.0.0.1", 0)) as listener:
         client.topics.create("orders", partitions=3)
         client.queues.create("prices", partitions=1)
         start("pricing.py")
-        output, fd = stack.enter_context(log.open("w")), listener.fileno()
+        output = stack.enter_context(log.open("w"))
+        fd = listener.fileno()
         service = start("-m", "uvicorn", "service:app", "--fd", str(fd), pass_fds=[fd], stdout=output, stderr=output)
         assert call("/health") == (200, "ok")
         assert call("/prices/lamp") == (200, {"cents": 400})
@@ -89,13 +93,16 @@ def test_the_service_outlasts_a_failing_handler_and_a_dead_node_and_stops_in_ord
         assert service.wait(60) == -signal.SIGTERM
         assert shipped() == [*"abcdefgh", "slow"]
         group = client.groups.describe("shipping")
-        assert (sum(one.offset for one in group.offsets), len(group.members)) == (9, 0)
+        assert sum(one.offset for one in group.offsets) == 9, "all orders are committed"
+        assert len(group.members) == 0
     cluster.restart(node)
 
 
+# Appended to the recipe, which it runs. It kills itself after its second send ("sent") or transaction ("committed").
 KILLED = """
 import os, signal, sys
-moment, seen = sys.argv[2], []
+moment = sys.argv[2]
+seen = []
 
 def die(future=None):
     seen.append(future and future.result())
@@ -112,18 +119,22 @@ count_orders(quorumlog.connect(sys.argv[1]))
 
 
 def test_the_count_by_minute_is_exact_after_kills(make_cluster):
-    code, recipe = block("python/python-client.md", "def count_orders"), {"quorumlog": quorumlog}
+    code = block("python/python-client.md", "def count_orders")
+    recipe = {"quorumlog": quorumlog}
     exec(code, recipe)
-    cluster, minutes = make_cluster(1).up(), [number % 3 for number in range(4500)]
+    cluster = make_cluster(1).up()
+    start_time = 1_800_000_000  # 2027-01-15 08:00 UTC
+    minutes = [number % 3 for number in range(4500)]
     with cluster.connect() as client:
         client.topics.create("orders", partitions=3)
         client.topics.create("order-counts", partitions=1)
         with client.producer() as producer:
             for number, minute in enumerate(minutes):
-                producer.send("orders", "x", key=str(number), timestamp=1_800_000_000 + 60 * minute)
+                producer.send("orders", "x", key=str(number), timestamp=start_time + 60 * minute)
         for moment in "committed", "sent":
             command = [sys.executable, "-c", f"import quorumlog\n{code}{KILLED}", cluster.bootstrap, moment]
             assert subprocess.run(command, check=False, timeout=100).returncode == -signal.SIGKILL
+            # The first run commits two batches of 1000. The second is killed within its first transaction.
             assert recipe["orders_by_minute"](client).total() == 2000
         recipe["count_orders"](client, stop="latest")
         assert recipe["orders_by_minute"](client) == Counter(f"2027-01-15 08:0{minute}" for minute in minutes)

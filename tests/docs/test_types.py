@@ -21,9 +21,10 @@ def module_of(page):
 
 @pytest.mark.slow
 def test_mypy_accepts_the_examples(tmp_path):
-    modules = {re.sub(r"\W", "_", name): code for name in files("*.md") if (code := module_of(ROOT / name))}
-    for name, code in modules.items():
-        (tmp_path / f"{name}.py").write_text(code)
+    for page in files("*.md"):
+        if code := module_of(ROOT / page):
+            module_name = re.sub(r"\W", "_", page)
+            (tmp_path / f"{module_name}.py").write_text(code)
     (tmp_path / "mypy.ini").write_text("[mypy]\n[mypy-pika.*]\nfollow_imports = skip\n")  # all its results may be None
     options = ["--check-untyped-defs", "--ignore-missing-imports", "--cache-dir", ROOT / ".mypy_cache/manual"]
     command = [sys.executable, "-m", "mypy", *options, "."]

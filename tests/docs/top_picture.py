@@ -19,6 +19,7 @@ from tests.docs.markdown import ROOT
 TOPICS = {"clicks": (12, 60), "orders": (6, 10), "audit": (3, 1)}
 """Partitions, and records in each burst."""
 GROUPS = {"analytics": "clicks", "billing": "orders", "archive": "audit"}
+"""The topic that each consumer group reads."""
 POLLS = 8
 
 
@@ -37,6 +38,7 @@ def consume(client, done, group):
 
 
 async def last_view(bootstrap):
+    """What `quorumlog top` shows after POLLS polls."""
     async with aclosing(watch(bootstrap.split(","), 2.0)) as views:
         return [await anext(views) for _ in range(POLLS)][-1]
 

@@ -18,10 +18,12 @@ def archive(data: bytes) -> None:
         assert parse_footer(footer.to_json().encode(), "a file").row_groups == footer.row_groups
     with suppress(ArchiveError):
         link = parse_link(_with_checksum(data), "a link")
+        # `range` raises for an offset that is no integer.
         assert all(range(offset).stop >= 0 for offset in link.offsets.values())
 
 
 def _with_checksum(data: bytes) -> bytes:
+    """Give a JSON object the right `crc`, so that the parser gets past that check. Other input stays as it is."""
     try:
         fields = json.loads(data)
         covered = {name: value for name, value in fields.items() if name not in ("version", "crc")}

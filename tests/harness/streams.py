@@ -10,6 +10,8 @@ from tests.harness.waiting import WAIT
 
 
 class Consuming:
+    """The client's side of one stream. A None in `_requests` ends its requests."""
+
     def __init__(self, channel, metadata):
         self._requests = queue.SimpleQueue()
         requests = iter(self._requests.get, None)
@@ -34,10 +36,10 @@ class Consuming:
 
 
 @contextmanager
-def consuming(channel, metadata=(), **first):
-    """Open a stream, and cancel it afterwards."""
+def consuming(channel, metadata=(), **first_request):
+    """Open a stream with these fields in its first request, and cancel it afterwards."""
     stream = Consuming(channel, metadata)
-    stream.send(**first)
+    stream.send(**first_request)
     try:
         yield stream
     finally:

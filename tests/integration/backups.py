@@ -1,32 +1,37 @@
 """Makes, interrupts and reads backups of real nodes."""
 
+import errno
+
 from quorumlog.cli.main import main
 
 
 def backup(verb, folder, cluster=None, *more):
+    """Run `quorumlog backup VERB FOLDER` in this process, and return its exit code."""
     return main(["backup", verb, str(folder), *(["-b", cluster.bootstrap] if cluster else []), *more])
 
 
 def records(client, topic, **options):
+    """The topic's records as plain tuples, by partition and offset."""
     with client.consumer(topic, stop="latest", **options) as consumer:
         return sorted(record[:-1] for record in consumer)  # without the leader epoch
 
 
 def values(client, topic, **options):
-    return [record[5] for record in records(client, topic, **options)]
+    return [value for *_, value, _headers in records(client, topic, **options)]
 
 
 def before_call(patch, owner, method, action, when=lambda *_: True):
-    """Run `action` once, before the first matching call."""
-    original, actions = getattr(owner, method), [action]
+    """Patch an async method, so that `action` runs once: before the first call whose arguments satisfy `when`."""
+    original = getattr(owner, method)
+    pending = [action]
 
     async def wrapper(self, *given):
-        if actions and when(*given):
-            actions.pop()()
+        if pending and when(*given):
+            pending.pop()()
         return await original(self, *given)
 
     patch.setattr(owner, method, wrapper)
 
 
 def fail():
-    raise OSError(5, "Input/output error")
+    raise OSError(errno.EIO, "Input/output error")

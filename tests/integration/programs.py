@@ -28,7 +28,7 @@ class Program:
         self.environment = {**os.environ, "QUORUMLOG_BOOTSTRAP": addresses}
 
     def run(self, *arguments: object, stdin: str = "", code: int = 0) -> subprocess.CompletedProcess[str]:
-        """Run it to its end, which must be `code`."""
+        """Run it to its end. Its exit code must be `code`."""
         if stdin:
             done = subprocess.run(
                 command(*arguments),
@@ -70,6 +70,7 @@ class Program:
 
 
 def runs(pid: int) -> bool:
+    """Whether the process exists and has not ended."""
     try:
         return "zombie" not in Path(f"/proc/{pid}/status").read_text()
     except FileNotFoundError:
@@ -77,7 +78,7 @@ def runs(pid: int) -> bool:
 
 
 def quorumlog(*words: str, node: NodeProcess, code: int) -> list[str]:
-    """The lines that the program prints when asked at this node's address."""
+    """The lines that the program prints when asked at this node's address. Its exit code must be `code`."""
     done = run_cli([*words, "-b", node.client_address])
     assert done.returncode == code, (words, done.stdout + done.stderr)
     return (done.stdout + done.stderr).splitlines()

@@ -16,6 +16,7 @@ LEFT_BYTES_MAX = 12_000
 
 def test_closed_tls_connections_free_their_state():
     def used_bytes():
+        """What the node has allocated, without RocksDB's memtables."""
         sizes = probe(site.cluster.node(1))["bytes"]
         return sizes["malloc used"] - sizes["memtables"]
 

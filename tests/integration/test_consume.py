@@ -50,8 +50,11 @@ def test_a_group_is_listed_described_reset_and_deleted(shared):
             assert stream.finish() == Code.OK
         client.groups.delete("g")
         assert client.groups.list() == client.queues.list() == []
-        for first, code in ({"topic": "absent", "group": "g"}, Code.NOT_FOUND), ({"topic": "t"}, Code.INVALID_ARGUMENT):
-            with consuming(channel, **first) as stream:
+        for fields, code in (
+            ({"topic": "absent", "group": "g"}, Code.NOT_FOUND),
+            ({"topic": "t"}, Code.INVALID_ARGUMENT),  # a topic that is no queue needs a group
+        ):
+            with consuming(channel, **fields) as stream:
                 assert stream.call.code() == code
 
 
@@ -86,7 +89,7 @@ def test_adding_partitions_names_the_ordered_groups_and_queues_that_have_a_backl
             with consuming(channel, topic="grows", group=group, start=start, stop=True) as stream:
                 assert stream.call.code() == Code.OK
         for options, named in (
-            ("-p 1", []),
+            ("-p 1", []),  # adds no partition
             ("-p 2 --dry-run", ["behind", "ordered"]),
             ("-p 2", ["behind", "ordered"]),
         ):
@@ -98,7 +101,7 @@ def test_adding_partitions_names_the_ordered_groups_and_queues_that_have_a_backl
 def test_a_lone_node_commits_the_acks_that_come_while_it_stops(make_cluster):
     cluster = make_cluster(nodes=1).up()
     node = cluster.node(1)
-    cluster.create_topic("t", 1)
+    cluster.create_topic("t", partitions=1)
     with grpc.insecure_channel(node.client_address) as channel:
         MessagingServiceStub(channel).Publish(mp.PublishRequest(topic="t", messages=[{}] * 3), timeout=WAIT)
         with consuming(channel, topic="t", group="g", max_unacked=2) as stream:
@@ -115,11 +118,14 @@ def test_a_lone_node_commits_the_acks_that_come_while_it_stops(make_cluster):
         assert stream.take(1)[0].offset == 2
 
 
-def test_two_streams_handle_every_order_once_published_and_by_key_while_a_node_is_killed(cluster):
+def test_orders_are_stored_once_and_handled_in_the_order_of_their_key_while_a_node_is_killed(cluster):
     channels = [grpc.insecure_channel(node.client_address) for node in cluster.processes]
-    stubs, handled, done = itertools.cycle(map(MessagingServiceStub, channels)), [], threading.Event()
+    stubs = itertools.cycle(map(MessagingServiceStub, channels))
+    handled = []  # the orders' numbers, with any redeliveries
+    done = threading.Event()
 
     def until_available(call):
+        """Make the call on one node after the other, while it fails with UNAVAILABLE and the test is not done."""
         while not done.is_set():
             try:
                 return call(next(stubs))
@@ -140,7 +146,7 @@ def test_two_streams_handle_every_order_once_published_and_by_key_while_a_node_i
         finally:
             requests.put(None)
 
-    cluster.create_topic("orders", 6)
+    cluster.create_topic("orders", partitions=6)
     members = [threading.Thread(target=until_available, args=[consume]) for _ in range(2)]
     try:
         for member in members:
@@ -161,5 +167,6 @@ def test_two_streams_handle_every_order_once_published_and_by_key_while_a_node_i
             member.join()
     with cluster.connect() as client:
         assert sum(client.offsets("orders").values()) == 100
-    by_customer = sorted(dict.fromkeys(handled), key=lambda number: number % 10)
+    first_deliveries = dict.fromkeys(handled)
+    by_customer = sorted(first_deliveries, key=lambda number: number % 10)
     assert by_customer == sorted(range(100), key=lambda number: number % 10)

@@ -21,7 +21,8 @@ RESERVE_BYTES = 96 * MIB
 def run_cli(cluster, capsys, *words):
     """Returns the exit code and the output."""
     capsys.readouterr()
-    code = main([*words, "-b", cluster.node(3).client_address, *(["--timeout", "90"] * (words[0] == "cluster"))])
+    timeout = ["--timeout", "90"] if words[0] == "cluster" else []
+    code = main([*words, "-b", cluster.node(3).client_address, *timeout])
     return code, "".join(capsys.readouterr())
 
 
@@ -35,11 +36,12 @@ def start_unmeasured_move(cluster, cli, topic):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("small_disk", [256 * MIB], indirect=True)
 def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small_disk, capsys):
-    def free_bytes():
-        least.append(shutil.disk_usage(small_disk).free)
-        return least[-1]
+    def sample_free_bytes():
+        """The small disk's free space. It is noted in `samples`, none of which may be within the reserve."""
+        samples.append(shutil.disk_usage(small_disk).free)
+        return samples[-1]
 
-    least = []
+    samples = []
     cluster = make_cluster()
     cli = partial(run_cli, cluster, capsys)
     small = cluster.node(2)
@@ -55,20 +57,24 @@ def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small
                     producer.send(topic, os.urandom(MIB // 2))
 
         code, said = cli("cluster", "reassign", "fits", "0", "--to", "1,2,3", "--dry-run", "--output", "json")
-        assert json.loads(said)["changes"][0]["copy_bytes"] == pytest.approx(20 * MIB, rel=0.01)
+        assert json.loads(said)["changes"][0]["copy_bytes"] == pytest.approx(20 * MIB, rel=0.01)  # two copies
         assert "10.0 MiB to node 2" in cli("cluster", "reassign", "fits", "0", "--to", "2")[1]
         for nodes in ("2", "1,2"):
             code, said = cli("cluster", "reassign", "logs", "0", "--to", nodes)
-            assert (code, "220.0 MiB on node 2" in said) == (1, True), said
-        assert cli("cluster", "reassign", "logs", "0", "--cancel")[0] == 1
+            assert code == 1, said
+            assert "220.0 MiB on node 2" in said  # 200 MiB, and a tenth for keys and indexes
+        assert cli("cluster", "reassign", "logs", "0", "--cancel")[0] == 1, "no move has begun"
 
         start_unmeasured_move(cluster, cli, "logs")
         until(
-            lambda: free_bytes() and any(one.paused_on == (2,) for one in client.cluster.moving()),
+            lambda: sample_free_bytes() and any(one.paused_on == (2,) for one in client.cluster.moving()),
             "the move is paused",
             seconds=MOVE_SECONDS,
         )
-        until(lambda: free_bytes() and "REASSIGNMENT_PAUSED" in cli("doctor", "--output", "json")[1], "doctor tells")
+        until(
+            lambda: sample_free_bytes() and "REASSIGNMENT_PAUSED" in cli("doctor", "--output", "json")[1],
+            "doctor tells",
+        )
         assert "left to copy" in cli("cluster", "status")[1]
         assert small.stop() == 0
         small.start()
@@ -79,13 +85,13 @@ def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small
             for topic in ("orders", "logs", "fits"):
                 producer.send(topic, b"one").result()
         assert "NO_LEADER" not in cli("doctor", "--output", "json")[1]
-        assert min(*least, free_bytes()) > RESERVE_BYTES
+        assert min(*samples, sample_free_bytes()) > RESERVE_BYTES
         assert "reject writes" not in small.output()
 
         assert cli("cluster", "reassign", "logs", "0", "--cancel")[0] == 0
         until_settled(cluster)
         assert client.topics.describe("logs").partitions[0].replicas == (1,)
-        until(lambda: free_bytes() > 170 * MIB, "the partial replica's space is back", seconds=MOVE_SECONDS)
+        until(lambda: sample_free_bytes() > 170 * MIB, "the partial replica's space is back", seconds=MOVE_SECONDS)
 
 
 def test_a_cancelled_move_off_a_draining_node_goes_elsewhere(make_cluster, tmp_path, capsys):

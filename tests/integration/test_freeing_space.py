@@ -19,6 +19,7 @@ TOPIC_BYTES = RECORDS * RECORD_BYTES
 
 
 def blob_bytes(node):
+    """The size of the node's blob files. It counts again if one is deleted meanwhile."""
     while True:
         with suppress(FileNotFoundError):
             return sum(file.stat().st_size for file in (node.data / "db").glob("*.blob"))
@@ -56,7 +57,7 @@ def test_a_deleted_topic_is_freed_despite_a_kill(make_cluster):
     node.kill()
     node.start()
     cluster.until_ready()
-    until(lambda: blob_bytes(node) < 3.1 * TOPIC_BYTES, "the space is free")
+    until(lambda: blob_bytes(node) < 3.1 * TOPIC_BYTES, "the space is free")  # three topics are left
     until(lambda: not node.status().findings, "doctor has no more to say")
     for topic in (TOPICS[0], *TOPICS[2:]):
         assert [record.value for record in node.read(topic, 0, RECORDS)] == values

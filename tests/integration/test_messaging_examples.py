@@ -25,11 +25,16 @@ ROOT = Path(__file__).parents[2]
 PATH = os.pathsep.join([os.environ["PATH"], "/usr/sbin", *map(str, ROOT.glob(".tools/buf-*/bin"))])
 LINES = [f"customer-{number % 7} order {number}\n" for number in range(120)]
 PADDING = "." * 1000
+"""Makes lines so long that a few fill the pipe of a `Ledger`."""
 
 
 def tool(name):
-    reason = f"{name} is not installed; see .ci/run"
-    return shutil.which(name, path=PATH) or (pytest.fail if os.environ.get("REQUIRE_EXAMPLES") else pytest.skip)(reason)
+    """The program's path. Without it the test is skipped, or fails if REQUIRE_EXAMPLES is set."""
+    path = shutil.which(name, path=PATH)
+    if path is None:
+        give_up = pytest.fail if os.environ.get("REQUIRE_EXAMPLES") else pytest.skip
+        give_up(f"{name} is not installed; see .ci/run")
+    return path
 
 
 @pytest.fixture(scope="module")
@@ -66,10 +71,10 @@ def listens(port):
 
 
 @contextmanager
-def balancer(cluster, config, choice="leastconn"):
-    """Run the example's configuration with this choice of a node. Yields its two addresses."""
+def balancer(cluster, config, algorithm="leastconn"):
+    """Run HAProxy with the example's configuration, and this `balance` algorithm. Yields its addresses by mode."""
     fronts = free_ports(2)
-    text = (ROOT / "examples/haproxy.cfg").read_text().replace("leastconn", choice)
+    text = (ROOT / "examples/haproxy.cfg").read_text().replace("leastconn", algorithm)
     text = re.sub(r"bind :\d+", "bind 127.0.0.1:{}", text).format(*fronts)
     for node in cluster.processes:
         here = rf"{node.client_address}\1port {node.address('http_address').rpartition(':')[2]}"
@@ -82,6 +87,7 @@ def balancer(cluster, config, choice="leastconn"):
 
 
 def by_key(lines):
+    """Group the lines by their first word. Those of one key keep their order."""
     return sorted(lines, key=lambda line: line.split()[0])
 
 
@@ -97,17 +103,21 @@ def cluster(make_cluster):
 def test_every_line_is_stored_once_and_handled_in_order(programs, cluster, tmp_path):
     with ExitStack() as stack:
         client = stack.enter_context(quorumlog.connect(cluster.bootstrap))
-        addresses = stack.enter_context(balancer(cluster, tmp_path / "haproxy.cfg", "first"))
-        publishers, consumers = {}, {}
+        addresses = stack.enter_context(balancer(cluster, tmp_path / "haproxy.cfg", algorithm="first"))
+        publishers = {}
+        consumers = {}
         for language, mode in product(programs, addresses):
-            topic, commands = f"{language}-{mode}", programs[language]
+            topic = f"{language}-{mode}"
+            commands = programs[language]
             client.topics.create(topic, partitions=3)
             output = stack.enter_context((tmp_path / topic).open("w"))
             consume = running(*commands["consume"], addresses[mode], topic, f"{topic}-readers", stdout=output)
             publish = running(*commands["publish"], addresses[mode], topic, stdin=subprocess.PIPE)
-            consumers[topic], publishers[topic] = stack.enter_context(consume), stack.enter_context(publish)
+            consumers[topic] = stack.enter_context(consume)
+            publishers[topic] = stack.enter_context(publish)
 
         def handled(topic):
+            """The lines that its consumer has printed, without repeats. The consumer must still run."""
             assert consumers[topic].poll() is None, f"the consumer of {topic} has ended"
             return list(dict.fromkeys((tmp_path / topic).read_text().splitlines(keepends=True)))
 
@@ -128,7 +138,10 @@ def test_every_line_is_stored_once_and_handled_in_order(programs, cluster, tmp_p
 
 
 class Ledger:
-    """The shared output of a group's members. Its pipe is small and read slowly, which makes their handlers slow."""
+    """The shared output of a group's members. Its pipe is small and read slowly, which makes their handlers slow.
+
+    Once the event `hurry` is set, it is read at full speed.
+    """
 
     def __init__(self, hurry):
         self.values = {}
@@ -180,9 +193,10 @@ def test_a_rolling_restart_and_a_stopped_member_repeat_nothing_and_keep_the_orde
             node.start()
             cluster.until_ready()
             until(lambda node=node: not node.status().catching_up, "it has caught up")
-        for member in members[::2]:
+        one_of_each_group = members[::2]
+        for member in one_of_each_group:
             member.terminate()
-        assert [member.wait(60) for member in members[::2]] == [0] * len(ledgers)
+        assert [member.wait(60) for member in one_of_each_group] == [0] * len(ledgers)
 
         hurry.set()
         expected = list(range(backlog + len(cluster.processes)))
@@ -192,13 +206,13 @@ def test_a_rolling_restart_and_a_stopped_member_repeat_nothing_and_keep_the_orde
 
 
 def test_a_javascript_group_member_that_follows_the_guide_survives_a_freeze(programs, make_cluster):
-    node, program = programs["typescript"]["consume"]
+    node_js, program = programs["typescript"]["consume"]
     address = make_cluster(nodes=1).up().bootstrap
-    command = node, Path(__file__).with_name("group_member.cjs"), ROOT / "proto/client.proto", address, "orders"
-    modules = os.environ | {"NODE_PATH": str(program.parents[1] / "node_modules")}
+    command = node_js, Path(__file__).with_name("group_member.cjs"), ROOT / "proto/client.proto", address, "orders"
+    environment = os.environ | {"NODE_PATH": str(program.parents[1] / "node_modules")}
     with quorumlog.connect(address) as client:
         client.topics.create("orders", partitions=3)
-        with running(*command, env=modules, stdout=subprocess.PIPE) as member:
+        with running(*command, env=environment, stdout=subprocess.PIPE) as member:
             events = map(json.loads, member.stdout)
             first = next(event["member"] for event in events if event.get("owned") == 3)
             pinged = (event["pinged"] for event in events if "pinged" in event)

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def faulty():
+    """A cluster behind a proxy that makes the faults. The proxy's thread must end with it."""
     with LocalCluster(network_faults=True) as cluster:
         yield cluster
     assert "quorumlog-proxy" not in [thread.name for thread in threading.enumerate()]
@@ -52,7 +53,8 @@ def test_an_isolated_leader_is_replaced_and_comes_back_after_an_exception(faulty
 
 
 def test_kafka_and_amqp_requests_arrive_while_their_replies_are_lost(faulty):
-    def count(topic):  # past the proxy
+    def count(topic):
+        """The topic's committed records. It asks past the proxy, which would lose the reply."""
         replicas = (one for node in faulty.nodes for one in faulty._status(node).replicas)
         return max(one.high_watermark for one in replicas if one.topic == topic)
 
@@ -68,7 +70,7 @@ def test_kafka_and_amqp_requests_arrive_while_their_replies_are_lost(faulty):
             kafka.produce("events", b"second")
             publishing = pool.submit(channel.basic_publish, "", "jobs", b"job")
             until(lambda: (count("events"), count("jobs")) == (2, 1))
-            assert kafka.flush(1) == 1
+            assert kafka.flush(1) == 1, "one message still waits for its reply"
             assert not publishing.done()
         assert isinstance(publishing.exception(WAIT), pika.exceptions.StreamLostError)
         assert kafka.flush(WAIT) == 0
@@ -123,8 +125,8 @@ def test_mistakes_are_named_at_the_call(faulty):
 
 
 def test_the_guides_test_fails_before_its_repair_and_passes_after_it(tmp_path):
-    in_pytest, _ = (ROOT / "docs/applications/faults.md").read_text().split("## Run any command under faults")
-    fences = list(FENCE.finditer(in_pytest))
+    pytest_part, _ = (ROOT / "docs/applications/faults.md").read_text().split("## Run any command under faults")
+    fences = list(FENCE.finditer(pytest_part))
     program, test, repair = (one["code"] for one in fences if one["info"] == "python")
     (failure,) = (one["code"].strip() for one in fences if one["info"] == "text")
     (tmp_path / "test_payments.py").write_text(test)
@@ -136,6 +138,7 @@ def test_the_guides_test_fails_before_its_repair_and_passes_after_it(tmp_path):
         )
 
     before = run(program)
-    assert (before.returncode, failure in before.stdout) == (1, True), before.stdout
+    assert before.returncode == 1, before.stdout
+    assert failure in before.stdout
     after = run(f"{program}\n\n{repair}")
     assert after.returncode == 0, after.stdout

@@ -13,7 +13,8 @@ pytestmark = pytest.mark.slow
 Code = grpc.StatusCode
 
 
-def status(node, topic="t", messages=({"value": b"v"},), request_id="id", timeout=WAIT):
+def publish(node, topic="t", messages=({"value": b"v"},), request_id="id", timeout=WAIT):
+    """Publish through this node, and return the call's status code. By default, each call repeats one request."""
     request = PublishRequest(topic=topic, messages=messages, request_id=request_id)
     with grpc.insecure_channel(node.client_address) as channel:
         try:
@@ -37,20 +38,21 @@ def test_any_node_stores_a_request_once_or_says_whether_to_repeat_it(cluster):
     first, second, third = cluster.processes
     with cluster.connect() as client:
         client.topics.create("t", partitions=3)
-        assert [status(node) for node in cluster.processes] == [Code.OK] * 3
-        assert status(first, topic="absent") == Code.NOT_FOUND
-        assert status(first, messages=[Message(), Message(value=bytes(2 << 20))]) == Code.INVALID_ARGUMENT
-        assert status(first, messages=[Message()] * 200_000) == Code.INVALID_ARGUMENT
+        assert [publish(node) for node in cluster.processes] == [Code.OK] * 3
+        assert publish(first, topic="absent") == Code.NOT_FOUND
+        # A message that is too large, and too many messages.
+        assert publish(first, messages=[Message(), Message(value=bytes(2 << 20))]) == Code.INVALID_ARGUMENT
+        assert publish(first, messages=[Message()] * 200_000) == Code.INVALID_ARGUMENT
         assert sum(client.offsets("t").values()) == 1
 
-        client.quotas.set(None, produce_bytes=1)
+        client.quotas.set(None, produce_bytes=1)  # the default quota, which the first request overdraws
         large = [Message(value=bytes(50_000))]
-        assert [status(first, messages=large, request_id=name) for name in "ab"] == [Code.OK, Code.UNAVAILABLE]
+        assert [publish(first, messages=large, request_id=name) for name in "ab"] == [Code.OK, Code.UNAVAILABLE]
         client.quotas.delete(None)
 
         third.kill()
         keyed = [Message(key=b"%d" % number) for number in range(20)]
-        assert [status(node, messages=keyed) for node in (first, second)] == [Code.OK] * 2
-        assert sum(client.offsets("t").values()) == 22
-    second.kill()
-    assert status(first, request_id="alone", timeout=2) == Code.UNAVAILABLE
+        assert [publish(node, messages=keyed) for node in (first, second)] == [Code.OK] * 2
+        assert sum(client.offsets("t").values()) == 22  # the very first message, one large one, and these 20
+    second.kill()  # the majority is gone
+    assert publish(first, request_id="alone", timeout=2) == Code.UNAVAILABLE

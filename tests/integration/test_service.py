@@ -19,7 +19,8 @@ pytestmark = pytest.mark.slow
 def test_sighup_reopens_the_audit_log_and_reloads_certificates(tmp_path):
     certify = ["cert", str(tmp_path / "pki"), "--node=1=127.0.0.1"]
     assert main(certify) == 0
-    tls, audit = tmp_path / "pki/node-1", tmp_path / "audit.log"
+    tls = tmp_path / "pki/node-1"
+    audit = tmp_path / "audit.log"
     node = NodeProcess(1, tmp_path / "node", {"tls": str(tls), "audit_log": str(audit)})
     node.start()
     try:
@@ -27,7 +28,7 @@ def test_sighup_reopens_the_audit_log_and_reloads_certificates(tmp_path):
         audit.rename(tmp_path / "audit.log.1")
         node.signal(signal.SIGHUP)
         until(audit.exists, "the audit log is opened again, without an event")
-        assert audit.stat().st_mode & 0o077 == 0
+        assert audit.stat().st_mode & 0o077 == 0, "only its owner has access"
 
         (tls / "tls.key").write_text("half written")
         until(lambda: "keeps its current certificate" in node.output())
@@ -43,12 +44,15 @@ def test_sighup_reopens_the_audit_log_and_reloads_certificates(tmp_path):
 
 
 def logged(*arguments, stream_id=None):
-    """The lines that a failing command writes to a standard error like the journal's."""
+    """The lines that a failing command writes to a standard error like the journal's.
+
+    systemd names that stream in JOURNAL_STREAM, as "device:inode". A `stream_id` names another one there.
+    """
     journal, stream = socket.socketpair()
     with journal:
         with stream:
-            found = os.fstat(stream.fileno())
-            environment = os.environ | {"JOURNAL_STREAM": stream_id or f"{found.st_dev}:{found.st_ino}"}
+            stat = os.fstat(stream.fileno())
+            environment = os.environ | {"JOURNAL_STREAM": stream_id or f"{stat.st_dev}:{stat.st_ino}"}
             command = [sys.executable, "-m", "quorumlog", *map(str, arguments)]
             assert subprocess.run(command, stderr=stream, env=environment, timeout=WAIT, check=False).returncode
         with journal.makefile() as lines:
@@ -56,7 +60,9 @@ def logged(*arguments, stream_id=None):
 
 
 def test_the_journal_gets_a_priority_for_each_line(tmp_path):
+    """A line begins with its syslog priority: <3> is an error, and <6> information."""
     node = NodeProcess(1, tmp_path)
+    # The node fails, because its port is taken.
     with socket.create_server(("127.0.0.1", int(node.client_address.rpartition(":")[2]))):
         lines = logged("node", "--config", node.config)
     assert all(re.match("<[2-7]>", line) for line in lines), lines
@@ -68,5 +74,5 @@ def test_the_journal_gets_a_priority_for_each_line(tmp_path):
     assert {line[:3] for line in logged("backup", "verify", tmp_path / "missing")} == {"<3>"}
 
 
-def test_an_inherited_variable_adds_no_priorities(tmp_path):
+def test_lines_get_no_priority_if_journal_stream_names_another_stream(tmp_path):
     assert logged("node", "--config", tmp_path / "missing.toml", stream_id="1:1")[0].startswith("quorumlog node: ")

@@ -22,6 +22,7 @@ pytestmark = pytest.mark.slow
 
 
 def findings(address):
+    """What `doctor` finds, by code."""
     told = json.loads(run_cli(["doctor", "--output", "json", "-b", address]).stdout)
     return {one["code"]: one for one in told["findings"]}
 
@@ -31,7 +32,8 @@ def test_a_name_that_resolves_to_loopback_is_named(tmp_path, monkeypatch, capsys
     config = load_config(node.config, {})
     assert not list(loopback_findings(config, {"node1": ["127.0.1.1", "192.0.2.1"], "localhost": ["127.0.0.1"]}))
 
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("127.0.1.1", 0))])  # as on Debian
+    # Debian resolves a host's own name to this address.
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: [(0, 0, 0, "", ("127.0.1.1", 0))])
     assert main(["config", "check", "--insecure", "--config", str(node.config)]) == 0
     (warning,) = capsys.readouterr().err.splitlines()
     assert all(word in warning for word in ("node1", "127.0.1.1", "peer_address"))
@@ -49,7 +51,8 @@ def test_an_empty_folder_with_a_cluster_id_is_a_problem(tmp_path):
 
 
 def test_nodes_behind_one_address_are_a_problem():
-    cluster, (shared, *ports) = Cluster(2, bare=True), free_ports(3)
+    cluster = Cluster(2, bare=True)
+    shared, *ports = free_ports(3)
     for node, port in zip(cluster.processes, ports, strict=True):
         node.configure(client_external_address=f"127.0.0.1:{port}", client_external_advertised=f"127.0.0.1:{shared}")
     with cluster:
@@ -84,12 +87,13 @@ def test_describing_a_group_is_no_refusal_but_a_diverged_reader_is(watched):
         follower = next(
             one for one in client.topics.describe("read").partitions[0].replicas if one != cluster.leader("read")
         )
-        cluster.move_leader("read", 0, follower)
+        cluster.move_leader("read", partition=0, node_id=follower)
         producer.send("read", b"second").result()
         assert client.groups.describe("readers").lag == 1
     assert "CLIENT_REFUSED" not in findings(cluster.bootstrap)
     assert not Scrape(*addresses.values()).sum("quorumlog_fetch_errors_total", error_type="DIVERGED")
 
+    # This reader claims to have the second record from the first leader, which did not write it.
     wanted = pb.FetchPartition(topic="read", offset=2, last_leader_epoch=record.leader_epoch)
     cluster.leader_process("read").log.Fetch(pb.FetchRequest(partitions=[wanted]))
     assert "DIVERGED" in findings(cluster.bootstrap)["CLIENT_REFUSED"]["message"]
@@ -107,7 +111,8 @@ def test_deliveries_of_queues_count_as_fetched(watched, kind):
             channel.basic_publish("", kind, b"job")
         messages = channel.consume(kind, arguments={"x-stream-offset": "first"} if kind == "stream" else None)
         for _ in range(3):
-            channel.basic_ack(next(messages)[0].delivery_tag)
+            delivery, _properties, _body = next(messages)
+            channel.basic_ack(delivery.delivery_tag)
     scrape = Scrape(*addresses.values())
     assert scrape.sum("quorumlog_fetch_records_total", messaging_destination_name=kind) == 3
 

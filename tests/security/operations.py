@@ -1,10 +1,22 @@
-"""Every operation of every protocol, and the permissions that it needs."""
+"""Every operation of every protocol, and the permissions that it needs.
+
+GRPC and KAFKA map an operation to (its request's fields, *its permissions). A row of AMQP is (a method of pika's
+channel, its arguments, *its permissions). A permission is "OPERATION KIND NAME", as `acl_of` in site.py reads it.
+
+test_matrix.py creates what the requests name: the topic t, the queue q, the queue on-t that is attached to t, the
+group g, the exchange e, and the transactional ids x and open.
+"""
 
 from tests.kafka.batches import batch_of, fetch_fields, produce_fields
 from tests.kafka.wire import BY_NAME
 
-ADMIN, VIEW = "alter cluster", "describe cluster"
-T, Q, G, X = {"topic": "t"}, {"queue": "q"}, {"group": "g"}, {"transactional_id": "x"}
+ADMIN = "alter cluster"
+VIEW = "describe cluster"
+# Fields that many requests share.
+T = {"topic": "t"}
+Q = {"queue": "q"}
+G = {"group": "g"}
+X = {"transactional_id": "x"}
 BATCHES = {"batches": [T | {"rows": {"records": [{"value": b"v"}]}}]}
 GRPC = {
     "Hello": ({"protocol_version": 1},),
@@ -79,7 +91,10 @@ GRPC = {
     "EndTransaction": (X, "write transactional-id x"),
     "ListTransactions": ({}, "describe transactional-id open"),
 }
-GID, TOPICS = {"group_id": "g"}, {"topics": [{"name": "t", "partitions": [{}]}]}
+
+GID = {"group_id": "g"}
+TOPICS = {"topics": [{"name": "t", "partitions": [{}]}]}
+# In Kafka's codes, resource type 2 is a topic. The ACL allows (3) reading (3) the literal (3) name.
 CONFIGS = {"resources": [{"resource_type": 2, "resource_name": "t"}]}
 ACL = {"resource_type": 2, "resource_name": "t", "resource_pattern_type": 3, "operation": 3, "permission_type": 3}
 KAFKA = {
@@ -120,6 +135,7 @@ KAFKA = {
     "DeleteAcls": ({"filters": [{}]}, ADMIN),
     "AlterUserScramCredentials": ({"deletions": [{"name": "u", "mechanism": 1}]}, ADMIN),
     "AlterClientQuotas": ({"entries": [{"entity": [{"entity_type": "user", "entity_name": "u"}]}]}, ADMIN),
+    # Key type 1 is a transactional id.
     "FindCoordinator": ({"key_type": 1, "coordinator_keys": ["x"]}, "describe transactional-id x"),
     **dict.fromkeys(["JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup"], (GID, "read group g")),
     "ConsumerGroupHeartbeat": (GID | {"subscribed_topic_names": ["t"]}, "read group g", "describe topic t"),
@@ -145,21 +161,26 @@ KAFKA = {
 
 
 def dead_letters(queue, exchange, key=None):
+    """The start of a row that declares a queue with a dead-letter exchange."""
     arguments = {"x-dead-letter-exchange": exchange} | ({"x-dead-letter-routing-key": key} if key else {})
     fields = {"queue": queue, "exclusive": True, "arguments": arguments}
     return "queue_declare", fields, f"create topic {queue}", f"read topic {queue}"
 
 
 def alternate(name, other):
+    """The start of a row that declares an exchange, with `other` as its alternate exchange."""
     fields = {"exchange": name, "arguments": {"alternate-exchange": other}}
     return "exchange_declare", fields, f"create exchange {name}", f"read exchange {name}"
 
 
 def publish(exchange, key):
+    """The start of a row that publishes a message."""
     return "basic_publish", {"exchange": exchange, "routing_key": key, "body": b"v"}
 
 
-E, ENTER = {"exchange": "e"}, "describe exchange amq.direct"
+E = {"exchange": "e"}
+ENTER = "describe exchange amq.direct"
+"""A permission that no row needs. A user without any could not open an AMQP connection."""
 AMQP = [
     ("exchange_declare", E, "describe exchange e"),
     ("exchange_declare", E | {"passive": True}, "describe exchange e"),
@@ -192,7 +213,7 @@ AMQP = [
 
 
 def leaves(value, suffix="", key=""):
-    """The values in a response whose keys end so."""
+    """The values in a response whose keys end with `suffix`, at any depth. `key` is the one that `value` has."""
     if isinstance(value, dict):
         return [leaf for name, one in value.items() for leaf in leaves(one, suffix, name)]
     if isinstance(value, list | tuple):

@@ -4,6 +4,7 @@ from tests.harness.waiting import WAIT
 
 
 def team(site, prefix, *more):
+    """Create a user who may do all with the names that have this prefix, and has `more` ACLs. Returns its name."""
     return site.user(*(f"all {kind} {prefix}*" for kind in ("topic", "exchange", "group")), *more)
 
 

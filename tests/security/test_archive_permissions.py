@@ -16,6 +16,7 @@ from tests.security.site import PASSWORD, acl_of
 pytestmark = pytest.mark.slow
 
 SECTION = (ROOT / "docs/messaging/archive.md").read_text().partition("\n## Permissions\n")[2].partition("\n## ")[0]
+# The section's five `quorumlog acl add` commands, in their order.
 COPY, TRIM, SEE_READERS, READ, RESTORE = [
     line for fence in FENCE.finditer(SECTION) for line in textwrap.dedent(fence["code"]).splitlines()
 ]
@@ -23,7 +24,9 @@ COPY, TRIM, SEE_READERS, READ, RESTORE = [
 
 @pytest.fixture
 def topic(site):
-    site.native.topics.create(name := fresh("logs"), partitions=1)
+    """A new topic with one record."""
+    name = fresh("logs")
+    site.native.topics.create(name, partitions=1)
     with site.native.producer() as producer:
         producer.send(name, b"kept")
     return name
@@ -49,7 +52,7 @@ def user_with(site, run_as):
     def make(*grants):
         user = site.user()
         for grant in grants:
-            _, _, _, _, *options = shlex.split(grant)
+            options = shlex.split(grant)[4:]  # after "quorumlog acl add USER"
             assert run_as("admin", shlex.join(["acl", "add", user, *options])) == 0
         return user
 
@@ -117,7 +120,7 @@ def test_a_service_that_can_no_longer_see_all_groups_stops_trimming(site, topic,
 
 
 @pytest.mark.parametrize("deny", ["!describe group {topic}-readers", "!all group {topic}*", "!all topic {topic}-jobs"])
-def test_a_deny_that_could_hide_a_reader_stops_trimming_but_stays_hidden(site, topic, run_as, user_with, deny, capfd):
+def test_a_deny_that_could_hide_a_reader_stops_trimming_and_is_not_named(site, topic, run_as, user_with, deny, capfd):
     user = user_with(COPY, TRIM, SEE_READERS)
     hiding = acl_of(user, deny.format(topic=topic))
     site.native.acls.add([hiding, acl_of(user, "!read topic salaries"), acl_of(user, "!read group payroll")])

@@ -35,6 +35,7 @@ def test_a_reader_gets_a_temporary_group_but_no_dead_letter_queue(site):
     login = [("authorization", site.authorization(user, PASSWORD))]
 
     def queues():
+        """The group's queue on the topic, and its dead-letter queue, as far as they exist."""
         return [one for one in site.native.queues.list() if one.topic in (topic, f"{group}.dead")]
 
     with consuming(site.channel, login, topic=topic, group=fresh("other"), temporary=True) as stream:
@@ -45,6 +46,7 @@ def test_a_reader_gets_a_temporary_group_but_no_dead_letter_queue(site):
     until(lambda: not queues(), "the temporary group has ended")
     until(lambda: group not in [one.group for one in site.native.groups.list()], "its name is free")
     with consuming(site.channel, login, topic=topic, group=group) as stream:
+        # The user may not create GROUP.dead, so the reject is refused.
         stream.send(reject=[stream.take(1)[0].ack_id])
         assert stream.call.code() == grpc.StatusCode.INVALID_ARGUMENT
     assert [one.topic for one in queues()] == [topic]

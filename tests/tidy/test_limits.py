@@ -11,9 +11,11 @@ from quorumlog.node.metadata.configs import CONFIGS
 from tests.tidy.sources import ROOT, SOURCES, Source, nodes
 
 ADVICE = re.compile(r"\b(?:raise|increase) (?!an exception|the cluster's feature level)([^;]+)", re.IGNORECASE)
+"""Captures what a message says to raise."""
 IN_SOURCE = re.compile(r"\S *\b(?:raise|increase)[ \"]", re.IGNORECASE)
-"""Not as a statement. It saves parsing most files."""
+"""Finds those words in a file's text, but not a `raise` statement. It saves parsing most files."""
 NAME = re.compile(r"--[a-z-]+|[a-z]+(?:[._-][a-z{}]+)+|\{\}|quorumlog(?: [a-z][a-z-]+){2}|[a-z]+")
+"""An option, a name of several parts, a field of an f-string, a command, or a plain word."""
 POLICY_KEYS = {"consumer-timeout", "max-age", "max-length-bytes"}
 """Of `quorumlog amqp set-policy`."""
 OF_OTHERS = {"result_expires", "ulimit", "iops"}
@@ -35,6 +37,7 @@ def messages(source):
 
 @cache
 def settable():
+    """The names of all that a user can set: settings, topic configs, commands, options and the client's arguments."""
     names = {*FIELDS, *CONFIGS, *POLICY_KEYS, *OF_OTHERS, *ARGUMENTS}
     commands, api = ((ROOT / "docs/reference" / page).read_text() for page in ("cli.md", "api.md"))
     names.update(re.findall(r"quorumlog(?: [a-z][a-z-]+){2}|--[a-z-]+", commands))
@@ -44,6 +47,7 @@ def settable():
 
 
 def empty_advice(source):
+    """Yield each advice to raise something that names nothing settable. One that begins with a computed name passes."""
     for line, text in messages(source):
         for advice in ADVICE.findall(text):
             names = NAME.findall(advice.lower())

@@ -11,7 +11,7 @@ from quorumlog.node.broker.produce.writes import Write, request_for
 from quorumlog.proto.batch import BatchLimits
 from quorumlog.proto.messaging_pb2 import Message, PublishRequest
 
-LIMITS = BatchLimits(30_000, 1 << 20, 100)
+LIMITS = BatchLimits(size_bytes_max=30_000, inflated_size_bytes_max=1 << 20, ratio_max=100)
 MESSAGES = [
     Message(),
     Message(key=b"a", value=b"v"),
@@ -31,17 +31,32 @@ FROM_0_6 = [
 
 
 def encoded(*parts, write_id=None):
-    writes = [Write(records, 0, None, 0, Exempt.NONE, 0, None, write_id, None) for records in parts]
-    return request_for(writes, 1000, 0, 0).SerializeToString()
+    """The bytes of the produce request that joins these parts, each a list or columns of records, in one batch."""
+    writes = [
+        Write(
+            records,
+            size_bytes=0,
+            done=None,
+            deadline=0,
+            exempt=Exempt.NONE,
+            delay_ms=0,
+            scope=None,
+            write_id=write_id,
+            done_alone=None,
+        )
+        for records in parts
+    ]
+    return request_for(writes, now_ms=1000, producer_id=0, producer_epoch=0).SerializeToString()
 
 
 def test_ids_and_batches_are_those_of_release_0_6():
     checked = check_messages(PublishRequest(messages=MESSAGES), LIMITS)
-    chunks = cut(checked.records, digest_of("ann", "id", checked.encoded), 3, LIMITS, random.Random(0))
+    digest = digest_of(user="ann", request_id="id", encoded=checked.encoded)
+    by_partition = cut(checked.records, digest, partitions=3, limits=LIMITS, rng=random.Random(0))
     assert [
         (partition, one.write_id.hex(), sha256(encoded(one.records, write_id=one.write_id)).hexdigest()[:16])
-        for partition, some in chunks.items()
-        for one in some
+        for partition, chunks in by_partition.items()
+        for one in chunks
     ] == FROM_0_6
 
 

@@ -1,4 +1,8 @@
-"""Plans that know the sizes of partitions and disks."""
+"""Plans that know the sizes of partitions and disks.
+
+`cluster_of` takes the number of nodes, and topics as (name, partitions, replicas). `named` takes a topic, a partition,
+and the nodes that shall have it. A copy needs a tenth more than its size, so 6 GiB need 6.6.
+"""
 
 import random
 from collections import Counter
@@ -15,11 +19,15 @@ GIB = 1 << 30
 
 
 def partitions(cluster):
+    """All of them, each with the name of its topic."""
     return [(name, one) for name, topic in cluster.catalogue.topics.items() for one in topic.partitions]
 
 
 def survey_of(cluster, sizes, room):
-    """`sizes` has bytes by (topic, partition), and `room` the bytes above the floor by node."""
+    """`sizes` has bytes by (topic, partition), and `room` the bytes above the floor of 1 GiB by node.
+
+    Other partitions are empty, and other nodes have ample room.
+    """
     reports = {
         node_id: SpaceReport(free_bytes=GIB + room.get(node_id, 1000 * GIB), floor_bytes=GIB)
         for node_id in cluster.catalogue.nodes
@@ -46,11 +54,17 @@ def test_a_move_must_fit_beside_those_under_way_and_those_of_the_same_request():
     def reassign(*placements):
         return reassigning.reassign(cluster.catalogue, placements, survey=survey)
 
+    # Node 2 has room for one large partition: not for two in one request, nor for one beside a move under way.
     assert bad(reassign(named("t", 0, 2), named("t", 1, 1, 2))).code == pb.INVALID_REQUEST
-    good(cluster.apply(change_placement=good(reassign(named("t", 0, 2))).command.change_placement))
+    plan = good(reassign(named("t", 0, 2)))
+    good(cluster.apply(change_placement=plan.command.change_placement))
     refusal = reassign(named("t", 1, 2))
-    assert all(figure in refusal.message for figure in ("6.6 GiB", "11.0 GiB", "1.0 GiB", "node 2"))
+    assert all(
+        figure in refusal.message for figure in ("6.6 GiB", "11.0 GiB", "1.0 GiB", "node 2")
+    )  # needed, free, floor
+    # It fits if the same request takes the other move back.
     good(reassign(named("t", 1, 2), named("t", 0, 1)))
+    # A small partition needs no room.
     survey.reports[2].free_bytes = 1
     good(reassign(named("t", 2, 2)))
 
@@ -74,8 +88,9 @@ def test_balancing_says_when_only_disk_space_stops_it():
     carry_out(cluster, reassigning.balance(cluster.catalogue, survey=survey))
     settle(cluster)
     assert all(4 not in one.replicas for name, one in partitions(cluster) if name == "t")
-    assert "node 4" in reassigning.balance_refusal(cluster.catalogue, (), survey).message
-    assert reassigning.balance_refusal(cluster.catalogue, (), survey_of(cluster, {}, {})) is None
+    assert "node 4" in reassigning.balance_refusal(cluster.catalogue, unfit=(), survey=survey).message
+    ample = survey_of(cluster, sizes={}, room={})
+    assert reassigning.balance_refusal(cluster.catalogue, unfit=(), survey=ample) is None
 
 
 @pytest.mark.parametrize("one_topic", [True, False])
@@ -110,6 +125,7 @@ def test_balancing_in_steps_ends_and_overfills_no_node(seed):
     }
 
     def held():
+        """The bytes on each node."""
         total = Counter()
         for name, one in partitions(cluster):
             total.update(dict.fromkeys(one.replicas, sizes.get((name, one.partition), 0)))
@@ -119,7 +135,8 @@ def test_balancing_in_steps_ends_and_overfills_no_node(seed):
     for _ in range(200):
         before = held()
         room = {node_id: capacity[node_id] - before[node_id] for node_id in capacity}
-        plan = reassigning.balance(cluster.catalogue, (), rng.choice([1, 8, None]), survey_of(cluster, sizes, room))
+        steps_max = rng.choice([1, 8, None])
+        plan = reassigning.balance(cluster.catalogue, steps_max=steps_max, survey=survey_of(cluster, sizes, room))
         if not plan.groups:
             return
         for one in plan.changes:

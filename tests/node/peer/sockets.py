@@ -24,7 +24,9 @@ from quorumlog.node.peer.service import PeerService
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import add_PeerServicer_to_server
 
-FORMER, ANEW = b"f" * 16, b"a" * 16
+# Two incarnations of a node: before and after its data folder was wiped.
+FORMER = b"f" * 16
+ANEW = b"a" * 16
 
 
 class Host:
@@ -58,7 +60,8 @@ class Host:
 
 
 def peer_server(**limits) -> PeerServer:
-    usual = peer_port_limits(NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0"), 100)
+    """A server that does not listen yet. `limits` replace fields of the usual `PeerPortLimits`."""
+    usual = peer_port_limits(NodeConfig(1, Path(), "127.0.0.1:0", "127.0.0.1:0"), connections_max=100)
     meter = Meter(
         MemoryPool(1 << 30), CostThrottle(SystemClock()), size_bytes_max=MESSAGE_SIZE_BYTES_MAX, items_max=100
     )
@@ -66,7 +69,7 @@ def peer_server(**limits) -> PeerServer:
 
 
 async def serve(host: Host, **limits):
-    """Node 1, and its port."""
+    """Start a peer server for the host. Returns it and its port."""
     server = peer_server(**limits)
     add_PeerServicer_to_server(PeerService(host, 1), server)
     port = server.listen("127.0.0.1:0")
@@ -114,7 +117,7 @@ async def relayed(
 
 
 def links_of_node_2(reached: asyncio.Queue[int]) -> PeerLinks:
-    """`reached` gets the peer of every lane that comes up."""
+    """`reached` gets the peer of every peer channel that comes up."""
     return PeerLinks(
         queue_bytes_max=64 << 20,
         incarnation=FORMER,

@@ -16,23 +16,34 @@ from quorumlog.proto import internal_pb2
 
 
 class Queue:
+    """One partition of the queue "q", with these fields in its `QueuePolicy`."""
+
     def __init__(self, usage=None, **policy):
-        self.clock, self.timers, self.log, self.dead, self.leases = ManualClock(), Timers(), MemoryLog(), [], {}
+        self.clock = ManualClock()
+        self.timers = Timers()
+        self.log = MemoryLog()
+        self.dead = []
+        """The value and the reason of each dead letter."""
+        self.leases = {}
+        """By value: the latest lease that `receive` got."""
         queue = pb.Queue(name="q", policy=with_defaults("q", pb.QueuePolicy(**policy)))
         self.dispatcher = dispatcher.Dispatcher(
             queue, self.route, self.log.state, self.log, ClusterClock(self.clock), self.timers, random.Random(1), usage
         )
 
     def route(self, record, message, progress, done):
+        """The dispatcher's route for dead letters, which accepts each at once."""
         self.dead.append((record.value, message.reason))
         done(None)
 
     def run(self, seconds=0):
+        """Advance the clock, and run all timers that are due."""
         self.clock.advance(seconds)
         while self.timers.run(self.clock.now()):
             pass
 
     def send(self, *values, key=None, **options):
+        """Append a record for each value. An option becomes a header: `ttl_ms` is `ql-ttl-ms`."""
         headers = [pb.Header(name="ql-" + name.replace("_", "-"), value=value) for name, value in options.items()]
         for value in values:
             self.log.append(pb.Record(value=value, key=key, headers=headers), self.clock.wall_ms())
@@ -40,6 +51,7 @@ class Queue:
         self.run()
 
     def call(self, function, *request):
+        """Call a function of `calls`, and return its only reply."""
         replies = []
         function(self.dispatcher, *request, replies.append)
         self.run()
@@ -47,6 +59,7 @@ class Queue:
         return reply
 
     def receive(self, count=10, **more):
+        """Lease messages, and return their values."""
         got = self.call(calls.receive, pb.ReceiveRequest(max_messages=count, **more)).deliveries
         for serial, record in enumerate(got.records, got.first_serial):
             self.leases[record.value] = pb.Lease(offset=record.offset, leader_epoch=got.leader_epoch, serial=serial)
@@ -56,7 +69,9 @@ class Queue:
         return self.call(calls.settle, [pb.Settlement(lease=self.leases[value], action=action, **more)])
 
     def stream(self, worker_id, credit):
-        got, workers = [], self.dispatcher.workers
+        """Attach a worker. Returns it, and a list that grows by the records that it is sent."""
+        got = []
+        workers = self.dispatcher.workers
         worker = workers.attach(pb.WorkOpen(worker_id=worker_id), lambda one: got.extend(one.deliveries.records))
         workers.on_request(worker, pb.WorkRequest(credit=credit))
         self.run()
@@ -68,7 +83,12 @@ class Log(MemoryLog):
 
     def __init__(self):
         super().__init__()
-        self.feature_level, self.reads, self.reads_max, self.held = NEWEST, 0, float("inf"), None
+        self.feature_level = NEWEST
+        self.reads = 0
+        self.reads_max = float("inf")
+        """After this many reads, records count as not loaded."""
+        self.held = None
+        """Set it to a list to hold commits up: it then gets each as (update, done), unapplied."""
 
     def read(self, offset):
         if self.reads >= self.reads_max:
@@ -90,31 +110,39 @@ class Log(MemoryLog):
             self.held.append((update, done))
 
     def remove(self, offsets):
+        """Delete records, whether they are settled or not."""
         for offset in offsets:
             super().forget(offset)
 
 
 class Attached(Queue):
+    """A queue that is attached to a topic, whose log keeps settled records. Its leader and policy can change."""
+
     def __init__(self, **policy):
         super().__init__(**policy)
-        self.definition, self.log = self.dispatcher.queue, Log()
+        self.definition = self.dispatcher.queue
+        self.log = Log()
         self.log.state.follows_retention = self.definition.policy.follows_retention
         self.watch = QueueWatch(self.clock, self.timers)
-        self.fail_over()
+        self.fail_over()  # to a dispatcher on this log
 
     def fail_over(self):
+        """Replace the dispatcher by that of a new leader, which starts from a snapshot. Held commits are lost."""
         self.dispatcher.close(pb.Error(code=pb.NOT_LEADER))
-        log, clock = self.log, ClusterClock(self.clock)
+        log = self.log
+        clock = ClusterClock(self.clock)
         log.state = state.PartitionQueues(internal_pb2.QueuesSnapshot(queues=[log.state.stored()])).by_id[0]
-        log.term, log.held = log.term + 1, None
+        log.term += 1
+        log.held = None
         self.dispatcher = dispatcher.Dispatcher(
             self.definition, self.route, log.state, log, clock, self.timers, random.Random(1), watch=self.watch
         )
         self.run()
 
     def available(self):
+        """What a watcher is told about the partition now."""
         replies = []
-        self.watch.wait(0, {}, replies.append)
+        self.watch.wait(seconds=0, wanted_tags_ms={}, reply=replies.append)
         self.run()
         return replies[0].available[0]
 
@@ -133,6 +161,7 @@ class Attached(Queue):
         self.run()
 
     def trim(self, offset):
+        """Delete the records below the offset, as retention does."""
         self.log.remove(range(self.log.start, offset))
         self.log.start = offset
-        self.send()
+        self.send()  # nothing, but it wakes the dispatcher

@@ -15,7 +15,7 @@ BEGIN_MS = 1_700_000_000_000
 
 
 class Log:
-    """Entries as a leader would write them, one after the other."""
+    """Entries as a leader would write them, one after the other. Each method appends one, and returns its bytes."""
 
     def __init__(self) -> None:
         self.entries: list[bytes] = []
@@ -25,21 +25,22 @@ class Log:
     def _add(self, kind: EntryKind, payload: bytes, count: int = 0) -> bytes:
         data = encode_entry(
             kind,
-            7,
-            len(self.entries) + 1,
-            1,
-            self.next_offset,
-            count,
-            self.time_ms,
-            payload,
-            crc32c(payload),
+            group_id=7,
+            index=len(self.entries) + 1,
+            term=1,
+            base_offset=self.next_offset,
+            count=count,
+            append_time_ms=self.time_ms,
+            payload=payload,
+            batch_crc=crc32c(payload),
         )
         self.entries.append(data)
         self.next_offset += count
         return data
 
     def records(self, count: int, producer_id: int = 0, epoch: int = 0, base_sequence: int = 0) -> bytes:
-        return self._add(EntryKind.RECORDS, batch(count, producer_id, epoch, base_sequence)[1], count)
+        _header, stored = batch(count, producer_id, epoch, base_sequence)
+        return self._add(EntryKind.RECORDS, stored, count)
 
     def trim(self, log_start_offset: int, upto_index: int = 0) -> bytes:
         trim = internal_pb2.LogStart(log_start_offset=log_start_offset, upto_index=upto_index)
@@ -50,6 +51,7 @@ class Log:
 
 
 def batch(count: int, producer_id: int, epoch: int, base_sequence: int) -> tuple[BatchHeader, bytes]:
+    """A batch of empty records: its header, and all of it as it is stored."""
     header = header_for(
         count, first_timestamp_ms=0, producer_id=producer_id, producer_epoch=epoch, base_sequence=base_sequence
     )

@@ -9,7 +9,10 @@ from quorumlog.proto import client_pb2 as pb
 
 
 async def finding_of(node: NodeServer, words: str) -> pb.Finding:
+    """Wait for a finding whose message contains the words."""
     async with asyncio.timeout(60):
-        while not (told := [one for one in node.status().findings if words in one.message]):  # noqa: ASYNC110 - nothing else tells it
+        while True:
+            for finding in node.status().findings:
+                if words in finding.message:
+                    return finding
             await asyncio.sleep(0.05)
-    return told[0]

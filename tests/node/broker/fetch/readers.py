@@ -17,6 +17,9 @@ from tests.kafka.wire import BY_NAME, request
 from tests.node.broker.lone_broker import LoneBroker
 
 WIDTH = 12
+"""The number of partitions of a `Node`'s topic."""
+RESPONSE_HEADER_BYTES = 9
+"""Of a flexible Kafka response: its length, its correlation id, and an empty list of tagged fields."""
 
 
 def fetch(node: LoneBroker, *partitions: pb.FetchPartition, **fields: Any) -> list[pb.FetchResponse]:
@@ -30,13 +33,18 @@ def fetch(node: LoneBroker, *partitions: pb.FetchPartition, **fields: Any) -> li
 def opening(
     credit_bytes: int, *partitions: pb.FetchPartition, fetch_format: pb.FetchFormat.ValueType = pb.BATCHES
 ) -> pb.SubscribeRequest:
+    """The first request of a subscription."""
     return pb.SubscribeRequest(
         open=pb.SubscribeOpen(partitions=partitions, credit_bytes=credit_bytes, format=fetch_format)
     )
 
 
 class Node(LoneBroker):
-    node_id, starting, expelled = 1, False, None
+    """A broker with the topic "t" and a Kafka listener. It is also the host that `ClientApi` asks for."""
+
+    node_id = 1
+    starting = False
+    expelled = None
 
     def __init__(self):
         super().__init__()
@@ -49,12 +57,26 @@ class Node(LoneBroker):
 
 
 class KafkaClient:
-    listener, principal, host, writable, throttled = "kafka", None, "127.0.0.1", True, False
+    """Fetches from "t" in a fetch session. To the node's listener, it stands in for the socket."""
+
+    # What the listener reads from its socket.
+    listener = "kafka"
+    principal = None
+    host = "127.0.0.1"
+    writable = True
+    throttled = False
 
     def __init__(self, node, version=12):
-        self.node, self.version, self.account, self.received = node, version, MemoryAccount(), []
-        self.write, self.connection = self.received.append, node.accept(self)
-        self.session_id = self.epoch = 0
+        self.node = node
+        self.version = version
+        self.account = MemoryAccount()
+        self.received = []
+        """The responses that the listener has written, and `receive` has not taken yet."""
+        self.write = self.received.append
+        self.connection = node.accept(self)
+        # For the next request. With both 0, it asks for a new session.
+        self.session_id = 0
+        self.epoch = 0
 
     def set_reading(self, reading):
         pass
@@ -66,6 +88,7 @@ class KafkaClient:
         pytest.fail(reason)
 
     def send(self, offsets, forget=(), limit=1 << 20, **fields):
+        """Send a Fetch. `offsets` is by partition, and `limit` the bytes for each. Those in `forget` are dropped."""
         topic = {"topic": "t", "topic_id": self.node.topic_id}
         wanted = [{"partition": one, "fetch_offset": at, "partition_max_bytes": limit} for one, at in offsets.items()]
         usual = {"min_bytes": 1, "max_bytes": 1 << 20, "session_id": self.session_id, "session_epoch": self.epoch}
@@ -75,7 +98,9 @@ class KafkaClient:
     def receive(self):
         """The error code of the response, or by partition its error code or its values."""
         self.node.until(lambda: self.received)
-        response = decoder(BY_NAME["Fetch"].response, self.version, True)(FrameReader(self.received.pop()[9:], 1 << 20))
+        decode = decoder(BY_NAME["Fetch"].response, self.version, flexible=True)
+        body = self.received.pop()[RESPONSE_HEADER_BYTES:]
+        response = decode(FrameReader(body, items_max=1 << 20))
         if response["error_code"]:
             return response["error_code"]
         self.session_id = response["session_id"]
@@ -89,4 +114,4 @@ class KafkaClient:
 
 
 def values_of(data):
-    return [record.value for some in iter(MemoryRecords(data).next_batch, None) for record in some]
+    return [record.value for batch in iter(MemoryRecords(data).next_batch, None) for record in batch]

@@ -10,6 +10,7 @@ from quorumlog.node.api.client_api import ClientApi
 from tests.node.broker.lone_broker import LoneBroker
 
 END = object()
+"""What `Call.read` returns after the last request."""
 
 
 class Call:
@@ -20,6 +21,7 @@ class Call:
         self.read_count = 0
         self.written: list[Any] = []
         self.client_reads = asyncio.Event()
+        """Clear it to make `write` wait, as for a client that has stopped reading."""
         self.client_reads.set()
         self.answered = asyncio.Event()
 

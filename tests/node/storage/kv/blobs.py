@@ -24,6 +24,7 @@ def open_storage(path, blob_files=True):
 
 
 def collect(storage, disk=None):
+    """Collect garbage until the storage has no further step to take."""
     while storage.collect_garbage(disk):
         pass
 
@@ -44,10 +45,12 @@ def crash_image(storage, folder):
 
 
 def nearly_full(free_bytes):
+    """A disk of 1 TiB with only so much free."""
     return DiskSpace(free_bytes, total_bytes=1 << 40, reserve_bytes=0)
 
 
 def space_over_live(node):
+    """The database's size divided by that of its logs: about 1 without garbage. `node` is a `Logs`."""
     return node.storage.size_bytes() / sum(log.size_bytes for log in node.logs)
 
 

@@ -1,4 +1,7 @@
-"""The space of bulk deletions comes back soon and cheaply, while regular trims wait for whole files."""
+"""The space of bulk deletions comes back soon and cheaply, while regular trims wait for whole files.
+
+Large entries are kept in RocksDB's blob files. To free a file that is partly dead, collection copies its live entries.
+"""
 
 import random
 from contextlib import closing
@@ -34,6 +37,7 @@ def storage(tmp_path):
 
 
 def remove(node, position):
+    """Delete the log at this position, as the deletion of its topic does. Returns its size."""
     gone = node.logs.pop(position)
     batch = node.storage.new_batch()
     batch.count_deleted(gone.size_bytes, is_bulk=True)
@@ -50,7 +54,7 @@ def reclaimable_bytes(node):
 @linux
 @pytest.mark.parametrize("how", ["removed", "trimmed"])
 def test_one_of_seven_topics_is_freed_without_copying_the_others(storage, how):
-    node = Logs(storage, 7, 8 << 10)
+    node = Logs(storage, partitions=7, entry_bytes=8 << 10)
     node.append(14 * MB)
     storage.flush()
     assert reclaimable_bytes(node) == 0
@@ -74,14 +78,15 @@ def test_one_of_seven_topics_is_freed_without_copying_the_others(storage, how):
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 1, 4, 9])
 def test_a_kill_during_collection_loses_nothing_and_the_work_goes_on(large_files, storage, tmp_path, steps):
-    node = Logs(storage, 7, 8 << 10)
+    node = Logs(storage, partitions=7, entry_bytes=8 << 10)
     node.append(14 * MB)
     remove(node, 3)
     for _ in range(steps):
         assert storage.collect_garbage()
         node.append(64 << 10)
     storage.sync()
-    with closing(open_storage(crash_image(storage, tmp_path / "killed"))) as node.storage:
+    node.storage = open_storage(crash_image(storage, tmp_path / "killed"))
+    with closing(node.storage):
         assert reclaimable_bytes(node) > MB / 2
         collect(node.storage, nearly_full(1000))
         assert not node.storage.is_reclaiming(), "it waits for room"
@@ -101,7 +106,7 @@ def copy_half_a_file(node):
 
 
 def test_collection_ends_although_a_kill_has_left_a_file_half_copied(large_files, storage):
-    node = Logs(storage, 7, 8 << 10)
+    node = Logs(storage, partitions=7, entry_bytes=8 << 10)
     node.append(4 * MB)
     storage.flush()
     copy_half_a_file(node)
@@ -115,7 +120,7 @@ def test_collection_ends_although_a_kill_has_left_a_file_half_copied(large_files
 
 
 def test_a_file_that_is_flushed_during_the_copying_of_a_half_copied_one_can_be_freed(large_files, storage, monkeypatch):
-    node = Logs(storage, 7, 8 << 10)
+    node = Logs(storage, partitions=7, entry_bytes=8 << 10)
     node.append(4 * MB)
     storage.flush()
     copy_half_a_file(node)
@@ -137,13 +142,14 @@ def test_a_file_that_is_flushed_during_the_copying_of_a_half_copied_one_can_be_f
 
 
 def test_copying_rests_beyond_the_base_rate_unless_the_disk_is_nearly_full(large_files, storage):
-    node = Logs(storage, 7, 8 << 10)
+    node = Logs(storage, partitions=7, entry_bytes=8 << 10)
     node.append(21 * MB)
     remove(node, 3)
-    while storage.collect_garbage(None, Timing(1e9, 1e6)):
+    at_deletion = Timing(now=1e9, erase_seconds=1e6)
+    while storage.collect_garbage(None, at_deletion):
         pass
     assert space_over_live(node) > 1.1, "more deletions may follow"
-    soon = Timing(1e9 + 3, 1e6)
+    soon = at_deletion._replace(now=at_deletion.now + 3)
     while (next_step := storage.collect_garbage(None, soon)) is NextStep.AT_ONCE:
         pass
     assert next_step is NextStep.AFTER_REST
@@ -152,7 +158,7 @@ def test_copying_rests_beyond_the_base_rate_unless_the_disk_is_nearly_full(large
 
 @pytest.mark.slow
 def test_regular_trims_wait_for_whole_files_until_the_disk_fills(large_files, storage):
-    node = Logs(storage, 7, 8 << 10)
+    node = Logs(storage, partitions=7, entry_bytes=8 << 10)
     for trim in range(12):
         if trim == 1:  # the first cannot be told from a one-off
             storage.rewrite = Mock(wraps=storage.rewrite)
@@ -164,7 +170,7 @@ def test_regular_trims_wait_for_whole_files_until_the_disk_fills(large_files, st
     assert sum(call.args[0].live_bytes for call in storage.rewrite.mock_calls) < MB
     collect(storage, DiskSpace(free_bytes=100_000 * MB, total_bytes=1_000_000 * MB, reserve_bytes=0))
     assert space_over_live(node) > 1.1, "others have filled the disk, and copying would not help"
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:  # without the margin, this disk is filling but not nearly full
         patch.setattr("quorumlog.node.storage.kv.blob_gc._MARGIN_BYTES", 0)
         collect(storage, DiskSpace(free_bytes=100 * MB, total_bytes=1000 * MB, reserve_bytes=0))
     assert space_over_live(node) < 1.05
@@ -174,7 +180,7 @@ def test_regular_trims_wait_for_whole_files_until_the_disk_fills(large_files, st
 @linux
 @pytest.mark.slow
 def test_a_trim_on_a_nearly_full_disk_compacts_few_of_the_keys(storage):
-    node = Logs(storage, 1, 1000)
+    node = Logs(storage, partitions=1, entry_bytes=1000)
     value = bytes(100)  # stays in the tables, which so grow quickly
     for first in range(0, 40_000, 100):
         batch = storage.new_batch()
@@ -185,7 +191,7 @@ def test_a_trim_on_a_nearly_full_disk_compacts_few_of_the_keys(storage):
     collect(storage, full)
     table_bytes = storage.log_sizes().tables
     batch = storage.new_batch()
-    for group in (1, 8):
+    for group in (1, 8):  # the first and the last in key order; each loses 1000 values of 100 bytes
         batch.delete_range(Family.LOG, log_key(group, 0), log_key(group, 1000))
         batch.put(Family.LOG, log_key(group, 40_000), value)  # the entry that orders the trim
     batch.count_deleted(200_000, is_bulk=False)
@@ -198,6 +204,7 @@ def test_a_trim_on_a_nearly_full_disk_compacts_few_of_the_keys(storage):
 
 def test_joined_ranges_cover_every_key_and_skip_only_large_gaps():
     rng = random.Random(1)
+    # Keys are single bytes. Each table has ten keys and 10 bytes, so a gap of 20 bytes is at least 20 keys wide.
     tables = [TableFile(KeyRange(bytes([first]), bytes([first + 9])), 10) for first in range(0, 250, 10)]
     for _ in range(200):
         starts = rng.sample(range(200), rng.randrange(6))
@@ -221,10 +228,13 @@ def test_joined_ranges_cover_every_key_and_skip_only_large_gaps():
     ids=["first and large", "small", "archiver", "shortened retention", "shortened twice"],
 )
 def test_a_large_trim_is_a_bulk_deletion_unless_it_is_regular(trims, is_bulk):
+    """Each trim is (the bytes that it drops, the log's bytes before it). `is_bulk` is about the last."""
     history = TrimHistory()
     assert [history.add_and_judge(*trim) for trim in trims][-1] == is_bulk
 
 
 def test_a_terabyte_has_few_more_blob_files_than_flushes():
-    files = sum(1e9 / min(16 * MB, blob_file_bytes(16 * MB, gigabytes * 10**9)) for gigabytes in range(1000))
-    assert files < 1.3 * 1e12 / (16 * MB)
+    flush_bytes = 16 * MB
+    # The files that each further gigabyte adds. None is larger than a flush.
+    files = sum(1e9 / min(flush_bytes, blob_file_bytes(flush_bytes, gigabytes * 10**9)) for gigabytes in range(1000))
+    assert files < 1.3 * 1e12 / flush_bytes

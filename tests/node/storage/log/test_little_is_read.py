@@ -1,4 +1,7 @@
-"""Seeks by time are right and read little, whatever the timestamps; so do copies and replays, whatever the sizes."""
+"""Seeks by time are right and read little, whatever the timestamps; so do copies and replays, whatever the sizes.
+
+A row of the sparse index may have the *span* of its entries' timestamps, which lets a seek skip them unread.
+"""
 
 import random
 
@@ -19,8 +22,10 @@ from quorumlog.raft.types import Entry, EntryKind
 from tests.node.broker.lone_broker import batch as record_batch
 
 GROUP = 1
+TERM = 1
 FUTURE_MS = 10**15
 SLICE_BYTES = 2000
+"""How much one step of a search may read."""
 MB = 1 << 20
 
 
@@ -44,6 +49,7 @@ class Partition:
         self.times_ms = []
 
     def change(self, method, *arguments, **options):
+        """Call a method that takes a write batch first, and write that batch."""
         batch = self.storage.new_batch()
         method(batch, *arguments, **options)
         self.storage.write(batch)
@@ -54,18 +60,31 @@ class Partition:
             offset = len(self.times_ms)
             sealed = record_batch([bytes(size_bytes)], timestamp_ms=time_ms)
             payload = pack_stored(header_of(sealed), sealed.payload)
-            data = encode_entry(EntryKind.RECORDS, GROUP, offset + 1, 1, offset, 1, 0, payload, crc32c(payload))
-            entries.append(Entry(offset + 1, 1, EntryKind.RECORDS, data))
+            index = offset + 1
+            data = encode_entry(
+                EntryKind.RECORDS,
+                GROUP,
+                index,
+                TERM,
+                base_offset=offset,
+                count=1,
+                append_time_ms=0,
+                payload=payload,
+                batch_crc=crc32c(payload),
+            )
+            entries.append(Entry(index, TERM, EntryKind.RECORDS, data))
             self.times_ms.append(time_ms)
         self.change(self.log.append, entries, with_spans=with_spans)
 
     def seek(self, offset, end, time_ms):
+        """The first offset from `offset` on whose timestamp is at least `time_ms`; `end` if there is none before it."""
         found_ms = None
         while found_ms is None and offset < end:
             offset, found_ms = _search_slice(self.storage, self.log.plan_read(offset, end, SLICE_BYTES), time_ms)
         return offset
 
     def largest(self, offset, end):
+        """The largest timestamp from `offset` up to `end`."""
         largest_ms = 0
         while offset < end:
             offset, time_ms = _max_in_slice(self.storage, self.log.plan_read(offset, end, SLICE_BYTES))
@@ -77,15 +96,15 @@ class Partition:
 def test_a_record_from_the_future_spoils_no_seek(is_trimmed):
     partition = Partition()
     partition.append([FUTURE_MS, *range(1, 2000)])
-    partition.log = StoredRaftLog(partition.storage, GROUP)
+    partition.log = StoredRaftLog(partition.storage, GROUP)  # reopened
     partition.append(range(2000, 4000))
     if is_trimmed:
         partition.change(partition.log.compact, 10)
     partition.storage.entries_read = 0
-    assert partition.seek(10, 4000, 3500) == 3500
+    assert partition.seek(10, end=4000, time_ms=3500) == 3500
     assert partition.storage.entries_read < 4 * ENTRIES_PER_ROW
     partition.storage.entries_read = 0
-    assert partition.largest(10, 4000) == 3999
+    assert partition.largest(10, end=4000) == 3999
     assert partition.storage.entries_read < 4 * ENTRIES_PER_ROW
 
 
@@ -111,8 +130,9 @@ def test_seeks_match_a_list_after_any_history(seed, monkeypatch):
             partition.change(log.compact, min(log.last_index() - 1, log.first_index() + rng.randrange(100)))
         elif action == "reopen":
             partition.log = StoredRaftLog(partition.storage, GROUP)
-        elif rows := spanned_rows(partition.storage, GROUP, 0, log.last_index(), 1000):
-            key = index_key(GROUP, IndexRow.SPARSE, rng.choice(rows)[0].next_index)
+        elif rows := spanned_rows(partition.storage, GROUP, first=0, last=log.last_index(), limit=1000):  # lose a row
+            row, _span = rng.choice(rows)
+            key = index_key(GROUP, IndexRow.SPARSE, row.next_index)
             partition.change(lambda batch, key=key: batch.delete(Family.INDEX, key))
         start, end = sorted(rng.sample(range(partition.log.first_offset, len(times_ms) + 1), 2))
         assert partition.largest(start, end) == max(times_ms[start:end])

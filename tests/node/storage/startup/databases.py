@@ -13,19 +13,24 @@ from quorumlog.proto.batch import header_for, pack_stored
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind, HardState, LogIndex, NodeId, Term
 
-SMALL, LARGE, CUT = 7, 8, 1 << 54
-"""Groups: of small entries, of large ones, and one whose log was cut at a fold, made after a recovery of the
-metadata group, which lifts the ids.
-"""
+SMALL = 7
+"""The id of a Raft group with small entries."""
+LARGE = 8
+"""One with large entries."""
+CUT = 1 << 54
+"""One whose log has lost its prefix, up to a snapshot. Ids are so large after a recovery of the metadata group."""
 GROUPS = (SMALL, LARGE, CUT)
 LAST = 400
+"""The last index of each log."""
 
 
 def term_of(index: int) -> int:
+    """The term of an entry after `fill`, which replaces those from 151 on."""
     return 1 if index <= 150 else 4
 
 
 def replica(group_id: int) -> bytes:
+    """The value of the group's REPLICA row."""
     return internal_pb2.ReplicaDescriptor(group_id=group_id, voters=[1]).SerializeToString()
 
 
@@ -36,14 +41,27 @@ def snapshot_at(index: int, configuration: internal_pb2.GroupConfiguration | Non
 def entry(
     group_id: int, index: int, *, term: int | None = None, holds: internal_pb2.GroupConfiguration | None = None
 ) -> Entry:
-    """One record, or a configuration; the offset is the index - 1."""
+    """An entry with one record, or with the configuration `holds`; the offset is the index - 1."""
     size_bytes = 6000 if group_id == LARGE else 100
     payload = pack_stored(header_for(1, first_timestamp_ms=index), random.Random(index).randbytes(size_bytes))
     term = term or term_of(index)
-    kind, count = EntryKind.RECORDS, 1
+    kind = EntryKind.RECORDS
+    count = 1
     if holds is not None:
-        kind, count, payload = EntryKind.CONFIGURATION, 0, holds.SerializeToString()
-    data = encode_entry(kind, group_id, index, term, index - 1, count, index, payload, crc32c(payload))
+        kind = EntryKind.CONFIGURATION
+        count = 0
+        payload = holds.SerializeToString()
+    data = encode_entry(
+        kind,
+        group_id,
+        index,
+        term,
+        base_offset=index - 1,
+        count=count,
+        append_time_ms=index,
+        payload=payload,
+        batch_crc=crc32c(payload),
+    )
     return Entry(LogIndex(index), Term(term), kind, data)
 
 
@@ -66,6 +84,7 @@ def fill(storage: Storage, repair_id: bytes) -> None:
             log.compact(batch, LogIndex(100))
         storage.write(batch)
     batch = storage.new_batch()
+    # A row of the node itself, which holds an index of `__cluster`.
     batch.put(Family.META, meta_key(NODE_WIDE, MetaRow.CREATED_UPTO), (77).to_bytes(8, "big"))
     storage.write(batch)
     storage.sync()
