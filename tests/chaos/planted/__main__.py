@@ -23,20 +23,23 @@ ROWS = (
     "mqtt_no_resubscribe",
     "consume_redelivery",
 )
+"""The programs, which are modules of this package. Each has a buggy variant and a correct one, its twin."""
 WITHOUT_A_WORKER = ("native_resend",)
+"""Programs that have only the role `command`; see ledger.py."""
 FOUND_SHARE_MIN = 0.8
+"""A bug must be found with this share of the seeds. A twin must pass with all."""
 
 
 def run(row, variant, seed, folder):
     """Return whether the run did what it should: fail a buggy program by that program's check, or pass a twin."""
     program = [sys.executable, "-m", f"tests.chaos.planted.{row}"]
     directory = folder / f"{row}-{variant}-{seed}"
-    words = [sys.executable, "-m", "quorumlog", "chaos", "run", "--seed", str(seed), "--directory", str(directory)]
+    command = [sys.executable, "-m", "quorumlog", "chaos", "run", "--seed", str(seed), "--directory", str(directory)]
     if row not in WITHOUT_A_WORKER:
-        words += ["--worker", shlex.join([*program, "worker", variant])]
-    words += ["--output", "json", "--", *program, "command", variant]
-    ran = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, check=False)
-    # A program that has crashed also gives exit code 6, but has checked nothing.
+        command += ["--worker", shlex.join([*program, "worker", variant])]
+    command += ["--output", "json", "--", *program, "command", variant]
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    # A program that has crashed also gives APPLICATION_FAILED, but has checked nothing.
     checked = next((line for line in ran.stderr.splitlines() if line.startswith("checked ")), None)
     is_right = checked is not None and ran.returncode == (APPLICATION_FAILED if variant == "buggy" else 0)
     not_met = json.loads(ran.stdout)["application"]["faults_not_met"] if ran.stdout else "all"

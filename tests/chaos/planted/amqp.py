@@ -1,4 +1,4 @@
-"""A correct AMQP publisher and consumer. Each argument plants one bug."""
+"""A correct AMQP publisher and consumer. Changing a keyword argument from its default plants one bug."""
 
 import itertools
 import os
@@ -36,7 +36,7 @@ def publish_and_check(*, confirms=True):
                 print(f"job {job} is sent again after {error!r}")
                 channel = None
                 time.sleep(0.5)
-    ledger.check(job, patience=20)
+    ledger.check(last_job=job, patience_seconds=20)
 
 
 def consume(*, acks_first=False, reconnects=True):

@@ -23,7 +23,7 @@ def command(is_buggy):
         with client.producer() as producer:
             for job in ledger.jobs():
                 producer.send("jobs", str(job).encode())
-    ledger.check(job, patience=60, once=True)
+    ledger.check(last_job=job, patience_seconds=60, once=True)
 
 
 def worker(is_buggy):
@@ -52,13 +52,14 @@ def read_stream(stub, handle):
         settled = messaging.ConsumeRequest()
         for delivery in response.deliveries:
             if not stream.is_active():
-                break
+                break  # other members get these messages now
             handle(delivery.message)
             settled.ack.append(delivery.ack_id)
         settlements.put(settled)
 
 
 def requests(first, settlements):
+    """Yield the first request, and then each settlement, or an empty request after a second without one."""
     request = first
     while True:
         request.stop = stopping.is_set()

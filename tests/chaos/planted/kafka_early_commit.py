@@ -18,7 +18,7 @@ def command(is_buggy):
     for job in ledger.jobs():
         producer.produce("jobs", str(job).encode())
     producer.flush()
-    ledger.check(job, patience=60)
+    ledger.check(last_job=job, patience_seconds=60)
 
 
 def worker(is_buggy):

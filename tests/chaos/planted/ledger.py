@@ -9,7 +9,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-SECONDS = 60
+SENDING_SECONDS = 60
 """For how long jobs are sent."""
 INTERVAL_SECONDS = 0.2
 JOB_SECONDS = 0.02
@@ -23,8 +23,8 @@ def main(**roles):
 
 
 def jobs():
-    """Yield job numbers at a steady pace, for SECONDS."""
-    end = time.monotonic() + SECONDS
+    """Yield job numbers at a steady pace, for SENDING_SECONDS."""
+    end = time.monotonic() + SENDING_SECONDS
     number = 0
     while time.monotonic() < end:
         number += 1
@@ -37,6 +37,7 @@ def _path():
 
 
 def do(job):
+    """Work for a moment, and note the job as done."""
     time.sleep(JOB_SECONDS)
     with _path().open("a") as file:
         file.write(f"{int(job)}\n")
@@ -47,18 +48,24 @@ def done():
     return Counter(map(int, _path().read_text().split())) if _path().exists() else Counter()
 
 
-def check(last_job, *, patience, once=False):
-    """Exit with 0 if every job gets done; with `once`, exactly once. Until the last is, wait `patience` seconds for
-    any progress."""
+def check(last_job, *, patience_seconds, once=False):
+    """Exit with 0 if every job gets done; with `once`, exactly once.
+
+    Gives up after `patience_seconds` without progress, or after SETTLE_SECONDS if the last job is done.
+    """
     wanted = set(range(1, last_job + 1))
     seen = done()
     progress_at = time.monotonic()
-    while wanted - set(seen) and time.monotonic() < progress_at + (SETTLE_SECONDS if last_job in seen else patience):
+    while wanted - set(seen):
+        wait_seconds = SETTLE_SECONDS if last_job in seen else patience_seconds
+        if time.monotonic() >= progress_at + wait_seconds:
+            break
         time.sleep(0.5)
         if done() != seen:
             seen = done()
             progress_at = time.monotonic()
     lost = sorted(wanted - set(seen))
     repeated = sorted(job for job, count in seen.items() if count > 1)
+    # __main__.py looks for a line that begins with "checked".
     print(f"checked {last_job} jobs: {len(lost)} lost {lost[:5]}, {len(repeated)} repeated {repeated[:5]}")
     sys.exit(1 if lost or (once and repeated) else 0)

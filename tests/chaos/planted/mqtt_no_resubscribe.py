@@ -9,13 +9,14 @@ from paho.mqtt import client as mqtt
 from tests.chaos.planted import ledger
 
 LAST_READING = 0
+"""Sent after all other readings, which are numbered from 1."""
 PATIENCE_SECONDS = 15
 
 
 def connect():
     host, port = os.environ["QUORUMLOG_MQTT"].split(",")[0].split(":")
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2)
-    client.reconnect_delay_set(1, 2)
+    client.reconnect_delay_set(min_delay=1, max_delay=2)
     client.connect(host, int(port))
     return client
 

@@ -12,7 +12,7 @@ def command(is_buggy):
         producer = client.producer(delivery_timeout=10)
         sold = []
         for sale in ledger.jobs():
-            send(producer, sale)
+            send_until_confirmed(producer, sale)
             sold.append(sale)
         with client.consumer("sales", stop="latest") as consumer:
             booked = [int(record.value) for record in consumer]
@@ -22,7 +22,7 @@ def command(is_buggy):
     sys.exit(0 if booked == sold else 1)
 
 
-def send(producer, sale):
+def send_until_confirmed(producer, sale):
     while True:
         try:
             producer.send("sales", str(sale).encode())
