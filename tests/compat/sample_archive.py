@@ -1,4 +1,7 @@
-"""A small archive with odd records. `python -m tests.compat.sample_archive` records it, once for each format."""
+"""A small archive with odd records. `python -m tests.compat.sample_archive` records it, once for each format.
+
+A topic that is deleted and created again under its name begins a new *life*.
+"""
 
 import tempfile
 from datetime import UTC, datetime
@@ -35,6 +38,8 @@ NOT_EXPIRED = Sent(b"not expired")
 
 
 def record(cluster, place):
+    """Write four topics, and archive them in the folder `place`. test_archive_format.py lists what they then hold."""
+
     def archive(verb, topic, *options):
         assert main(["archive", verb, str(place), topic, *options, "-b", cluster.bootstrap]) == 0
 
@@ -51,6 +56,7 @@ def record(cluster, place):
         for topic in "odd", "gap", "linked", "expired":
             client.topics.create(topic, partitions=1)
 
+        # Unusual records, an aborted transaction and a committed one.
         send_and_archive("odd", *ODD)
         with client.producer(transactional_id="sample") as producer:
             with producer.transaction() as transaction:
@@ -60,12 +66,14 @@ def record(cluster, place):
                 producer.send("odd", **COMMITTED._asdict())
         send_and_archive("odd")
 
+        # Offset 1 is deleted before it is archived.
         send_and_archive("gap", SHARED)
         send("gap", Sent(b"lost"))
         client.topics.delete_records("gap", before={0: 2})
         archive("accept-gap", "gap")
         send_and_archive("gap", AFTER_THE_GAP)
 
+        # The second life has the same first record, and continues the archive of the first life.
         send_and_archive("linked", SHARED, Sent(b"only in the first life"))
         client.topics.delete("linked")
         client.topics.create("linked", partitions=1)
@@ -73,6 +81,7 @@ def record(cluster, place):
         archive("continue", "linked")
         send_and_archive("linked")
 
+        # The second run of the archiver expires the file of the first.
         send_and_archive("expired", Sent(b"expired"))
         send_and_archive("expired", NOT_EXPIRED, options=("--keep", "1ms"))
 

@@ -23,12 +23,15 @@ class Messaging(Part):
 
 
 class RequestId(Messaging):
+    """Two messages that were published with a request id, so that the log also has their receipts."""
+
     suffix = "-request"
 
     def publish(self):
-        with self.service() as (ms, stub):
-            messages = [ms.Message(key=b"key", value=b"once", headers={"a": b"1"}), ms.Message(value=b"no key")]
-            stub.Publish(ms.PublishRequest(topic=self.name, messages=messages, request_id="Grüße"), WAIT, GRPC_LOGIN)
+        with self.service() as (pb, stub):
+            messages = [pb.Message(key=b"key", value=b"once", headers={"a": b"1"}), pb.Message(value=b"no key")]
+            request = pb.PublishRequest(topic=self.name, messages=messages, request_id="Grüße")
+            stub.Publish(request, timeout=WAIT, metadata=GRPC_LOGIN)
 
     def write(self):
         self.client.topics.create(self.name, partitions=2, configs=FOREVER)
@@ -47,16 +50,17 @@ class ConsumeGroup(Messaging):
     def stream(self):
         """Yields the deliveries, and a function that acknowledges one."""
         requests = queue.SimpleQueue()
-        with self.service() as (ms, stub):
-            requests.put(ms.ConsumeRequest(topic=self.name, group=self.name))
-            responses = stub.Consume(iter(requests.get, None), 2 * WAIT, GRPC_LOGIN)
+        with self.service() as (pb, stub):
+            requests.put(pb.ConsumeRequest(topic=self.name, group=self.name))
+            responses = stub.Consume(iter(requests.get, None), timeout=2 * WAIT, metadata=GRPC_LOGIN)
             deliveries = (one for one in responses if one.ack_id)
             try:
-                yield deliveries, lambda delivery: requests.put(ms.ConsumeRequest(ack=[delivery.ack_id]))
+                yield deliveries, lambda delivery: requests.put(pb.ConsumeRequest(ack=[delivery.ack_id]))
             finally:
                 requests.put(None)
 
     def unsettled(self):
+        """The values that are still in the group's queue."""
         (name,) = [one.name for one in self.client.queues.list() if one.topic == self.name]
         return [record.value for record in self.client.queues.peek(name)]
 

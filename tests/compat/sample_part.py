@@ -17,11 +17,21 @@ DECADES = 30 * YEAR
 
 
 class Part:
-    """What one feature stores. It needs feature level `level`, and its names end in `suffix`."""
+    """What one feature stores. A subclass has the methods `write` and `check`.
+
+    It also gives the feature `level` that it needs, and the `suffix` in which its names end.
+    """
 
     def __init__(self, client, addresses, name, held, restored):
-        self.client, self.addresses, self.name, self.held = client, addresses, name + self.suffix, held
+        self.client = client
+        self.addresses = addresses
+        """One node's addresses, by listener."""
+        self.name = name + self.suffix
+        """The name of this part's topic, queue or group."""
+        self.held = held
+        """An ExitStack for what stays open until the sample ends."""
         self.restored = restored
+        """Whether the data came from a backup or a mirror, which lack some state, such as MQTT sessions."""
 
     def read(self, topic=None, **options):
         with self.client.consumer(topic or self.name, start="earliest", stop="latest", **options) as consumer:
@@ -34,8 +44,9 @@ class Part:
         """For what the client has no method for."""
         with grpc.insecure_channel(self.addresses["client"]) as channel:
             call = getattr(getattr(client_pb2_grpc, f"{service}Stub")(channel), method)
-            return call(getattr(pb, f"{method}Request")(**fields), WAIT, GRPC_LOGIN)
+            return call(getattr(pb, f"{method}Request")(**fields), timeout=WAIT, metadata=GRPC_LOGIN)
 
     def committed(self, group):
+        """The group's committed offsets, by partition."""
         offsets = self.client.groups.describe(group).offsets
         return {one.partition: one.offset for one in offsets if one.offset is not None}

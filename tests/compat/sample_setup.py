@@ -8,16 +8,19 @@ from contextlib import ExitStack
 from tests.compat.release import HERE
 
 HOSTS = ("127.0.6.1", "127.0.6.2", "127.0.6.3")
-LONGEST = "--days=3650"
+TEN_YEARS = "--days=3650"
+"""The certificates' lifetime. A recorded folder is checked years later."""
 
 
 def nodes_in(bundle):
+    """The nodes of a host's bundle, each with its settings and TLS files."""
     with zipfile.ZipFile(bundle) as archive:
         (manifest,) = [name for name in archive.namelist() if name.endswith(".json")]
         return json.loads(archive.read(manifest))["nodes"]
 
 
 def start_node(release, bundle):
+    """Start the bundle's only node, without the installer. Returns its process."""
     (node,) = nodes_in(bundle)
     home = release.folder / bundle.stem
     (home / "tls").mkdir(parents=True)
@@ -35,15 +38,15 @@ def write_set_up_folder(release):
     clone = release.folder / "clone"
     subprocess.run(["git", "clone", "-qsn", HERE.parents[1], clone], check=True)
     subprocess.run(["git", "-C", clone, "checkout", "-q", release.facts.commit], check=True)
-    release.run("quorumlog", "setup", "create", folder, *HOSTS, "--from", clone, LONGEST)
+    release.run("quorumlog", "setup", "create", folder, *HOSTS, "--from", clone, TEN_YEARS)
     with ExitStack() as stack:
         for host in HOSTS:
             node = stack.enter_context(start_node(release, folder / f"{host}.pyz"))
             stack.callback(node.kill)
         release.run("quorumlog", "setup", "finish", folder)
-    release.run("quorumlog", "cert", folder / "pki", "--client", "billing", LONGEST)
+    release.run("quorumlog", "cert", folder / "pki", "--client", "billing", TEN_YEARS)
     replacement = "127.0.6.4,log-4.example.org@zone-b", "--nodes=2", f"--remove={HOSTS[2]}"
-    release.run("quorumlog", "setup", "create", folder, *replacement, "--from", clone, LONGEST)
+    release.run("quorumlog", "setup", "create", folder, *replacement, "--from", clone, TEN_YEARS)
     for bundle in folder.glob("*.pyz"):  # each holds the whole software, and `setup create` writes it anew
         bundle.unlink()
     return folder

@@ -19,18 +19,20 @@ def contents(place, topic):
     """By offset: each record of the topic's latest life, or why the archive lacks it. Holes are left out."""
     store = open_store(place)
     lives = read_lives(store, topic)
-    history = History(store, lives.stages(lives.all()[-1], 0), 0)
-    found = {}
+    latest_life = lives.all()[-1]
+    history = History(store, lives.stages(latest_life, partition=0), partition=0)
+    by_offset = {}
     offset = 0
     while offset < history.end_offset():
         read = history.read(offset, history.end_offset())
         if isinstance(read, Absence):
-            found |= dict.fromkeys(range(offset, read.end), LOST if read.is_gap else EXPIRED)
+            by_offset |= dict.fromkeys(range(offset, read.end), LOST if read.is_gap else EXPIRED)
         else:
             for at, value, key, timestamp_ms, headers in zip(read.rows.offsets, *read.rows.columns, strict=True):
-                found[at] = sample.Sent(value, key, tuple(headers or ()), EPOCH + timedelta(milliseconds=timestamp_ms))
+                timestamp = EPOCH + timedelta(milliseconds=timestamp_ms)
+                by_offset[at] = sample.Sent(value, key, tuple(headers or ()), timestamp)
         offset = read.end
-    return found
+    return by_offset
 
 
 @pytest.mark.parametrize(

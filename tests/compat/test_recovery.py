@@ -49,7 +49,7 @@ def start(make_cluster):
 
 
 @contextlib.contextmanager
-def knocking(cluster):
+def publishing_device(cluster):
     """A device that publishes, and connects again whenever it is sent away. Yields what was acknowledged."""
     acknowledged = []
     stop = threading.Event()
@@ -77,12 +77,13 @@ def knocking(cluster):
         thread.join()
 
 
-def knocks_in(cluster, *topics):
+def device_payloads_in(cluster, *topics):
+    """What these topics hold of the messages of `publishing_device`."""
     with quorumlog.connect(cluster.bootstrap) as client, client.consumer(*topics, stop="latest") as consumer:
         return {record.value for record in consumer if record.key == b"knocking"}
 
 
-def until_more(acknowledged):
+def wait_for_another_ack(acknowledged):
     before = len(acknowledged)
     until(lambda: len(acknowledged) > before, "the device is served")
 
@@ -95,19 +96,20 @@ def test_everything_works_after_a_restore_that_devices_have_come_before(start, t
 
     new = start(nodes=3)
     restore = ["backup", "restore", str(tmp_path / "backup"), "-b", new.bootstrap]
-    with knocking(new) as acknowledged:
-        until_more(acknowledged)
+    with publishing_device(new) as acknowledged:
+        wait_for_another_ack(acknowledged)
         assert main(restore) == 1
         assert "--keep-mqtt-as" in capsys.readouterr().err
-        until_more(acknowledged)
+        wait_for_another_ack(acknowledged)
         assert main([*restore, "--keep-mqtt-as", "early"]) == 0
-        until_more(acknowledged)
-    assert set(acknowledged) <= knocks_in(new, "early", "mqtt")
+        wait_for_another_ack(acknowledged)
+    assert set(acknowledged) <= device_payloads_in(new, "early", "mqtt")
     sample_data.run("check", "saved", NEWEST, new.node(2).addresses, restored=True)
 
 
 def retain(cluster, topic, payload):
-    expiry = b"\x02" + (3600).to_bytes(4)
+    """Publish a retained message, and wait until the topic of retained messages has it."""
+    expiry = b"\x02" + (3600).to_bytes(4)  # the property Message Expiry Interval: an hour
     with RawDevice(cluster.node(1).addresses["mqtt"], "writer", clean=True) as device:
         device.publish(topic, payload, flags=RETAIN, properties=CONTENT_TYPE + expiry)
     until(lambda: payload in values_in(cluster, "mqtt.retained", topic), "the keeper has copied it")
@@ -130,7 +132,9 @@ def test_a_restore_changes_nothing_unless_it_can_keep_what_devices_have_publishe
     restore = ["backup", "restore", str(tmp_path / "backup"), "-b", new.bootstrap, "--keep-mqtt-as"]
     with quorumlog.connect(new.bootstrap) as client:
         client.topics.create("brief", configs={"retention.ms": "1h"})
+        # The name must be free: the backup has a topic "early", and the new cluster has "brief".
         assert main([*restore, "early"]) == main([*restore, "brief"]) == 1
+        # A queue on the topic `mqtt` is in the way too.
         client.queues.create("workers", topic="mqtt")
         assert main([*restore, "free"]) == 1
         assert "'workers'" in capsys.readouterr().err
@@ -138,9 +142,9 @@ def test_a_restore_changes_nothing_unless_it_can_keep_what_devices_have_publishe
         client.queues.delete("workers")
         assert main([*restore, "free"]) == 0
         assert [one.payload for one in client.mqtt.retained()] == [b"saved"]
-    assert (
-        values_in(new, "free", "state") == values_in(new, "free.retained", "state") == [b"meanwhile", b"still served"]
-    )
+    published_to_new = [b"meanwhile", b"still served"]
+    assert values_in(new, "free", key="state") == published_to_new
+    assert values_in(new, "free.retained", key="state") == published_to_new
 
 
 def test_restoring_only_the_log_spares_a_live_one_and_newer_retained_messages(start, tmp_path, capsys):
@@ -156,13 +160,13 @@ def test_restoring_only_the_log_spares_a_live_one_and_newer_retained_messages(st
         retain(cluster, "other", b"meanwhile")
         assert main([*restore, "--keep-mqtt-as", "early"]) == 0
         assert [one.payload for one in client.mqtt.retained()] == [b"meanwhile", b"new"]
-    assert values_in(cluster, "mqtt", "state") == values_in(cluster, "copy", "state") == [b"old"]
+    assert values_in(cluster, "mqtt", key="state") == values_in(cluster, "copy", key="state") == [b"old"]
 
 
 def test_the_queues_of_shared_subscriptions_are_not_restored_on_a_standby(start, tmp_path):
     east = start(nodes=1)
     with RawDevice(east.node(1).addresses["mqtt"], "worker") as device:
-        device.subscribe("$share/pool/#", 1)
+        device.subscribe("$share/pool/#", qos=1)
     assert main(["backup", "create", str(tmp_path / "backup"), "-b", east.bootstrap]) == 0
     west = start(nodes=1)
     assert main(["backup", "restore", str(tmp_path / "backup"), "-b", west.bootstrap, "--queues"]) == 0
@@ -183,10 +187,10 @@ def test_everything_works_on_a_promoted_standby(start):
     ):
         held.callback(mirror.kill)
         until(lambda: "mqtt" in [topic.name for topic in client.topics.list()], "the mirror has begun")
-        with knocking(west) as acknowledged:
+        with publishing_device(west) as acknowledged:
             assert main(["mirror", "promote", "east", "-b", west.bootstrap]) == 0
-            until_more(acknowledged)
-        assert set(acknowledged) <= knocks_in(west, "mqtt")
+            wait_for_another_ack(acknowledged)
+        assert set(acknowledged) <= device_payloads_in(west, "mqtt")
         east.node(1).kill()
         for kind in MIRRORED_PARTS:
             kind(client, addresses, "saved", held, restored=True).check()

@@ -1,4 +1,8 @@
-"""The commands of the guides, on Debian hosts with a real systemd."""
+"""The commands of the guides, on Debian hosts with a real systemd.
+
+The *operator* works in the test's folder, where `prod` is the set-up folder. Hosts see its folder `shared` as /srv.
+`admin` is the guide's line of shell that sets the administrator's variables.
+"""
 
 import re
 import shutil
@@ -31,11 +35,13 @@ CRYPTOGRAPHY_VERSION = 'version("cryptography")'
 
 
 def blocks(text, heading):
+    """The code blocks in one section of a Markdown page."""
     section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     return [textwrap.dedent(fence["code"]) for fence in FENCE.finditer(section)]
 
 
 def guide(page, heading):
+    """The code blocks in one section of a page of docs/cluster."""
     return blocks((ROOT / "docs/cluster" / page).read_text(), heading)
 
 
@@ -105,7 +111,7 @@ def metrics_of(host):
     return run("curl", "--silent", "--fail", f"http://{host.address}:7270/metrics")
 
 
-def process_of(host):
+def node_pid(host):
     return host.run("systemctl show --value --property=MainPID quorumlog")
 
 
@@ -151,6 +157,7 @@ def test_setting_up_and_changing_hosts(operator, files, tmp_path):
         until_healthy(admin)
         operator(administer)
         tls, password = tmp_path / "prod/pki/client-admin", (tmp_path / "prod/admin-password").read_text().strip()
+        # The ports are those of gRPC, Kafka, AMQP and MQTT.
         run(sys.executable, ROOT / "tests/deploy/outside.py", tls, "10.0.0.1", 7070, 9092, 5671, 8883)
         assert console_status("10.0.0.1:7370", tls, password) == 200
         assert quorumlog.__version__ in hosts[0].run("sudo -u nobody quorumlog --version")
@@ -160,19 +167,22 @@ def test_setting_up_and_changing_hosts(operator, files, tmp_path):
             hosts[1].reboot()
             until_healthy(admin)
 
+            # A fourth host joins, with two nodes.
             operator(add)
             operator(*guide("hosts.md", "Several nodes on a host"))
             run_bundle(fourth)
             assert "1, 2, 3, 4, 5" in operator(f"{admin}\n{join}")
             assert console_status(f"{fourth.address}:7371", tls, password) == 200
 
+            # A renewal restarts nothing.
             operator(*guide("hosts.md", "Renew certificates"))
-            before = process_of(hosts[2])
+            before = node_pid(hosts[2])
             run_bundle(hosts[2])
             hosts[2].run("systemctl reload quorumlog")
             until(lambda: "reloaded its TLS files" in hosts[2].run("journalctl -u quorumlog"), pause=1)
-            assert process_of(hosts[2]) == before
+            assert node_pid(hosts[2]) == before
 
+            # The first host fails, and is removed.
             hosts[0].run("systemctl stop quorumlog")
             assert "nodes 2, 3, 4, 5" in operator(remove)
             until_healthy(admin)
@@ -188,9 +198,9 @@ def test_the_second_year(operator, files, tmp_path, subtests):
     tested = version("cryptography")
     patched = f"{tested}.post1"
 
-    def loaded(host, expression):
-        """Evaluated by the Python of the node's process."""
-        python = host.run(f"head -zn1 /proc/{process_of(host).strip()}/cmdline").strip("\0")
+    def evaluate_on(host, expression):
+        """Return what the Python of the node's process prints for an expression."""
+        python = host.run(f"head -zn1 /proc/{node_pid(host).strip()}/cmdline").strip("\0")
         return host.run(
             f"{python} -c 'import sys; from importlib.metadata import version; print({expression})'"
         ).strip()
@@ -198,45 +208,45 @@ def test_the_second_year(operator, files, tmp_path, subtests):
     def renewal_with_a_connected_program():
         assert re.search("client shop.*certificate", operator(f"{admin}\nquorumlog doctor || true"))
         assert 'client="shop"' in "".join(map(metrics_of, hosts))
-        held = "cat /etc/quorumlog/tls/tls.crt", "cat /etc/quorumlog/backup-tls/tls.crt"
-        certificates = set(map(hosts[0].run, held))
-        processes = list(map(process_of, hosts))
+        show_certificates = "cat /etc/quorumlog/tls/tls.crt", "cat /etc/quorumlog/backup-tls/tls.crt"
+        certificates = set(map(hosts[0].run, show_certificates))
+        processes = list(map(node_pid, hosts))
         (renew,) = guide("hosts.md", "Renew certificates")
         assert "client-shop" in operator(f"unset PIP_FIND_LINKS\n{renew}")
         on_each(hosts, run_bundle)
         shutil.copytree("prod/pki/client-shop", "shop", dirs_exist_ok=True)
-        run("openssl", "x509", "-in", "shop/tls.crt", "-checkend", 360 * 86400)
+        run("openssl", "x509", "-in", "shop/tls.crt", "-checkend", 360 * 86400)  # valid for 360 more days
         until(lambda: "reloaded its TLS files" in hosts[0].run("journalctl -u quorumlog"), pause=1)
-        assert certificates.isdisjoint(map(hosts[0].run, held))
-        assert list(map(process_of, hosts)) == processes
+        assert certificates.isdisjoint(map(hosts[0].run, show_certificates))
+        assert list(map(node_pid, hosts)) == processes
         hosts[0].run(try_backup)
         print(hosts[0].run("quorumlog backup verify /backups/prod"))
 
     def a_lost_folder():
         operator("mv prod lost && mkdir -p prod/pki && cp -r lost/pki/authority prod/pki")
         assert "nodes 1, 2, 3, 4" in operator(*guide("hosts.md", "An old or lost folder"))
-        before = process_of(hosts[2])
+        before = node_pid(hosts[2])
         run_bundle(hosts[2])
-        assert process_of(hosts[2]) == before
+        assert node_pid(hosts[2]) == before
         run_bundle(hosts[2], f"systemctl kill --signal=KILL quorumlog\n{install}")  # it waits for the restart
 
     def a_patched_dependency():
         (patch,) = guide("hosts.md", "Patch a dependency")
-        assert loaded(hosts[1], CRYPTOGRAPHY_VERSION) == tested
+        assert evaluate_on(hosts[1], CRYPTOGRAPHY_VERSION) == tested
         print(hosts[1].run(re.sub(r"==\S+", f"=={patched}", patch)), flush=True)
-        assert loaded(hosts[1], CRYPTOGRAPHY_VERSION) == patched
+        assert evaluate_on(hosts[1], CRYPTOGRAPHY_VERSION) == patched
 
     def a_new_python():
         print(hosts[2].run(*guide("hosts.md", "A new Python")), flush=True)
-        assert loaded(hosts[2], "sys.version").startswith(NEW_PYTHON)
-        assert loaded(hosts[2], CRYPTOGRAPHY_VERSION) == tested
+        assert evaluate_on(hosts[2], "sys.version").startswith(NEW_PYTHON)
+        assert evaluate_on(hosts[2], CRYPTOGRAPHY_VERSION) == tested
 
     def a_new_python_during_a_patch():
         """The patched host must wait for the other's repair, or the writer would fail."""
         shutil.copytree(new_python(), "shared/python", symlinks=True)
         hosts[2].run("rm /usr/bin/python3.11; ln -sf /srv/python/bin/python3 /usr/bin/python3")
         hosts[2].run("systemctl restart quorumlog", code=1)
-        on_each((a_new_python, a_patched_dependency), call)
+        on_each((a_new_python, a_patched_dependency), call)  # both at the same time
 
     def a_returning_host():
         name_it, rejoin = guide("hosts.md", "Bring a removed host back")
@@ -274,10 +284,11 @@ def test_hosts_by_name_without_an_index(operator, files, tmp_path):
 
     def install(host):
         shutil.copy(tmp_path / f"prod/{host.name}.pyz", tmp_path / "shared")
-        other = 3 - host.number
+        other = 3 - host.number  # the hosts are 1 and 2
         host.run(f"rm /etc/pip.conf; echo 10.0.0.{other} host{other} >> /etc/hosts; cp /srv/{host.name}.pyz .")
-        hidden = host.run(f"unshare -m sh -c 'mount -t tmpfs none /run/systemd; python3 {host.name}.pyz'", code=1)
-        assert "systemd-sysv" in hidden
+        # With systemd hidden, the bundle names what is missing, and writes no settings.
+        refusal = host.run(f"unshare -m sh -c 'mount -t tmpfs none /run/systemd; python3 {host.name}.pyz'", code=1)
+        assert "systemd-sysv" in refusal
         print(host.run(f"test ! -e /etc/quorumlog; sudo python3 {host.name}.pyz"))
 
     with booted_hosts(2, files, tmp_path) as hosts:
@@ -296,6 +307,7 @@ def set_up_by_hand(hosts, operator):
     initialize = initialize.replace("10.77.0.", "10.0.0.")
 
     def install(host):
+        # The example's node.toml is for node 1, at 10.77.0.1. It is edited just before `systemctl` runs.
         edit = f"s/^node_id = 1/node_id = {host.number}/; /^peers/!s/10.77.0.1/{host.address}/; s/10.77.0/10.0.0/g"
         script = by_hand.replace("node-1", f"node-{host.number}")
         script = re.sub("(?m)^(?=systemctl)", f"sed -i '{edit}' /etc/quorumlog/node.toml\n", script)
@@ -358,6 +370,7 @@ def test_upgrading_and_going_back(operator, files, tmp_path, set_up):
                 renew_with_the_previous_folder()
             until_healthy(admin)
 
-            before = process_of(hosts[0])
+            # With the feature level raised, there is no way back.
+            before = node_pid(hosts[0])
             assert "feature level" in hosts[0].run(roll_back, code=1)
-            assert process_of(hosts[0]) == before
+            assert node_pid(hosts[0]) == before

@@ -23,12 +23,15 @@ PACKAGES = "systemd,systemd-sysv,dbus,python3,python3-venv,passwd,sudo,git"
 MASKED = "systemd-sysctl systemd-binfmt systemd-modules-load systemd-random-seed console-getty"
 """Units that would change the kernel, which is shared, or need a console."""
 VARIABLES = "HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+"""The whole environment of a command on a host."""
 BOOT_SECONDS = 180
 NEW_PYTHON = "3.14"
 TESTED = ROOT / "node/setup/tested-versions.txt"
 
 
 class Files(NamedTuple):
+    """What all hosts share: the folders of `base` and `wheels`."""
+
     base: Path
     wheels: Path
 
@@ -78,22 +81,24 @@ def on_each(hosts, action):
 
 
 class Host:
+    """One host. `process` runs hosts.sh, which writes to the file `log`."""
+
     def __init__(self, number, process, log):
         self.number, self.name, self.address = number, f"host{number}", f"10.0.0.{number}"
         self._process, self._log = process, log
 
-    def _init(self):
-        """The process id of its systemd, below unshare, hosts.sh and systemd-nspawn."""
-        found = [str(self._process.pid)]
+    def _systemd_pid(self):
+        """The process id of its systemd, below unshare, hosts.sh and systemd-nspawn. None while it has none."""
+        pids = [str(self._process.pid)]
         for name in "bash", "systemd-nspawn", "systemd":
-            command = "pgrep", "--exact", f"--parent={found[0]}", name
-            if not (found := subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()):
+            command = "pgrep", "--exact", f"--parent={pids[0]}", name
+            if not (pids := subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()):
                 return None
-        return found[0]
+        return pids[0]
 
     def run(self, script, code=0):
-        """Run commands as root, and return what they print."""
-        enter = "nsenter", f"--target={self._init()}", "--all", "--root", "--wd", "env", "-i", *VARIABLES
+        """Run commands as root, expect the exit code `code`, and return what they print."""
+        enter = "nsenter", f"--target={self._systemd_pid()}", "--all", "--root", "--wd", "env", "-i", *VARIABLES
         return run(*enter, "bash", "-ec", f"cd\n{script}", code=code, stdin=subprocess.DEVNULL)
 
     def wait_until_booted(self):
@@ -101,14 +106,14 @@ class Host:
             with skipped_if_refused("boot a host"):
                 assert self._process.poll() is None, self._log.read_text()
             with suppress(AssertionError):
-                return self._init() and self.run("systemctl is-active basic.target")
+                return self._systemd_pid() and self.run("systemctl is-active basic.target")
 
         until(booted, f"{self.name} boots", pause=1, seconds=BOOT_SECONDS)
 
     def reboot(self):
-        before = self._init()
+        before = self._systemd_pid()
         self.run("systemctl start --no-block reboot.target")
-        until(lambda: self._init() != before, f"{self.name} shuts down", pause=1, seconds=BOOT_SECONDS)
+        until(lambda: self._systemd_pid() != before, f"{self.name} shuts down", pause=1, seconds=BOOT_SECONDS)
         self.wait_until_booted()
 
 
@@ -126,10 +131,11 @@ def booted_hosts(count, files, folder):
 
 @contextmanager
 def _host(number, folder, files):
+    """Start hosts.sh in a control group of its own. `files` are its arguments BASE, WHEELS and SHARED."""
     folder.mkdir()
     mounted = Path(run("findmnt", "--types=cgroup2", "--first-only", "--noheadings", "--output=TARGET").strip())
-    own = Path("/proc/self/cgroup").read_text().partition("0::/")[2].strip()
-    group = mounted / own / f"quorumlog-host-{hashlib.sha256(bytes(folder)).hexdigest()[:8]}"
+    own_group = Path("/proc/self/cgroup").read_text().partition("0::/")[2].strip()
+    group = mounted / own_group / f"quorumlog-host-{hashlib.sha256(bytes(folder)).hexdigest()[:8]}"
     with skipped_if_refused("make a control group"):
         run("mkdir", group)
     unshare = tool("unshare"), "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"
@@ -141,5 +147,5 @@ def _host(number, folder, files):
         process.kill()
         process.wait()
         until(lambda: "populated 0" in (group / "cgroup.events").read_text(), seconds=BOOT_SECONDS)
-        for one in sorted(group.glob("**"), reverse=True):
+        for one in sorted(group.glob("**"), reverse=True):  # children first
             one.rmdir()

@@ -17,16 +17,20 @@ from tests.setup.machines import FolderMachine, borrow_packages, create_environm
 def ports(monkeypatch):
     """Free ports in place of the usual ones. Each host may have two nodes."""
     for listener in plan.PORTS:
-        while not CLAIMS.claim([(port := free_ports(1)[0]) + 1]):
-            pass
+        while True:
+            (port,) = free_ports(1)
+            if CLAIMS.claim([port + 1]):  # for a host's second node
+                break
         monkeypatch.setitem(plan.PORTS, listener, port)
 
 
 @pytest.fixture(scope="session")
 def wheel(tmp_path_factory):
+    """A wheel of this checkout."""
+    folder = tmp_path_factory.mktemp("wheel")
     with pytest.MonkeyPatch.context() as patch:
         use_no_index(patch)
-        software.gather([ROOT], folder := tmp_path_factory.mktemp("wheel"), Path(sys.executable))
+        software.gather([ROOT], folder, Path(sys.executable))
     return next(folder.glob("*.whl"))
 
 
@@ -39,7 +43,7 @@ def setup(tmp_path, monkeypatch):
 
 @pytest.fixture
 def machine(ports, tmp_path, monkeypatch):
-    """Makes hosts."""
+    """Makes a host, given a name for its folder. Its nodes are killed after the test."""
     borrowed = borrow_packages(tmp_path / "borrowed")
     monkeypatch.setattr(Releases, "create_environment", lambda _, folder: create_environment(folder, borrowed))
     use_no_index(monkeypatch)

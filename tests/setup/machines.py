@@ -12,6 +12,7 @@ from quorumlog.node.setup.host.main import main
 
 
 def use_no_index(monkeypatch):
+    """Keep pip off the network, and let it skip build isolation and compiling."""
     monkeypatch.setenv("PIP_NO_INDEX", "1")
     monkeypatch.setenv("PIP_NO_BUILD_ISOLATION", "0")  # pip reads these two inverted
     monkeypatch.setenv("PIP_NO_COMPILE", "0")
@@ -27,25 +28,31 @@ def borrow_packages(folder):
 
 
 def create_environment(folder, borrowed):
+    """Make a virtual environment that also sees the packages in `borrowed`; see `borrow_packages`."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
     (next(folder.glob("lib/*/site-packages")) / "borrowed.pth").write_text(str(borrowed))
 
 
 class FolderMachine(Machine):
+    """A host whose file system begins at the folder `root`."""
+
     group = os.getgid()
 
     def __init__(self, root):
         super().__init__(root)
         (root / "run").mkdir(parents=True)
         self.processes = {}
+        """By enabled service unit, its latest process, which may have ended."""
         self.timers = set()
+        """The enabled timer units. They never fire."""
 
-    def do(self, program, *arguments):
+    def run_installer(self, program, *arguments):
         """Run a bundle or `quorumlog-host`, and return its exit code."""
         return main([str(program), *map(str, arguments)], self)
 
     @property
     def pids(self):
+        """By unit, the ids of the processes that run."""
         return {unit: process.pid for unit, process in self.processes.items() if process.poll() is None}
 
     def missing_prerequisites(self):
@@ -87,6 +94,7 @@ class FolderMachine(Machine):
             del self.processes[unit]
 
     def start(self, units):
+        """Run each service's ExecStart, with its absolute paths moved below `root`."""
         self.timers |= {unit for unit in units if unit.endswith(".timer")}
         for unit in set(units) - set(self.pids) - self.timers:
             name, at, instance = unit.removesuffix(".service").partition("@")

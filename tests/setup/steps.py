@@ -8,6 +8,7 @@ import quorumlog
 
 
 def administrator():
+    """A client that logs in as prod/admin.env says."""
     variables = dict(re.findall(r"export (\w+)=(.*)", Path("prod/admin.env").read_text()))
     login = {}
     if "QUORUMLOG_USER" in variables:
@@ -15,20 +16,20 @@ def administrator():
     return quorumlog.connect(variables["QUORUMLOG_BOOTSTRAP"], tls=variables["QUORUMLOG_CLIENT_TLS"], **login)
 
 
-def write_one(replicas):
+def write_record(replicas):
+    """Create a topic with one record, which `assert_record_is_kept` looks for."""
     with administrator() as client, client.producer() as producer:
         client.topics.create("orders", partitions=1, replicas=replicas)
         producer.send("orders", b"kept").result()
 
 
-def assert_it_is_kept():
+def assert_record_is_kept():
     with administrator() as client, client.consumer("orders", start="earliest", stop="latest") as consumer:
         assert [record.value for record in consumer] == [b"kept"]
 
 
-def spare_pip(host, installed):
-    """Give a host another's releases, which saves several seconds."""
-    for release in installed.releases.iterdir():
-        if not (host.releases / release.name).exists():
-            shutil.copytree(release, host.releases / release.name, symlinks=True)
-    return host
+def copy_releases(*, source, target):
+    """Give a host another's installed releases, which saves it several seconds of pip."""
+    for release in source.releases.iterdir():
+        if not (target.releases / release.name).exists():
+            shutil.copytree(release, target.releases / release.name, symlinks=True)

@@ -23,14 +23,18 @@ from quorumlog.node.setup.plan import PORTS
 from tests.docs.markdown import ROOT
 from tests.node.tls.pki import YEAR, Pki, trust
 
+WHEEL = "quorumlog-1.0-py3-none-any.whl"
+
 
 @pytest.fixture
 def create(setup):
+    """Runs `setup create` with a wheel that has no code, and returns its exit code."""
+
     def run(*arguments):
-        with zipfile.ZipFile(wheel := "quorumlog-1.0-py3-none-any.whl", "w") as archive:
+        with zipfile.ZipFile(WHEEL, "w") as archive:
             archive.writestr("quorumlog/__init__.py", "")
         try:
-            return setup("create", *arguments, "--from", wheel)
+            return setup("create", *arguments, "--from", WHEEL)
         except SystemExit as exit:
             return exit.code
 
@@ -38,17 +42,25 @@ def create(setup):
 
 
 def nodes_in(host):
+    """The nodes of a host's bundle, each with its settings and TLS files."""
     with zipfile.ZipFile(f"prod/{host}.pyz") as archive:
         return json.loads(archive.read("bundle.json"))["nodes"]
 
 
+def telltale_line(secret):
+    """The line to search for: a key's first line after its BEGIN line, or a password's only line."""
+    lines = secret.splitlines()
+    return lines[1] if len(lines) > 1 else lines[0]
+
+
 def test_a_bundle_has_only_its_own_secrets_and_is_private(create):
     assert create("127.0.0.1", "127.0.0.2") == 0
-    (own,), (other,) = nodes_in("127.0.0.1"), nodes_in("127.0.0.2")
+    (own,) = nodes_in("127.0.0.1")
+    (other,) = nodes_in("127.0.0.2")
     bundle = Path("prod/127.0.0.1.pyz").read_text(errors="replace")
     secrets = [path.read_text() for path in (*Path("prod/pki").glob("*/*.key"), Path("prod/admin-password"))]
-    assert len(secrets) == 5
-    assert [one for one in secrets if one.splitlines()[:2][-1] in bundle] == [own["tls"]["tls.key"]]
+    assert len(secrets) == 5  # the keys of the authority, two nodes and the administrator, and the password
+    assert [one for one in secrets if telltale_line(one) in bundle] == [own["tls"]["tls.key"]]
     assert own["tls"]["ca.crt"] == other["tls"]["ca.crt"]
     assert not [path for path in (Path("prod"), *Path("prod").glob("*.pyz")) if path.stat().st_mode & 0o077]
 
@@ -63,19 +75,19 @@ def test_a_named_host_listens_everywhere_and_its_nodes_get_their_own_ports(creat
 @pytest.mark.parametrize(
     "arguments",
     [
-        "",
+        "",  # no host
         "a --backup=relative",
-        "a --backup=/root/b",
-        "a --backup=/b%n",
-        "a --backup=/b --backup-host=c",
+        "a --backup=/root/b",  # a folder that the service cannot reach
+        "a --backup=/b%n",  # systemd would expand this
+        "a --backup=/b --backup-host=c",  # not one of the hosts
         "a a",
         "127.0.0.1:7070",
         "root@10.0.0.1",
         "0.0.0.0",
         "../a",
-        "a,c b,c",
+        "a,c b,c",  # two hosts share a second name
         "a --nodes=0",
-        "a --remove=b",
+        "a --remove=b",  # not one of the hosts
     ],
 )
 def test_wrong_hosts_are_refused_before_anything_is_written(create, arguments, capsys):
@@ -84,17 +96,18 @@ def test_wrong_hosts_are_refused_before_anything_is_written(create, arguments, c
     assert not Path("prod").exists()
 
 
-def test_a_renewal_includes_the_programs_and_a_change_of_hosts_names_those_that_end(ports, create, capsys):
+def test_a_new_host_only_warns_of_expiring_client_certificates_and_a_renewal_replaces_them(ports, create, capsys):
     assert create("127.0.0.1") == 0
     assert cli(["cert", "prod/pki", "--client=till", "--days=9"]) == cli(["cert", "prod/pki", "--client=shop"]) == 0
-    before = (till := Path("prod/pki/client-till/tls.crt")).read_bytes()
+    till = Path("prod/pki/client-till/tls.crt")
+    before = till.read_bytes()
     capsys.readouterr()
     assert create("127.0.0.2") == 0
     warnings = capsys.readouterr().err
     assert "client-till" in warnings
     assert "client-shop" not in warnings
     assert till.read_bytes() == before
-    assert create() == 0
+    assert create() == 0  # without hosts, it is a renewal
     renewed = x509.load_pem_x509_certificate(till.read_bytes())
     assert renewed.subject.rfc4514_string() == "CN=till"
     assert (renewed.not_valid_after_utc - renewed.not_valid_before_utc).days == 365
@@ -106,10 +119,10 @@ def test_a_renewal_builds_nothing_and_its_bundle_can_still_set_up_a_reinstalled_
     assert create("127.0.0.1") == 0
     plan = Path("prod/cluster.json")
     plan.write_text(json.dumps(json.loads(plan.read_text()) | {"joined": [1]}))
-    Path(wheel := "quorumlog-1.0-py3-none-any.whl").unlink()
+    Path(WHEEL).unlink()
     assert setup("create") == 0
     bundle = Path("prod/127.0.0.1.pyz")
-    assert list(software_in(bundle, running_versions={"1.0"})) == [wheel]
+    assert list(software_in(bundle, running_versions={"1.0"})) == [WHEEL]
     assert software_in(bundle, running_versions={"1.1"}) == {}
 
 
@@ -132,8 +145,10 @@ def test_a_wrongly_edited_plan_is_refused(ports, create, change, capsys):
 
 
 def test_a_host_takes_a_renewed_authority_and_keeps_those_of_its_operator(ports, create, tmp_path):
-    held = Pki(Path("prod/pki"), ago=9 * YEAR).node(1)
-    held = trust(shutil.copytree(held, tmp_path / "held"), Pki(Path("prod/pki")), Pki(tmp_path / "company"))
+    # The host's TLS folder trusts the cluster's authority, which is nine years old, and that of the company.
+    issued = Pki(Path("prod/pki"), ago=9 * YEAR).node(1)
+    held = shutil.copytree(issued, tmp_path / "held")
+    trust(held, Pki(Path("prod/pki")), Pki(tmp_path / "company"))
     old, company = x509.load_pem_x509_certificates((held / "ca.crt").read_bytes())
     assert create("127.0.0.1") == 0
     with zipfile.ZipFile("prod/127.0.0.1.pyz") as archive:
@@ -163,7 +178,8 @@ def test_the_installer_needs_only_the_standard_library(create, program):
 
 def test_a_bundle_that_was_cut_short_says_so(create):
     assert create("127.0.0.1") == 0
-    (bundle := Path("prod/127.0.0.1.pyz")).write_bytes(bundle.read_bytes()[: bundle.stat().st_size // 2])
+    bundle = Path("prod/127.0.0.1.pyz")
+    bundle.write_bytes(bundle.read_bytes()[: bundle.stat().st_size // 2])
     done = subprocess.run([sys.executable, bundle], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert "copy it again" in done.stderr
@@ -182,6 +198,7 @@ def test_missing_prerequisites_are_named_with_their_packages(create, tmp_path, m
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_later_bundle_changes_only_what_the_operator_has_left_alone(newline):
     before = {"rack": "a", "peers": ["x"], "host": "h", "kafka_address": "k"}
+    # The operator has changed `rack`, removed `kafka_address`, and added a comment.
     text = 'rack = "mine"\npeers = [\n  "x",\n]\nhost = "h"  # why\n'.replace("\n", newline)
     now = {"rack": "b", "peers": ["x", "y"], "host": "i", "kafka_address": "l", "new": 1}
     merged = settings.merge(text, before, now)
@@ -191,6 +208,7 @@ def test_a_later_bundle_changes_only_what_the_operator_has_left_alone(newline):
 
 def test_hosts_whose_clocks_nearly_agree_never_have_their_turn_together():
     times = [step / 10 for step in range(200)]
-    turns = [[turn_of(now + skew, host, 3) is not None for host, skew in enumerate((0, 0.9, 0.4))] for now in times]
-    assert max(map(sum, turns)) == 1
-    assert all(map(any, zip(*turns, strict=True)))
+    skews = (0, 0.9, 0.4)  # of each host's clock, in seconds
+    turns = [[turn_of(now + skew, host, count=3) is not None for host, skew in enumerate(skews)] for now in times]
+    assert max(map(sum, turns)) == 1, "one host at a time"
+    assert all(map(any, zip(*turns, strict=True))), "each host gets a turn"

@@ -9,6 +9,7 @@ from tests.setup.machines import borrow_packages, create_environment, use_no_ind
 
 
 def write_wheel(folder, package, version, requires="", tested=""):
+    """Write a wheel without code. `requires` are lines of its metadata, and `tested` is its list of tested versions."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / f"{package}-{version}-py3-none-any.whl"
     info = f"{package}-{version}.dist-info"
@@ -40,5 +41,5 @@ def test_a_host_gets_the_tested_version_unless_told_otherwise(choice, expected, 
     create_environment(tmp_path / "tools", borrow_packages(tmp_path / "borrowed"))
 
     dependencies = Dependencies(wheel, ["node"], tmp_path / "tools")
-    dependencies.choose(choice, None, keeps_quorumlog=False)
+    dependencies.choose(choice, base=None, keeps_quorumlog=False)
     assert dict(dependencies.resolve())["helper"] == expected

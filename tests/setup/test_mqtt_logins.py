@@ -12,28 +12,35 @@ from tests.mqtt.clients import Device
 pytestmark = pytest.mark.slow
 
 
-def answer_to(*login, certificate=None):
+def answer_to(*, user=None, password=None, certificate=None):
+    """Connect a device with this login, and return the reason in its CONNACK. `certificate` is a TLS folder."""
     device = Device()
     files = (f"{certificate}/tls.crt", f"{certificate}/tls.key") if certificate else ()
     device.tls_set("prod/pki/authority/ca.crt", *files)
-    device.username_pw_set(*login or (None,))
+    device.username_pw_set(user, password)
     with device.open(f"127.0.0.1:{PORTS['mqtt']}"):
         return device.connack_reason
 
 
 def test_a_later_bundle_lets_devices_and_apps_share_the_port(setup, machine, wheel):
     host = machine("host1")
-    assert setup("create", "127.0.0.1", "--from", wheel) == host.do("prod/127.0.0.1.pyz") == setup("finish") == 0
+    assert (
+        setup("create", "127.0.0.1", "--from", wheel)
+        == host.run_installer("prod/127.0.0.1.pyz")
+        == setup("finish")
+        == 0
+    )
     assert main(["cert", "maker", "--client=d7"]) == 0
+    # The maker's CA comes in one file with its private key, which must not reach the host.
     with_key = Path("maker.pem")
     with_key.write_text("".join(one.read_text() for one in sorted(Path("maker/authority").iterdir())))
-    assert setup("create", "--mqtt-client-ca=prod/pki/authority/ca.crt") == 1
+    assert setup("create", "--mqtt-client-ca=prod/pki/authority/ca.crt") == 1  # the cluster's own authority
     assert setup("create", "--mqtt-client-ca=missing") == 1
     assert setup("create", "--mqtt-client-ca", with_key, "--mqtt-client-certificates=none") == 1
     assert setup("create", "--mqtt-client-ca", with_key, "--mqtt-client-certificates=optional") == 0
-    assert setup("create") == host.do("prod/127.0.0.1.pyz") == 0  # the folder remembers
+    assert setup("create") == host.run_installer("prod/127.0.0.1.pyz") == 0  # the folder remembers
     assert "PRIVATE KEY" not in (host.settings / "device-ca.crt").read_text()
     with quorumlog.connect(f"127.0.0.1:{PORTS['client']}", tls="prod/pki/client-admin") as admin:
         admin.users.create("app", "its password")
-    assert answer_to(certificate="maker/client-d7") == answer_to("app", "its password") == "Success"
+    assert answer_to(certificate="maker/client-d7") == answer_to(user="app", password="its password") == "Success"
     assert answer_to() == "Not authorized"

@@ -19,18 +19,20 @@ from quorumlog.node.setup.host.releases import Releases
 from quorumlog.node.setup.plan import PORTS
 from quorumlog.node.tls.checking import hosts_in
 from tests.harness.waiting import until
-from tests.setup.steps import administrator, assert_it_is_kept, spare_pip, write_one
+from tests.setup.steps import administrator, assert_record_is_kept, copy_releases, write_record
 from tests.setup.wheels import with_version
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
 
 
 def members():
+    """By node id, the host of each member."""
     with administrator() as client:
         return {node.node_id: node.address.partition(":")[0] for node in client.cluster.status().nodes}
 
 
 def replace_folder(source, part=""):
+    """Replace the set-up folder `prod` by a copy of `source`, or of only that part of it."""
     shutil.rmtree("prod")
     shutil.copytree(Path(source, part), Path("prod", part))
 
@@ -38,65 +40,70 @@ def replace_folder(source, part=""):
 def test_the_cluster_overrules_an_old_folder_and_replaces_a_lost_one(setup, machine, wheel, capsys):
     first, second, third = (machine(f"host{n}") for n in (1, 2, 3))
     assert setup("create", "127.0.0.1,log.example.org@zone-a", "--from", wheel) == 0
-    assert first.do("prod/127.0.0.1.pyz") == setup("finish") == 0
-    write_one(replicas=1)
+    assert first.run_installer("prod/127.0.0.1.pyz") == setup("finish") == 0
+    write_record(replicas=1)
     options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
     capsys.readouterr()
     assert main(["user", "create", "ann", "--new-password-file=prod/admin-password", *options]) == 0
     assert "tls_client_certificates" in capsys.readouterr().err
+
+    # The folder is copied, and then a second host joins as node 2.
     shutil.copytree("prod", "old")
     assert setup("create", "127.0.0.2", "--from", wheel) == 0
-    assert spare_pip(second, first).do("prod/127.0.0.2.pyz") == setup("finish") == 0
+    copy_releases(source=first, target=second)
+    assert second.run_installer("prod/127.0.0.2.pyz") == setup("finish") == 0
 
     # The old copy cannot reach the cluster, and gives a new host the id 2. `finish` notices.
     replace_folder("old")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("quorumlog.node.setup.access.membership_in", lambda _: None)
         assert setup("create", "127.0.0.3", "--from", wheel) == 0
-    assert spare_pip(third, first).do("prod/127.0.0.3.pyz") == 0
+    copy_releases(source=first, target=third)
+    assert third.run_installer("prod/127.0.0.3.pyz") == 0
     capsys.readouterr()
     assert setup("finish") == 1
     assert "setup create prod 127.0.0.3" in capsys.readouterr().err
     assert setup("create", "127.0.0.3", "--from", wheel) == 0
-    assert third.do("prod/127.0.0.3.pyz", "--rejoin") == setup("finish") == 0
+    assert third.run_installer("prod/127.0.0.3.pyz", "--rejoin") == setup("finish") == 0
     assert members() == {1: "127.0.0.1", 2: "127.0.0.2", 3: "127.0.0.3"}
 
-    # The authority's key alone knows that id 3 was used, and the first host's other name.
+    # The folder is rebuilt from the authority's key and one member's address. The cluster supplies the rest: that id 3
+    # was used, and the first host's other name.
     assert setup("create", "--remove=127.0.0.3") == setup("finish") == 0
-    replace_folder("old", "pki/authority")
+    replace_folder("old", part="pki/authority")
     Path("prod/pki/authority/ca.crt").unlink()
     assert setup("create") == 1
     assert setup("create", "127.0.0.2") == 0
     before = first.pids
-    assert first.do("prod/127.0.0.1.pyz") == 0
+    assert first.run_installer("prod/127.0.0.1.pyz") == 0
     assert first.pids == before
     certificate = x509.load_pem_x509_certificate((first.settings / "tls/tls.crt").read_bytes())
     assert hosts_in(certificate) == ["127.0.0.1", "log.example.org"]
-    assert machine("reinstalled").do("prod/127.0.0.2.pyz") == 1, "a rebuilt folder has no software"
+    assert machine("reinstalled").run_installer("prod/127.0.0.2.pyz") == 1, "a rebuilt folder has no software"
 
     # The removed host returns. A member's data is never moved.
     assert setup("create", "127.0.0.3", "--from", wheel) == 0
     capsys.readouterr()
-    assert third.do("prod/127.0.0.3.pyz") == 1
+    assert third.run_installer("prod/127.0.0.3.pyz") == 1
     assert "--rejoin" in capsys.readouterr().err
-    assert first.do("prod/127.0.0.3.pyz", "--rejoin") == 1
-    assert third.do("prod/127.0.0.3.pyz", "--rejoin") == setup("finish") == 0
+    assert first.run_installer("prod/127.0.0.3.pyz", "--rejoin") == 1
+    assert third.run_installer("prod/127.0.0.3.pyz", "--rejoin") == setup("finish") == 0
     assert members() == {1: "127.0.0.1", 2: "127.0.0.2", 4: "127.0.0.3"}
     (old_data,) = third.state.glob("removed-node-3-*/data/identity")
     capsys.readouterr()
-    assert third.do("prod/127.0.0.3.pyz") == 0
+    assert third.run_installer("prod/127.0.0.3.pyz") == 0
     assert str(old_data.parents[1]) in capsys.readouterr().out
 
     # Without the key, the hosts are taught a new authority.
     shutil.rmtree("prod")
     assert main(["cert", "prod/pki"]) == 0
-    new = (authority := Path("prod/pki/authority/ca.crt")).read_text()
-    authority.write_text(new + (first.settings / "tls/ca.crt").read_text())
+    authority = Path("prod/pki/authority/ca.crt")
+    authority.write_text(authority.read_text() + (first.settings / "tls/ca.crt").read_text())
     for host in first, second, third:
         shutil.copyfile(authority, host.settings / "tls/ca.crt")
     until(lambda: setup("create", "127.0.0.1", "--from", wheel) == 0 and Path("prod/127.0.0.3.pyz").exists())
-    assert second.do("prod/127.0.0.2.pyz") == setup("finish") == 0
-    assert_it_is_kept()
+    assert second.run_installer("prod/127.0.0.2.pyz") == setup("finish") == 0
+    assert_record_is_kept()
 
 
 def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(setup, machine, wheel, capsys):
@@ -105,16 +112,17 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
         assert setup("finish") == 0
         return "admin-password" in capsys.readouterr().err
 
-    # A new cluster whose authority was made first looks the same, and does get a password.
+    # A new cluster whose authority was made first looks like a rebuilt folder, but does get a password.
     host = machine("host")
     password = Path("prod/admin-password")
     assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
-    assert host.do("prod/127.0.0.1.pyz") == 0
+    assert host.run_installer("prod/127.0.0.1.pyz") == 0
     assert not finish_warns_of_password()
     assert password.exists()
 
+    # The folder is rebuilt while the node is down. No password is made up, and each command says that it is missing.
     shutil.copytree("prod", "old")
-    replace_folder("old", "pki/authority")
+    replace_folder("old", part="pki/authority")
     host.stop(["quorumlog.service"])
     for _ in range(2):
         capsys.readouterr()
@@ -123,10 +131,11 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
         assert "admin-password" in capsys.readouterr().err
     assert setup("create", "--passwords", "--from", wheel) == 1
     assert "admin-password" in capsys.readouterr().err
-    assert host.do("old/127.0.0.1.pyz") == 0
+    assert host.run_installer("old/127.0.0.1.pyz") == 0
     assert finish_warns_of_password()
     assert not password.exists()
 
+    # The warning ends when the file has the password that the cluster accepts.
     shutil.copy("old/admin-password", "prod")
     assert not finish_warns_of_password()
     password.write_text("a new password")
@@ -138,7 +147,7 @@ def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(s
 
 def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel):
     assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
-    assert machine("host").do("prod/127.0.0.1.pyz") == 0
+    assert machine("host").run_installer("prod/127.0.0.1.pyz") == 0
     options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
     assert main(["cluster", "init", "--expect=1", *options]) == setup("finish") == 0
     assert main(["user", "list", "--user=admin", "--password-file=prod/admin-password", *options]) == 0
@@ -186,24 +195,28 @@ def test_an_empty_password_file_is_named(setup, wheel, capsys):
 
 def test_a_dependency_is_patched_and_a_lost_python_is_replaced(setup, machine, wheel, tmp_path):
     def upgrade(*arguments):
-        assert host.do("quorumlog-host", "upgrade", *arguments) == 0
+        """Returns the version of cronsim, a small dependency, in the new release. None if it is only borrowed."""
+        assert host.run_installer("quorumlog-host", "upgrade", *arguments) == 0
         return installed_versions(Releases(host).current).get("cronsim")
 
     host = machine("host")
+    # The host's Python is a link, so that the test can take it away.
     (host.root / "python").symlink_to(host.python)
     host.python = host.root / "python"
     assert setup("create", "127.0.0.1", "--from", wheel) == 0
-    assert host.do("prod/127.0.0.1.pyz") == setup("finish") == 0
-    write_one(replicas=1)
+    assert host.run_installer("prod/127.0.0.1.pyz") == setup("finish") == 0
+    write_record(replicas=1)
 
+    # A patch restarts the node. An upgrade to the same quorumlog keeps the patch, and restarts nothing.
     before = host.pids
     assert upgrade(with_version("cronsim", "99.1", tmp_path)) == "99.1"
     assert host.pids != before
     before = host.pids
     assert upgrade(wheel) == "99.1"
     assert host.pids == before
-    assert host.do("quorumlog-host", "upgrade", "--with=cronsin==1") == 1
+    assert host.run_installer("quorumlog-host", "upgrade", "--with=cronsin==1") == 1  # a misspelled name
 
+    # The Python is lost. `repair` builds the release again with another, and keeps the patch.
     host.stop(["quorumlog.service"])
     host.python.unlink()
     for python in host.releases.glob("*/bin/python"):
@@ -211,22 +224,23 @@ def test_a_dependency_is_patched_and_a_lost_python_is_replaced(setup, machine, w
     variables = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
     assert "repair" in subprocess.check_output([host.installer, "--help"], text=True, env=variables)
     host.python = Path(sys.executable)
-    assert host.do("quorumlog-host", "repair") == 0
+    assert host.run_installer("quorumlog-host", "repair") == 0
     assert installed_versions(Releases(host).current)["cronsim"] == "99.1"
-    assert_it_is_kept()
-    assert host.do("quorumlog-host", "rollback") == 0
+    assert_record_is_kept()
+    assert host.run_installer("quorumlog-host", "rollback") == 0
     assert "cronsim" not in installed_versions(Releases(host).current)
-    assert_it_is_kept()
+    assert_record_is_kept()
 
 
 def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, capsys):
-    first, second = machine("host1"), machine("host2")
+    first = machine("host1")
+    second = machine("host2")
     assert setup("create", "127.0.0.1", "--passwords", "--backup=/backups/prod", "--from", wheel) == 0
     password = Path("prod/admin-password").read_text().strip()
     with zipfile.ZipFile("prod/127.0.0.1.pyz") as archive:
         assert password not in archive.read("bundle.json").decode()
-    assert first.do("prod/127.0.0.1.pyz") == setup("finish") == 0
-    write_one(replicas=1)
+    assert first.run_installer("prod/127.0.0.1.pyz") == setup("finish") == 0
+    write_record(replicas=1)
     with administrator() as client:
         client.users.create("shop", "its password")
     (tmp_path / "trust").mkdir()
@@ -234,6 +248,7 @@ def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, c
     with quorumlog.connect(f"127.0.0.1:{PORTS['client']}", tls="trust", user="shop", password="its password") as shop:
         assert shop.acls.whoami() == "shop"
 
+    # A backup works with the variables that the timer's service would get.
     lines = (first.settings / "backup.env").read_text().splitlines()
     variables = dict(line.split("=", 1) for line in lines if line.startswith("QUORUMLOG_"))
     backup = first.current / "bin/quorumlog", "backup", "create", first.root / "backups/prod"
@@ -242,14 +257,17 @@ def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, c
 
     # Here the authority is not enough to rebuild the folder.
     shutil.copytree("prod", "old")
-    replace_folder("old", "pki/authority")
+    replace_folder("old", part="pki/authority")
     capsys.readouterr()
     assert setup("create", "127.0.0.1") == 1
     assert "--passwords" in capsys.readouterr().err
     shutil.copy("old/admin-password", "prod")
+    # With the password it is rebuilt, and the backups move to a second host.
     options = "--passwords", "--backup=/backups/prod", "--backup-host=127.0.0.2", "--from", wheel
     assert setup("create", "127.0.0.1", "127.0.0.2", *options) == 0
-    assert first.do("prod/127.0.0.1.pyz") == spare_pip(second, first).do("prod/127.0.0.2.pyz") == 0
+    assert first.run_installer("prod/127.0.0.1.pyz") == 0
+    copy_releases(source=first, target=second)
+    assert second.run_installer("prod/127.0.0.2.pyz") == 0
     capsys.readouterr()
     assert setup("finish") == 0
     assert "bundle" in capsys.readouterr().err
@@ -261,15 +279,21 @@ def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, c
 
 def test_a_renewal_needs_no_login(setup, machine, wheel, capsys):
     host = machine("host")
-    assert setup("create", "127.0.0.1", "--from", wheel) == host.do("prod/127.0.0.1.pyz") == setup("finish") == 0
+    assert (
+        setup("create", "127.0.0.1", "--from", wheel)
+        == host.run_installer("prod/127.0.0.1.pyz")
+        == setup("finish")
+        == 0
+    )
     host.stop(["quorumlog.service"])
+    # The node stops taking certificates as logins, so the folder can no longer log in.
     with (host.settings / "node.toml").open("a") as settings:
         settings.write("tls_client_certificates = false\n")
-    assert host.do("prod/127.0.0.1.pyz") == 0
+    assert host.run_installer("prod/127.0.0.1.pyz") == 0
     before = (host.settings / "tls/tls.crt").read_text()
 
     capsys.readouterr()
-    assert setup("create") == host.do("prod/127.0.0.1.pyz") == 0
+    assert setup("create") == host.run_installer("prod/127.0.0.1.pyz") == 0
     assert "--passwords" in capsys.readouterr().err
     assert (host.settings / "tls/tls.crt").read_text() != before
     assert setup("create", "127.0.0.2", "--from", wheel) == 1
