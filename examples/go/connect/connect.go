@@ -12,6 +12,7 @@ import (
 	pb "example/gen"
 )
 
+// With this, gRPC repeats a Publish while a node is unavailable.
 const retryPolicy = `{"methodConfig": [{
 	"name": [{"service": "quorumlog.messaging.v1.MessagingService", "method": "Publish"}],
 	"timeout": "60s",

@@ -32,8 +32,8 @@ func consume(running context.Context, client pb.MessagingServiceClient, topic, g
 	if err != nil {
 		return err
 	}
-	var sending sync.Mutex
-	var ended atomic.Bool
+	var sending sync.Mutex // two goroutines send, and gRPC allows one at a time
+	var ended atomic.Bool  // a send has failed, so the stream is over
 	send := func(request *pb.ConsumeRequest) {
 		sending.Lock()
 		defer sending.Unlock()
@@ -66,7 +66,8 @@ func consume(running context.Context, client pb.MessagingServiceClient, topic, g
 }
 
 func main() {
-	if flag.Parse(); flag.NArg() < 2 || flag.NArg() > 3 {
+	flag.Parse()
+	if flag.NArg() < 2 || flag.NArg() > 3 {
 		log.Fatal("usage: consume ADDRESS TOPIC [GROUP]")
 	}
 	client := connect.To(flag.Arg(0))

@@ -6,6 +6,7 @@ import type { ProtoGrpcType } from "./gen/messaging.js";
 const file = fileURLToPath(new URL("../../../proto/messaging.proto", import.meta.url));
 const proto = loadPackageDefinition(loadSync(file, { longs: Number, defaults: true })) as unknown as ProtoGrpcType;
 
+// With this, gRPC repeats a Publish while a node is unavailable.
 const publishing = {
   name: [{ service: "quorumlog.messaging.v1.MessagingService", method: "Publish" }],
   timeout: "60s",

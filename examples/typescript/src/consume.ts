@@ -22,15 +22,21 @@ for (const signal of ["SIGINT", "SIGTERM"]) process.once(signal, () => (stop = t
 
 while (!stop) {
   const stream = client.consume();
-  stream.on("error", () => stream.destroy()).write({ topic, group, lists: true, useLease: true });
+  stream.on("error", () => stream.destroy());
+  stream.write({ topic, group, lists: true, useLease: true });
   const renewing = setInterval(() => stream.write({ stop }), 1000); // any request renews the lease
   try {
     for await (const { deliveries } of stream as AsyncIterable<Response>) {
       const settled = { ack: [] as string[], retry: [] as string[] };
       for (const { ackId, message } of deliveries) {
         if (stream.destroyed) break; // other members get these messages now
-        const done = await handle(message!).then(() => true, console.error);
-        (done ? settled.ack : settled.retry).push(ackId);
+        try {
+          await handle(message!);
+          settled.ack.push(ackId);
+        } catch (error) {
+          console.error(error);
+          settled.retry.push(ackId);
+        }
       }
       stream.write(settled);
     }
