@@ -19,6 +19,7 @@ from tests.harness.cluster import Cluster
 
 
 def log_lines(count):
+    """JSON values like those of a web service's log. They are the same in each run."""
     rng = random.Random(1)
     lines = [
         {
@@ -37,7 +38,7 @@ def log_lines(count):
 
 
 def fill(client, topic, partitions, values, megabytes):
-    """Return the bytes sent. Each partition gets the same share."""
+    """Create a topic, and send it about `megabytes` of `values`, the same to each partition. Return the bytes sent."""
     client.topics.create(topic, partitions=partitions, timeout=120)
     per_partition = round(megabytes * 1e6 / partitions / len(values[0]))
     size_bytes = 0
@@ -61,7 +62,8 @@ def archive(cluster, folder, *arguments):
 
 
 def rate(cluster, client, folder, options):
-    size_bytes = fill(client, "rate", 3, log_lines(100_000), options.megabytes)
+    """How much the archiver stores for a second of CPU time, and how large its files are."""
+    size_bytes = fill(client, "rate", partitions=3, values=log_lines(100_000), megabytes=options.megabytes)
     used = archive(cluster, folder, "rate", "--local", "0s")
     file_bytes = sum(path.stat().st_size for path in folder.glob("rate/*/*/*.parquet"))
     return used | {
@@ -73,8 +75,8 @@ def rate(cluster, client, folder, options):
 
 def memory(cluster, client, folder, options):
     """Many partitions; and the worst case, in which full files of records that do not compress come on top."""
-    fill(client, "wide", options.partitions, log_lines(100_000), options.megabytes)
-    fill(client, "random", 4, [os.urandom(1000) for _ in range(10_000)], options.megabytes)
+    fill(client, "wide", partitions=options.partitions, values=log_lines(100_000), megabytes=options.megabytes)
+    fill(client, "random", partitions=4, values=[os.urandom(1000) for _ in range(10_000)], megabytes=options.megabytes)
     return {
         "with_full_files": archive(cluster, folder / "both", "wide", "random"),
         f"{options.partitions}_partitions": archive(cluster, folder, "wide", "--local", "0s"),
@@ -82,7 +84,10 @@ def memory(cluster, client, folder, options):
 
 
 def start(cluster, client, folder, options):
-    """A start that finds nothing to do, and within it the search for the chain's end, beside one listing."""
+    """What a start costs that finds nothing to archive.
+
+    Part of it is the search for the end of the *chain*, a partition's files. One listing of them is timed to compare.
+    """
     figures = {}
     for files in (options.files, 10 * options.files):
         topic = f"files-{files}"
@@ -91,16 +96,17 @@ def start(cluster, client, folder, options):
             producer.send_many(topic, [b"x"] * files)
         store = open_store(folder)
         chain = ChainId(topic, created.topic_id, created.created_at_ms)
-        write_chain(store, [1] * files, chain)
+        write_chain(store, [1] * files, chain)  # one record in each file
         figures[topic] = {
             "start_cpu_seconds": min(archive(cluster, folder, topic)["cpu_seconds"] for _ in range(3)),
-            "find_end_ms": best_ms(Chain(store, chain, 0).newest),
+            "find_end_ms": best_ms(Chain(store, chain, partition=0).newest),
             "listing_ms": best_ms(all_names, store, f"{chain.folder}/0"),
         }
     return figures
 
 
 def best_ms(function, *arguments):
+    """The shortest time of several calls."""
     seconds = []
     for _ in range(9):
         began = time.perf_counter()

@@ -40,12 +40,14 @@ def reading(folder, options):
     with Cluster(options.nodes) as cluster, cluster.connect() as client:
         values = log_lines(100_000)
         for topic in ("cluster", "files"):
-            fill(client, topic, 3, values, options.megabytes)
+            fill(client, topic, partitions=3, values=values, megabytes=options.megabytes)
+        # Both topics have the same records. Those of "files" move to the archive, and leave the cluster.
         archive(cluster, folder, "files", "--local", "0s")
         records = sum(client.offsets("cluster", at="latest").values())
         assert client.offsets("files", at="earliest") == client.offsets("files", at="latest")
 
         def cost(read, topic):
+            """The CPU seconds of this process and the nodes, for reading a whole topic."""
             before = time.process_time() + cpu_seconds(cluster)
             with client.consumer(topic, stop="latest", archive=folder if topic == "files" else None) as consumer:
                 assert read(consumer) == records
@@ -75,14 +77,14 @@ def seeking_in_s3(folder, options):
 
 
 def seek_among(store, files):
-    """Seek to two thirds of a chain. A record's timestamp is its offset."""
-    chain = Chain(store, CHAIN._replace(topic=secrets.token_hex(4)), 0)
+    """Write a partition's chain of files, and seek to two thirds of it. A record's timestamp is its offset."""
+    chain = Chain(store, CHAIN._replace(topic=secrets.token_hex(4)), partition=0)
     previous = None
     for _ in range(files):
         file = next_file(chain, previous, FILE_RECORDS)
         store.put_if_absent(chain.path(file.footer.name_offset), file.data)
         previous = file.footer
-    history = History(store, [Stage(chain.id, 0)], 0)
+    history = History(store, [Stage(chain.id, start=0)], partition=0)
     target = previous.end * 2 // 3
     assert history.search(target, previous.end).offset == history.read(target, previous.end).rows.offsets[0] == target
     return {

@@ -20,19 +20,25 @@ from tests.bench.compare.runner import log
 TOPICS = [f"service-{number}" for number in range(7)]
 PARTITIONS = 2
 DELETED = TOPICS[3]
+"""The topic that is deleted or trimmed. Its records lie between those of the others."""
 LIVE = "live"
+"""The topic of a writer whose latency is watched."""
 RECORD_BYTES = 100_000
 RECORDS_PER_CALL = 5
 ROUND_BYTES = len(TOPICS) * RECORDS_PER_CALL * RECORD_BYTES
 QUIET_SECONDS = 20
+"""How long the live writer is timed before the deletion."""
 FREEING_SECONDS = 120
+"""How long to wait for a deleted topic's space."""
 BUSY_SECONDS_MIN = 10
+"""The least time for which the live writer is timed after the deletion."""
 LIVE_PAUSE_SECONDS = 0.01
 TRIMS = 20
 BACKUPS = 3
 TIMEOUT_SECONDS = 1800
 
 Figures = dict[str, str]
+"""The cells of one column, by the label of their row."""
 
 
 class _Running(NamedTuple):
@@ -51,6 +57,7 @@ def measure(data: Path, sizes: Sequence[int], build: Path | None) -> list[list[s
 async def _at_size(data: Path, size: int, build: Path | None) -> Figures:
     async with _new_cluster(data, build) as running:
         with tempfile.TemporaryDirectory(dir=data) as folder:
+            # Like the runs that are measured, the second one finds an earlier backup.
             _back_up(running, Path(folder) / "empty")
             program_bytes = _back_up(running, Path(folder) / "empty")
             await _fill(running, size)
@@ -106,7 +113,10 @@ def _folder_bytes(folder: Path, pattern: str) -> int:
 
 
 async def _delete_one(running: _Running, size: int) -> Figures:
-    """The busy part lasts until 90 % are free, so that the idle rest of the two minutes does not dilute it."""
+    """Delete a topic, and watch its space come back, and the latency of a live writer before and meanwhile.
+
+    "Meanwhile" ends when 90 % are free, so that the idle rest of the two minutes does not dilute it.
+    """
     latencies: list[float] = []
 
     async def write_live() -> None:
@@ -117,6 +127,7 @@ async def _delete_one(running: _Running, size: int) -> Figures:
             await asyncio.sleep(LIVE_PAUSE_SECONDS)
 
     def take_p99() -> float:
+        """Return the 99th percentile of the latencies since the last call."""
         p99 = sorted(latencies)[len(latencies) * 99 // 100]
         latencies.clear()
         return p99
@@ -124,30 +135,30 @@ async def _delete_one(running: _Running, size: int) -> Figures:
     await _settle(running)
     writer = asyncio.create_task(write_live())
     await asyncio.sleep(QUIET_SECONDS)
-    quiet = take_p99()
+    quiet_p99 = take_p99()
     before = _folder_bytes(running.cluster.folder, "*/db/*")
     topic_bytes = REPLICAS * (size // ROUND_BYTES) * RECORDS_PER_CALL * RECORD_BYTES
     await running.client.topics.delete(DELETED)
     began = monotonic()
-    busy = None
+    busy_p99 = None
     mostly_free_after = None
-    freed = 0.0
-    while (seconds := monotonic() - began) < FREEING_SECONDS and (freed < 0.98 or busy is None):
+    freed_share = 0.0
+    while (seconds := monotonic() - began) < FREEING_SECONDS and (freed_share < 0.98 or busy_p99 is None):
         await asyncio.sleep(1)
-        freed = (before - await asyncio.to_thread(_folder_bytes, running.cluster.folder, "*/db/*")) / topic_bytes
-        if freed >= 0.9:
+        freed_share = (before - await asyncio.to_thread(_folder_bytes, running.cluster.folder, "*/db/*")) / topic_bytes
+        if freed_share >= 0.9:
             mostly_free_after = mostly_free_after or monotonic() - began
-            if busy is None and seconds >= BUSY_SECONDS_MIN:
-                busy = take_p99()
+            if busy_p99 is None and seconds >= BUSY_SECONDS_MIN:
+                busy_p99 = take_p99()
     if not writer.cancel():
-        writer.result()
-    busy = busy or take_p99()
-    log(f"p99: {1000 * quiet:.1f} ms when quiet, {1000 * busy:.1f} ms meanwhile")
+        writer.result()  # it has ended early, so this raises its error
+    busy_p99 = busy_p99 or take_p99()
+    log(f"p99: {1000 * quiet_p99:.1f} ms when quiet, {1000 * busy_p99:.1f} ms meanwhile")
     return _logged(
         {
-            "One of seven topics is deleted: its bytes free within two minutes": f"{100 * freed:.0f} %",
+            "One of seven topics is deleted: its bytes free within two minutes": f"{100 * freed_share:.0f} %",
             "Seconds until 90 % are free": "never" if mostly_free_after is None else f"{mostly_free_after:.0f}",
-            "A live writer's p99 meanwhile, against the quiet part": f"{busy / quiet:.2f}",
+            "A live writer's p99 meanwhile, against the quiet part": f"{busy_p99 / quiet_p99:.2f}",
         }
     )
 

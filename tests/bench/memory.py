@@ -10,7 +10,6 @@ or in Python's blocks.
 
 import argparse
 import contextlib
-import itertools
 import json
 import os
 import signal
@@ -29,11 +28,12 @@ from tests.integration.collector import Collector, get
 
 LOADS = {"records": records, "visitors": visitors}
 ROWS = 20
+"""How often a run prints its figures."""
 CONTAINERS_SHOWN = 25
 
 
 def probe(node, number=signal.SIGUSR1):
-    """See `memory_probe`."""
+    """Send a node the signal `number`, and return its report on its memory. memory_probe.py has both signals."""
     answer = node.folder / "memory.json"
     answer.unlink(missing_ok=True)
     node.signal(number)
@@ -43,6 +43,7 @@ def probe(node, number=signal.SIGUSR1):
 
 @contextlib.contextmanager
 def running_site(nodes):
+    """Start a cluster of so many nodes that answer `probe`, with TLS and telemetry. Yields it as a `Site`."""
     cluster = Cluster(nodes, program=("-m", "tests.bench.memory_probe"))
     collector = Collector()
     try:
@@ -71,32 +72,37 @@ def running_site(nodes):
 
 
 def soak(site, load, seconds, *, with_census):
+    """Run a load, and print node 1's memory at intervals. A *census* counts the items in each of its containers."""
     node = site.cluster.node(1)
     steps = load(site)
-    done = 0
-    halfway = Counter()
+    steps_done = 0
+    items_at_halfway = Counter()
     print("seconds", "steps", *(f"{name} MB" for name in probe(node)["bytes"]), "Python blocks", sep=" | ")
     began = time.monotonic()
     for row in range(1, ROWS + 1):
         ends = began + seconds * row / ROWS
-        done += sum(1 for _ in itertools.takewhile(lambda _, ends=ends: time.monotonic() < ends, steps)) + 1
+        for _ in steps:
+            steps_done += 1
+            if time.monotonic() >= ends:
+                break
         get(node.address("http_address"), "/metrics")
         figures = probe(node)
         sizes = (f"{size / 1e6:.1f}" for size in figures["bytes"].values())
-        print(round(time.monotonic() - began), done, *sizes, figures["blocks"], sep=" | ", flush=True)
+        print(round(time.monotonic() - began), steps_done, *sizes, figures["blocks"], sep=" | ", flush=True)
         if with_census and row == ROWS // 2:
-            halfway = Counter(probe(node, signal.SIGUSR2)["items"])
+            items_at_halfway = Counter(probe(node, signal.SIGUSR2)["items"])
     if with_census:
-        print_growth(node, halfway)
+        print_growth(node, items_at_halfway)
 
 
-def print_growth(node, halfway):
+def print_growth(node, items_at_halfway):
+    """Take a second census, and print the garbage and the containers that have grown most."""
     last = probe(node, signal.SIGUSR2)
     print("uncollected cycles:", Counter(last["garbage"]).most_common(CONTAINERS_SHOWN))
     print("Python blocks without them:", probe(node)["blocks"])
-    grown = Counter(last["items"]) - halfway
+    grown = Counter(last["items"]) - items_at_halfway
     for holder, count in grown.most_common(CONTAINERS_SHOWN):
-        print(f"{holder}: {halfway[holder]} + {count}")
+        print(f"{holder}: {items_at_halfway[holder]} + {count}")
 
 
 def main():

@@ -27,6 +27,8 @@ VISITORS_AT_ONCE = 4
 
 
 class Site(NamedTuple):
+    """A running cluster, and what its clients need."""
+
     cluster: Cluster
     admin: quorumlog.Client
     tls: Path
@@ -81,6 +83,7 @@ def _visit(site, name):
 
 def _python(site, name):
     address = site.cluster.bootstrap
+    # First a login that fails, as an unknown user.
     with contextlib.suppress(quorumlog.QuorumlogError):
         quorumlog.connect(address, tls=site.tls, user=f"no-{name}", password=PASSWORD).close()
     with quorumlog.connect(address, tls=site.tls, user=name, password=PASSWORD, client_id=name) as client:
@@ -115,8 +118,9 @@ def _amqp(site, name):
     host, port = site.cluster.amqp_addresses[0].split(":")
     login = pika.PlainCredentials(name, PASSWORD)
     secure = pika.SSLOptions(site.ssl_context(), host)
-    with pika.BlockingConnection(pika.ConnectionParameters(host, int(port), "/", login, ssl_options=secure)) as link:
-        channel = link.channel()
+    parameters = pika.ConnectionParameters(host, int(port), virtual_host="/", credentials=login, ssl_options=secure)
+    with pika.BlockingConnection(parameters) as connection:
+        channel = connection.channel()
         channel.confirm_delivery()
         channel.queue_declare(f"amqp-{name}", exclusive=True)
         channel.basic_publish("", f"amqp-{name}", b"x")

@@ -39,9 +39,9 @@ def native_bytes(server):
     status = dict(re.findall(r"(\w+):\s+(\d+) kB", Path("/proc/self/status").read_text()))
     families = STORAGES[0]._families
     return {
-        "resident": int(status["VmRSS"]) << 10,
-        "of files": int(status["RssFile"]) << 10,
-        "malloc used": malloc.uordblks + malloc.hblkhd,
+        "resident": int(status["VmRSS"]) * 1024,
+        "of files": int(status["RssFile"]) * 1024,
+        "malloc used": malloc.uordblks + malloc.hblkhd,  # in the heap, and in blocks with a mapping of their own
         "malloc free": malloc.fordblks,
         "memtables": sum(one.property_int_value("rocksdb.size-all-mem-tables") for one in families),
         "block cache": families[0].property_int_value("rocksdb.block-cache-usage"),
@@ -61,6 +61,7 @@ def collect_garbage():
 
 
 def report(server, *, with_census):
+    """Write memory.json. It appears whole, so a reader only has to wait until it exists."""
     figures = {"bytes": native_bytes(server), "blocks": sys.getallocatedblocks()}
     if with_census:
         figures["garbage"] = collect_garbage()
@@ -72,6 +73,7 @@ def report(server, *, with_census):
 
 
 def install():
+    """Patch the node, so that it notes its databases and answers both signals."""
     start = NodeServer.start
     open_storage = RocksStorage.__init__
 

@@ -29,11 +29,14 @@ KEYS = [b"customer-%d" % number for number in range(len(VALUES))]
 
 
 async def send_lists(send, messages, in_flight):
-    async def sender(numbers):
-        for _ in numbers:
+    """Call `send`, which sends VALUES once, until so many messages are sent. `in_flight` calls run at a time."""
+    lists_left = iter(range(messages // len(VALUES)))  # shared by all senders
+
+    async def sender():
+        for _ in lists_left:
             await send()
 
-    await asyncio.gather(*map(sender, [iter(range(messages // len(VALUES)))] * in_flight))
+    await asyncio.gather(*(sender() for _ in range(in_flight)))
 
 
 async def produce(client, _stub, name, messages, in_flight):
@@ -80,6 +83,8 @@ async def consume_lists(_client, stub, name, messages, in_flight):
 
 
 class Row(NamedTuple):
+    """The same work done in two ways. Both functions take (client, stub, topic or queue, messages, in_flight)."""
+
     name: str
     with_client: Callable
     with_stubs: Callable
@@ -90,29 +95,30 @@ class Row(NamedTuple):
 
 
 ROWS = [
-    Row("Publish, 1 list of 100", produce, publish, 20_000, 1),
-    Row("Publish, 16 lists of 100", produce, publish, 100_000, 16),
-    Row("Consume with lists, 33 unacked", work, consume_lists, 12_000, 33),
-    Row("Consume with lists, 300 unacked", work, consume_lists, 48_000, 300),
-    Row("Consume with lists, ordered by key", work, consume_lists, 24_000, 300, "key"),
-    Row("Consume without lists, 33 unacked", work, consume, 6_000, 33),
+    Row("Publish, 1 list of 100", produce, publish, messages=20_000, in_flight=1),
+    Row("Publish, 16 lists of 100", produce, publish, messages=100_000, in_flight=16),
+    Row("Consume with lists, 33 unacked", work, consume_lists, messages=12_000, in_flight=33),
+    Row("Consume with lists, 300 unacked", work, consume_lists, messages=48_000, in_flight=300),
+    Row("Consume with lists, ordered by key", work, consume_lists, messages=24_000, in_flight=300, ordered_by="key"),
+    Row("Consume without lists, 33 unacked", work, consume, messages=6_000, in_flight=33),
 ]
 
 
 async def cpu_microseconds(cluster, client, stub, row, run):
     """The CPU time for each message, of this process and the nodes together."""
     name = uuid.uuid4().hex
-    if row.with_client is work:
+    is_queue = row.with_client is work
+    if is_queue:
         await client.queues.create(name, partitions=PARTITIONS, dead_letters=None, ordered_by=row.ordered_by)
-        await produce(client, stub, name, row.messages, 16)
+        await produce(client, stub, name, row.messages, in_flight=16)
     else:
         await client.topics.create(name, partitions=PARTITIONS)
-        await produce(client, stub, name, len(VALUES), 16)
+        await produce(client, stub, name, len(VALUES), in_flight=16)  # warms up
     pids = [os.getpid(), *(node.pid for node in cluster.processes)]
     before = cpu_seconds(pids)
     await run(client, stub, name, row.messages, row.in_flight)
     seconds = cpu_seconds(pids) - before
-    await (client.queues if row.with_client is work else client.topics).delete(name)
+    await (client.queues if is_queue else client.topics).delete(name)
     return seconds / row.messages * 1e6
 
 

@@ -14,53 +14,72 @@ from pathlib import Path
 import uvloop
 
 import quorumlog
-from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.mqtt.packets import PUBACK, PUBLISH, SUBACK
 from tests.bench.compare import FOLDER
 from tests.bench.compare.clusters import QuorumlogMqtt, RabbitMQMqtt, running
 from tests.bench.compare.install import PEERS, install
 from tests.bench.compare.job import HOST
 
+QOS = 1
+PACKET_ID_MAX = 65_535
 STORM_SECONDS = 60
+"""How long the devices get to connect."""
 WINDOW = 100
+"""How many messages a publisher sends ahead of their PUBACKs."""
 PRICED_DEVICES = 300
+"""How many devices connect while `prices` measures the CPU time."""
 PRICED_AT_ONCE = 30
 """RabbitMQ makes a Raft group for each device, so a whole fleet would take it many minutes."""
 
 
 class Broker:
+    """A cluster, ours or RabbitMQ's: its nodes' MQTT ports and process ids. Clients speak MQTT 3.1.1 to it."""
+
     def __init__(self, ports, pids=()):
-        self.ports, self.pids, self.writers = ports, pids, []
+        self.ports = ports
+        self.pids = pids
+        self.writers = []
+        """The connections that `drop_all` will abort."""
 
     def cpu_seconds(self):
         fields = (Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in self.pids)
+        # After the command's name, fields 11 and 12 are the user and system time, in clock ticks.
         return sum(int(one[11]) + int(one[12]) for one in fields) / os.sysconf("SC_CLK_TCK")
 
     def memory_bytes(self):
+        """The resident memory of all nodes."""
         pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in self.pids)
         return pages * resource.getpagesize()
 
     async def connect(self, node, name, topic=None, *, clean=True):
-        """Returns the stream, once any subscription is granted, and a resumed session has had a message."""
+        """Connect as client `name`, trying until it works, and subscribe to `topic`, if given.
+
+        Returns (reader, writer), once any subscription is granted, and a resumed session has had a message.
+        """
         while True:
             writer = None
             with suppress(OSError, EOFError):
                 reader, writer = await asyncio.open_connection(HOST, self.ports[node % len(self.ports)])
                 self.writers.append(writer)
-                writer.write(sent.connect(name, None, clean=clean, will=sent.Will(b"gone/" + name, b"x")))
-                present, code = (await next_packet(reader))[1]
-                if not code:
-                    writer.write(sent.subscribe(topic, 1, None) if topic else b"")
-                    awaited = {SUBACK, PUBLISH} if present else {SUBACK} if topic else set()
+                will = client_packets.Will(b"gone/" + name, b"x")
+                writer.write(client_packets.connect(name, properties=None, clean=clean, will=will))
+                _, (session_present, refusal_code) = await next_packet(reader)
+                if not refusal_code:
+                    writer.write(client_packets.subscribe(topic, QOS, properties=None) if topic else b"")
+                    awaited = {SUBACK} if topic else set()
+                    if session_present:
+                        awaited = {SUBACK, PUBLISH}
                     while awaited:
-                        awaited.discard((await next_packet(reader))[0] >> 4)
+                        first_byte, _ = await next_packet(reader)
+                        awaited.discard(first_byte >> 4)  # the packet's type
                     return reader, writer
             if writer is not None:
                 writer.transport.abort()
             await asyncio.sleep(1)
 
     async def connect_devices(self, numbers, turn=0):
-        """Returns how many got in. With each `turn`, they move to the next node."""
+        """Connect a device for each number, and return how many got in. Each `turn` moves them to the next node."""
         joins = []
         for one in numbers:
             joins.append(asyncio.create_task(self.connect(one + turn, b"d%d" % one, b"commands/%d" % one, clean=False)))
@@ -75,14 +94,16 @@ class Broker:
 
 
 async def next_packet(reader):
+    """Return a packet's first byte and its body. All are under 128 bytes here, so the length is a single byte."""
     first, size_bytes = await reader.readexactly(2)
     return first, await reader.readexactly(size_bytes)
 
 
 async def publish(stream, topics):
+    """Send a message to each of `topics`, and wait for all PUBACKs."""
     reader, writer = stream
     for number, topic in enumerate(topics):
-        writer.write(sent.publish(topic, bytes(64), 1, number % 65_535 + 1, None))
+        writer.write(client_packets.publish(topic, bytes(64), QOS, number % PACKET_ID_MAX + 1, properties=None))
         if number >= WINDOW:
             await next_packet(reader)
     for _ in topics[:WINDOW]:
@@ -90,19 +111,24 @@ async def publish(stream, topics):
 
 
 async def consume(stream, count):
+    """Receive and acknowledge so many messages."""
+    reader, writer = stream
     for _ in range(count):
-        message = sent.received(*await next_packet(stream[0]), has_properties=False)
-        stream[1].write(sent.ack(PUBACK, message.packet_id))
+        message = client_packets.received(*await next_packet(reader), has_properties=False)
+        writer.write(client_packets.ack(PUBACK, message.packet_id))
 
 
 async def prices(broker, messages):
-    """The nodes' CPU time, in milliseconds."""
-    listener, speaker = await broker.connect(0, b"listener", b"load", clean=False), await broker.connect(1, b"speaker")
-    await broker.connect(2, b"third")
+    """The nodes' CPU time for one connect and for one message, in milliseconds."""
+    listener = await broker.connect(0, b"listener", b"load", clean=False)
+    speaker = await broker.connect(1, b"speaker")
+    await broker.connect(2, b"third")  # so that each node has a client
     await asyncio.gather(publish(speaker, [b"load"] * 1000), consume(listener, 1000))  # warms up
     began = broker.cpu_seconds()
     await asyncio.gather(publish(speaker, [b"load"] * messages), consume(listener, messages))
-    between, devices = broker.cpu_seconds(), 0
+    between = broker.cpu_seconds()
+    devices = 0
+    # Negative numbers keep these devices apart from those of the storm.
     for first in range(-PRICED_DEVICES, 0, PRICED_AT_ONCE):
         devices += await broker.connect_devices(range(first, first + PRICED_AT_ONCE))
     ended = broker.cpu_seconds()
@@ -114,6 +140,7 @@ async def prices(broker, messages):
 
 
 def keep_timing(action, longest):
+    """Repeat an action for ever, and keep its longest time in the shared value `longest`, in seconds."""
     while True:
         began = time.monotonic()
         action()
@@ -128,8 +155,10 @@ def talk_mqtt(ports, longest):
         await publish(speaker, [b"talk"])
         await consume(listener, 1)
 
-    broker, run = Broker(ports), asyncio.Runner().run
-    listener, speaker = run(broker.connect(0, b"ear", b"talk", clean=False)), run(broker.connect(1, b"mouth"))
+    broker = Broker(ports)
+    run = asyncio.Runner().run
+    listener = run(broker.connect(0, b"ear", b"talk", clean=False))
+    speaker = run(broker.connect(1, b"mouth"))
     keep_timing(lambda: run(talk()), longest)
 
 
@@ -147,7 +176,10 @@ def talk_grpc(address, longest):
 
 @contextmanager
 def bystanders(cluster):
-    """Yields their longest waits. They have processes of their own, because the fleet keeps this one busy."""
+    """Run other clients of MQTT and gRPC meanwhile, and yield their longest waits.
+
+    They have processes of their own, because the fleet keeps this one busy.
+    """
     context = multiprocessing.get_context("spawn")
     waits = {"MQTT": context.Value("d"), "gRPC": context.Value("d")}
     processes = [
@@ -156,6 +188,7 @@ def bystanders(cluster):
     ]
     for one in processes:
         one.start()
+    # Wait until each has been timed once.
     while not all(one.value for one in waits.values()) and all(one.is_alive() for one in processes):
         time.sleep(0.1)
     yield waits
@@ -166,7 +199,8 @@ def bystanders(cluster):
 
 async def storm(broker, devices):
     """The fleet connects, loses its connections, and returns to other nodes, where a command waits for each device."""
-    before_bytes, began = broker.memory_bytes(), time.monotonic()
+    before_bytes = broker.memory_bytes()
+    began = time.monotonic()
     count = await broker.connect_devices(range(devices))
     print(f"{count} of {devices} devices connect in {time.monotonic() - began:.1f} s")
     size_bytes = (broker.memory_bytes() - before_bytes) / devices
@@ -176,13 +210,14 @@ async def storm(broker, devices):
     began = time.monotonic()
     count = await broker.connect_devices(range(devices), turn=1)
     print(f"{count} of {devices} devices return and get their command in {time.monotonic() - began:.1f} s")
+    # The bystanders are also timed while the nodes deal with the return, and with a second loss.
     await asyncio.sleep(2)
     broker.drop_all()
     await asyncio.sleep(3)
 
 
 def terms(client):
-    """Of all Raft groups."""
+    """By (topic, partition), the highest term of its replicas. Each election raises it."""
     replicas = [one for node in client.cluster.status().nodes for one in node.replicas]
     return {(one.topic, one.partition): one.leader_epoch for one in sorted(replicas, key=lambda one: one.leader_epoch)}
 
@@ -196,7 +231,8 @@ def main():
     parser.add_argument("--data", type=Path, default=FOLDER, help="where the nodes store their data")
     options = parser.parse_args()
     options.data.mkdir(parents=True, exist_ok=True)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # each device needs a socket
     with running(QuorumlogMqtt, options.peers, options.data) as ours, quorumlog.connect(ours.grpc_address) as client:
         client.topics.create("other", partitions=3)
         broker = Broker(ours.ports, ours.pids)
@@ -214,7 +250,8 @@ def main():
         with running(RabbitMQMqtt, options.peers, options.data) as theirs:
             their_prices = uvloop.run(prices(Broker(theirs.ports, theirs.pids), options.messages))
     for name, ms in our_prices.items():
-        beside = f"; RabbitMQ {other:.2f} ms; ratio {ms / other:.2f}" if (other := their_prices.get(name)) else ""
+        their_ms = their_prices.get(name)
+        beside = f"; RabbitMQ {their_ms:.2f} ms; ratio {ms / their_ms:.2f}" if their_ms else ""
         print(f"nodes' CPU for {name}: {ms:.2f} ms{beside}")
 
 

@@ -9,19 +9,21 @@ from pathlib import Path
 import uvloop
 
 import quorumlog
-from quorumlog.chaos.sim.clients.mqtt import packets as sent
+from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from tests.bench.compare import FOLDER
 from tests.bench.compare.clusters import QuorumlogMqtt, running
 from tests.bench.compare.install import PEERS
 from tests.bench.compare.job import HOST
-from tests.bench.mqtt import Broker, consume, next_packet, publish
+from tests.bench.mqtt import QOS, Broker, consume, next_packet, publish
 
 SETTLE_SECONDS = 6
-"""Longer than the keeper waits with a checkpoint."""
+"""Longer than the keeper, which leads the topic `mqtt`, waits with a checkpoint."""
 OFFLINE_SESSIONS = 1000
 SHARES = 500
+SHARES_PER_SERVICE = 10
 OWED = 1000, 900, 1100
-"""The first return only warms up, and lets the keeper finish matching."""
+"""How many messages wait for a returning device. The first return warms up, and lets the keeper finish matching."""
+CONNACK_SESSION_PRESENT = b"\1\0"
 
 
 async def cpu_of(broker, work):
@@ -54,36 +56,45 @@ async def offline_sessions(broker, _, options):
 async def shared_subscriptions(broker, _, options):
     async def start(service):
         reader, writer = await broker.connect(service, b"service-%d" % service)
-        for kind in range(10):
-            writer.write(sent.subscribe(b"$share/service-%d/fleet/+/kind-%d" % (service, kind), 1, None))
-            assert (await next_packet(reader))[1][-1] == 1
+        for kind in range(SHARES_PER_SERVICE):
+            share = b"$share/service-%d/fleet/+/kind-%d" % (service, kind)
+            writer.write(client_packets.subscribe(share, QOS, properties=None))
+            _, suback = await next_packet(reader)
+            assert suback[-1] == QOS, "the subscription is not granted"
 
     alone = await message_cost(broker, options.messages)
-    for first in range(0, SHARES // 10, 10):
+    for first in range(0, SHARES // SHARES_PER_SERVICE, 10):
         await asyncio.gather(*map(start, range(first, first + 10)))
     beside = await message_cost(broker, options.messages)
     report(f"a message beside {SHARES} shared subscriptions, and beside none", beside, alone, "µs")
 
 
 def fill_log(address, count):
-    """Spread each device's messages evenly, in batches of the size that a busy hub makes."""
-    owners = {
+    """Spread each device's messages evenly, in batches of the size that a busy node makes.
+
+    Returns, for each number in OWED, how many offsets it has got: two messages may fall on one.
+    """
+    # The MQTT topic of each offset that a device is owed. The 300 shifts the devices' messages against each other.
+    topic_at = {
         number * count // owed + 300 * place: b"owed/%d" % owed
         for place, owed in enumerate(OWED)
         for number in range(owed)
     }
     with quorumlog.connect(address) as client, client.producer(batch_size=8192) as producer:
         for offset in range(count):
-            producer.send("mqtt", bytes(64), key=owners.get(offset, b"other/topic"))
-    return {owed: list(owners.values()).count(b"owed/%d" % owed) for owed in OWED}
+            producer.send("mqtt", bytes(64), key=topic_at.get(offset, b"other/topic"))
+    return {owed: list(topic_at.values()).count(b"owed/%d" % owed) for owed in OWED}
 
 
 async def returns(broker, cluster, options):
+    """For each number in OWED, one device on each node goes away, and returns to about that many messages."""
+
     async def come_back(node, owed):
         reader, writer = await asyncio.open_connection(HOST, broker.ports[node])
         broker.writers.append(writer)
-        writer.write(sent.connect(b"device-%d-%d" % (owed, node), None, clean=False))
-        assert (await next_packet(reader))[1] == b"\1\0", "the session is gone"
+        writer.write(client_packets.connect(b"device-%d-%d" % (owed, node), properties=None, clean=False))
+        _, connack = await next_packet(reader)
+        assert connack == CONNACK_SESSION_PRESENT, "the session is gone"
         await consume((reader, writer), counts[owed])
 
     async def come_back_on_all(owed):
@@ -97,6 +108,7 @@ async def returns(broker, cluster, options):
     await asyncio.sleep(SETTLE_SECONDS)
     await come_back_on_all(OWED[0])
     idle = await cpu_of(broker, asyncio.sleep(0))
+    # In milliseconds, for each of the three devices.
     fewer, more = [1000 * (await cpu_of(broker, come_back_on_all(owed)) - idle) / 3 for owed in OWED[1:]]
     report(f"a return with {OWED[2]} messages among {options.records}, and with {OWED[1]}", more, fewer, "ms")
 

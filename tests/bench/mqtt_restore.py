@@ -16,11 +16,13 @@ CHECKPOINT_WAIT_SECONDS = 10
 
 
 def run(*arguments):
+    """Run a command of `quorumlog`, without its output."""
     with contextlib.redirect_stdout(io.StringIO()):
         assert main(list(arguments)) == 0
 
 
 def back_up(folder, records):
+    """Back up a cluster whose MQTT log has one retained message, and then so many other records."""
     with LocalCluster(1) as cluster, cluster.connect() as client:
         with Device().open(cluster.mqtt_addresses[0]) as device:
             device.send("boiler/mode", b"winter", retain=True)
@@ -35,7 +37,7 @@ def back_up(folder, records):
 def first_suback_cpu_seconds(folder):
     with LocalCluster(1) as cluster:
         run("backup", "restore", folder, "-b", cluster.bootstrap)
-        node = Broker([], list(cluster._nodes_by_pid()))
+        node = Broker(ports=[], pids=list(cluster._nodes_by_pid()))
         before = node.cpu_seconds()
         with Device().open(cluster.mqtt_addresses[0]) as device:
             device.listen("boiler/mode")

@@ -1,4 +1,8 @@
-"""The order of a run: in each round, the clusters take short turns in a shuffled order."""
+"""The order of a run: in each round, the clusters take short turns in a shuffled order.
+
+A *cell* is a pair of names: a system and a workload. A *group* is the workloads of one turn, and a *setup* identifies
+a cluster; see plan.py.
+"""
 
 import math
 import random
@@ -15,6 +19,7 @@ from tests.bench.compare.runner import Runner, Settings, log
 ROUNDS_MAX = 7
 """Unless their number is given."""
 SLOW_ROUNDS = 2
+"""Slow workloads run in only this many rounds, unless the number of rounds is given."""
 FAILED_ROUNDS_MAX = 2
 """A cell that has failed so often is not tried again: its timeouts would use up the others' time."""
 FAULTS_SHARE = 1 / 3
@@ -41,6 +46,7 @@ class Rounds:
         self._seconds = seconds
         self._begin = monotonic()
         self._failures: Counter[Cell] = Counter()
+        """By cell, in how many rounds it has failed."""
 
     def run(self) -> Iterator[Measurement]:
         """Yield each measurement, without figures if it failed."""
@@ -48,10 +54,12 @@ class Rounds:
         yield from self._repeat([FAULTS], self._on_new_clusters, FAULTS_SHARE)
         with ExitStack() as stack:
             runners = {}
-            for setup, cells in _by_cluster([cell for cell in self._cells if cell[1] not in FAULTS]).items():
-                runners[setup] = runner = Runner(setup, _systems(cells), self._settings)
+            without_faults = [(system, workload) for system, workload in self._cells if workload not in FAULTS]
+            for setup, cells in _by_cluster(without_faults).items():
+                runner = Runner(setup, _systems(cells), self._settings)
+                runners[setup] = runner
                 stack.callback(runner.close)
-                if not self._late():
+                if not self._is_overtime():
                     with runner.turn():  # starts it and warms it up, outside any round
                         pass
 
@@ -59,28 +67,35 @@ class Rounds:
                 for setup, own in _by_cluster(cells).items():
                     yield from self._turn(runners[setup], own, round_)
 
-            yield from take_turns(self._due(DISK, 1), 1)  # only once: the peak of memory cannot be reset
-            yield from self._repeat(SPEED, take_turns, 1)
+            # Only once: the peak of memory cannot be reset.
+            yield from take_turns(self._cells_for(DISK, round_=1), round_=1)
+            yield from self._repeat(SPEED, take_turns, share=1)
 
     def _repeat(
         self, groups: Sequence[Group], run: Callable[[list[Cell], int], Iterator[Measurement]], share: float
     ) -> Iterator[Measurement]:
-        """Run the groups round after round. One is left out if it took longer last time than there is time left."""
+        """Run the groups round after round. One is left out if it took longer last time than there is time left.
+
+        The time ends when `share` of the whole run's seconds have passed.
+        """
         took = [0.0] * len(groups)
         for round_ in range(1, (self._rounds or ROUNDS_MAX) + 1):
             for index, group in enumerate(groups):
-                begin, cells = monotonic(), self._due(group, round_)
-                if cells and (round_ == 1 or begin + took[index] - self._begin <= share * self._seconds):
+                begin = monotonic()
+                cells = self._cells_for(group, round_)
+                fits = begin + took[index] - self._begin <= share * self._seconds
+                if cells and (round_ == 1 or fits):
                     log(f"round {round_}: {', '.join(dict.fromkeys(name for _, name in cells))}")
                     yield from run(cells, round_)
                     took[index] = monotonic() - begin
 
-    def _due(self, group: Group, round_: int) -> list[Cell]:
+    def _cells_for(self, group: Group, round_: int) -> list[Cell]:
         """Return the group's cells for a round, by workload, and within that in a shuffled order."""
         slow_too = self._rounds is not None or round_ <= SLOW_ROUNDS
         cells = [cell for cell in self._cells if self._failures[cell] < FAILED_ROUNDS_MAX]
         random.shuffle(cells)
-        return [cell for name in group if slow_too or not WORKLOADS[name].slow for cell in cells if cell[1] == name]
+        wanted = [name for name in group if slow_too or not WORKLOADS[name].slow]
+        return [(system, workload) for name in wanted for system, workload in cells if workload == name]
 
     def _on_new_clusters(self, cells: list[Cell], round_: int) -> Iterator[Measurement]:
         for setup, own in _by_cluster(cells).items():
@@ -91,17 +106,18 @@ class Rounds:
                 runner.close()
 
     def _turn(self, runner: Runner, cells: list[Cell], round_: int) -> Iterator[Measurement]:
-        if self._late():
+        if self._is_overtime():
             return
         with runner.turn():
             for cell in cells:
-                if self._late():
+                if self._is_overtime():
                     return
                 measurements = runner.measure(cell)
-                self._failures[cell] += not all(measurements)
+                if not all(measurements):
+                    self._failures[cell] += 1
                 yield from (Measurement(cell, round_, figures) for figures in measurements)
 
-    def _late(self) -> bool:
+    def _is_overtime(self) -> bool:
         return monotonic() - self._begin > OVERTIME * self._seconds
 
 

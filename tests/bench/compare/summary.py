@@ -14,6 +14,7 @@ NAMES = {
     "kafka": "Kafka without fsync",
     "rabbitmq": "RabbitMQ",
 }
+"""How a sentence names each system. One of ours begins the sentence, and a peer stands within it."""
 ROUNDS_FOR_A_VERDICT = 2
 
 
@@ -54,14 +55,16 @@ HEADLINES = (
 
 def summary(results: Results) -> str:
     """Return a table of medians, a list that explains each row, and the conditions."""
-    rows, systems = {row.label: row for row in ROWS}, measured(results)
-    table, items = [["Median", *(SYSTEMS[system].label for system in systems)]], []
+    rows = {row.label: row for row in ROWS}
+    systems = measured(results)
+    table = [["Median", *(SYSTEMS[system].label for system in systems)]]
+    items = []
     for headline in HEADLINES:
         row = rows[headline.label]
         cells = [figure_cell(results, system, row, lambda spread: number(spread.median)) for system in systems]
         if any(cells):
             table.append([row.label, *cells])
-            name = row.label.rpartition(",")[0]
+            name = row.label.rpartition(",")[0]  # without the unit
             items.append(f"- **{name}.** {headline.meaning} {_verdict(results, row, headline)}".strip())
     return "\n\n".join([markdown(table), "\n".join(items), *notes(results)]) + "\n"
 
@@ -71,7 +74,9 @@ def _verdict(results: Results, row: Row, headline: Headline) -> str:
     ratios = results.ratios((headline.ours, row.workload), (headline.peer, row.workload), row.figure)
     if not ratios:
         return ""
-    client, peer, ratio = NAMES[headline.ours], NAMES[headline.peer], ratio_cell(ratios)
+    client = NAMES[headline.ours]
+    peer = NAMES[headline.peer]
+    ratio = ratio_cell(ratios)
     claim = f"has {ratio} times the rate of" if row.higher_is_better else f"takes {ratio} times as long as"
     if len(ratios) < ROUNDS_FOR_A_VERDICT:
         verdict = "from one round only"
