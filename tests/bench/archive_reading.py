@@ -90,7 +90,7 @@ def seek_among(store, files):
     return {
         "listing_ms": best_ms(all_names, store, f"{chain.id.folder}/0"),
         "by_offset_ms": best_ms(history.read, target, previous.end),
-        "by_time_ms": best_ms(history.offset_at, target, previous.end),
+        "by_time_ms": best_ms(history.search, target, previous.end),
     }
 
 
