@@ -167,7 +167,8 @@ class Consumer(Subscription, Typed[V, K]):
                 return chunk
             fetcher.wake()
             if self._core.at_stop or self._nothing_to_read:
-                if (self._sends.pending or self._sends.failed) and not self._stop_requested():
+                expects_partitions = self._membership is not None and self._membership.expects_partitions
+                if (self._sends.pending or self._sends.failed or expects_partitions) and not self._stop_requested():
                     await asyncio.sleep(SENDS_POLL_SECONDS)
                     self._check_usable()
                     if deadline.passed:

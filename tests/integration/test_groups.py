@@ -108,6 +108,20 @@ def test_group_of_three_whose_member_dies_skips_nothing(shared: Cluster, make_me
     assert {row.partition: row.offset for row in committed} == dict.fromkeys(range(PARTITIONS), 3 * SOME)
 
 
+def test_a_job_that_follows_a_killed_member_reads_all_partitions_before_it_stops(shared, make_member):
+    topic = group = "job-after-kill"
+    shared.create_topic(topic, PARTITIONS)
+    member = make_member(shared, topic, group)
+    produce(shared, topic, range(1))
+    until(lambda: len(member.lines()) == PARTITIONS, "the member has all partitions")
+    member.end(signal.SIGKILL)
+    produce(shared, topic, range(1, 2))
+
+    # The job gets half of the partitions when the member's session times out, and the rest a moment later.
+    with quorumlog.connect(shared.bootstrap) as client, client.consumer(topic, group=group, stop="latest") as job:
+        assert sorted(record.partition for record in job if record.value == b"1") == list(range(PARTITIONS))
+
+
 def test_committed_offsets_survive_the_coordinator(cluster: Cluster) -> None:
     topic = group = "coordinator-dies"
     cluster.create_topic(topic, PARTITIONS)

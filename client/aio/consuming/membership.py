@@ -42,6 +42,9 @@ LEAVE_SECONDS = 5.0
 REJOIN_SECONDS = 5.0
 # How long a revoked partition waits for the lookup of its start. Long enough for an election.
 START_SECONDS = 5.0
+# How long a partial assignment keeps a consumer from ending at its stop. The coordinator plans the rest within a
+# second, but tells only the members whose partitions change.
+PARTIAL_SECONDS = 2.0
 
 _log = logging.getLogger("quorumlog")
 
@@ -118,6 +121,8 @@ class Membership(GroupSession):
         # Partitions. Those that are being read are in `_fetch.cursors`.
         self._assigned: dict[TopicPartition, Assigned] = {}
         """The latest assignment of each partition. An earlier one that is still in `_events` is skipped."""
+        self._rest_due = Deadline(0)
+        """Until then, the rest of a partial assignment may arrive."""
         self._announced: set[TopicPartition] = set()
         """The partitions that were passed to `on_assign`, and neither revoked nor lost since."""
         self._draining: dict[TopicPartition, Cursor] = {}
@@ -297,7 +302,13 @@ class Membership(GroupSession):
             call.membership = None
             _call.reset(outer)
 
+    @property
+    def expects_partitions(self) -> bool:
+        """Whether more partitions may come in a moment, as when a crashed member's are handed out in two parts."""
+        return not self._rest_due.passed
+
     async def _assign(self, event: Assigned) -> None:
+        self._rest_due = Deadline(PARTIAL_SECONDS if event.may_be_partial else 0)
         for tp, (topic_id, position) in event.partitions.items():
             if not self._member.owns(tp, topic_id) or self._assigned[tp] is not event:
                 continue

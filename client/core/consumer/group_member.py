@@ -28,6 +28,8 @@ class Assigned:
     partitions: Mapping[TopicPartition, tuple[bytes, Offset | None]]
     committed_topics: frozenset[bytes] = frozenset()
     """Ids of topics in which the group has committed. Their partitions without a position start at the beginning."""
+    may_be_partial: bool = False
+    """Whether the group has changed since this assignment was planned, so that more partitions may follow at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,7 +244,8 @@ class Member:
         if revoked:
             events.append(Revoked(tuple(revoked)))
         if gained or not (lost or revoked):
-            events.append(Assigned(gained, frozenset(message.committed_topic_ids)))
+            may_be_partial = message.member_epoch < message.group_epoch
+            events.append(Assigned(gained, frozenset(message.committed_topic_ids), may_be_partial))
         return events
 
     # -- commits and releases
