@@ -94,6 +94,16 @@ def test_without_reports_it_shows_the_lag_and_vouches_only_for_the_files(site, r
     check("admin")
 
 
+def test_a_topic_that_no_archiver_reports_on_is_named(site, run_as, tmp_path):
+    create(site.native, "resumed", "forgotten")
+    assert run_as("admin", "run", "resumed", "forgotten", "--until-idle")[0] == 0
+    site.native.groups.delete(group_at(tmp_path / "lake"))
+    assert run_as("admin", "run", "resumed", "--until-idle")[0] == 0
+    (warning,) = json.loads(run_as("admin", "status", "--output", "json")[1])["warnings"]
+    assert "forgotten" in warning
+    assert "resumed" not in warning
+
+
 def test_a_failure_at_a_later_topic_does_not_disown_the_lag_that_is_shown(site, run_as):
     create(site.native, "open", "secret")
     assert run_as("admin", "run", "open", "secret", "--until-idle")[0] == 0

@@ -165,26 +165,31 @@ async def _compare_with_cluster(arguments: argparse.Namespace, store: Store, top
     try:
         async with open_source(arguments) as source:
             group = ArchiveGroup(source, group_at(arguments.place))
+            existing_topics = set()
             for topic in topics:
                 try:
                     standing = await standing_of(source, store, group, topic)
                 except UnknownTopic:
                     status.warnings.append(f"topic {topic!r} does not exist in the cluster")
                     continue
+                existing_topics.add(topic)
                 status.problems += standing.problems
                 for number, partition in standing.partitions.items():
                     chain = status.chain(partition.chain)
                     chain.current = True
                     _add_standing(chain.partitions.setdefault(number, PartitionStatus(number)), partition)
-            await _judge_archiver(group, arguments.topics, status)
+            await _judge_archiver(group, arguments.topics, existing_topics, status)
     except QuorumlogError as error:
         has_some_lag = any(chain.current for chain in status.chains.values())
         lag = "the lag of the other topics" if has_some_lag else "the lag"
         status.warnings.append(f"{lag} is unknown, because the cluster did not answer: {error}")
 
 
-async def _judge_archiver(group: ArchiveGroup, named_topics: list[str], status: Status) -> None:
-    """Judge the archiver's reports as the nodes do for `doctor`. Without `named_topics`, judge those of all topics."""
+async def _judge_archiver(group: ArchiveGroup, named_topics: list[str], expected: set[str], status: Status) -> None:
+    """Judge the archiver's reports by the rules of `doctor`. Without `named_topics`, judge those of all topics.
+
+    Warn if an `expected` topic has none. On a standby, which `doctor` skips, these are the primary's mirrored reports.
+    """
     unknown = "it is unknown whether an archiver runs"
     try:
         commits = [one for one in await group.fetch() if not named_topics or one.partition.topic in named_topics]
@@ -193,6 +198,8 @@ async def _judge_archiver(group: ArchiveGroup, named_topics: list[str], status: 
         return
     if not commits:
         status.warnings.append(f"{unknown}: group {group.name} has no reports from one")
+    elif unreported := expected - {commit.partition.topic for commit in commits}:
+        status.warnings.append(f"{unknown} for {first_few(sorted(unreported))}: group {group.name} has no reports")
     elif not all(commit.HasField("age_ms") for commit in commits):
         status.warnings.append(f"{unknown}: its reports are mirrored, or come from a node before 0.7")
     stalled_topics: set[str] = set()
