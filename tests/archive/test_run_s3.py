@@ -22,7 +22,7 @@ RUN = ("archive", "run", URL, "logs", "--local", "0s", "--file-age", "0.3s")
 
 
 class Writer:
-    """Sends rising numbers, to each partition in number."""
+    """Sends rising numbers, to each partition in turn."""
 
     def __init__(self, producer):
         self.producer = producer

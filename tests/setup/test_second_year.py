@@ -165,7 +165,7 @@ def test_finish_turns_permissions_on_after_an_init_by_hand(setup, machine, wheel
 
 def test_finish_locks_no_program_out_of_a_cluster_in_use_and_its_advice_works(setup, machine, wheel, capsys):
     assert main(["cert", "prod/pki"]) == setup("create", "127.0.0.1", "--from", wheel) == 0
-    assert machine("host").do("prod/127.0.0.1.pyz") == 0
+    assert machine("host").run_installer("prod/127.0.0.1.pyz") == 0
     options = "-b", f"127.0.0.1:{PORTS['client']}", "--tls=prod/pki/client-admin"
     assert main(["cluster", "init", "--expect=1", *options]) == 0
     with administrator() as client:
