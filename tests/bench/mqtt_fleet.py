@@ -75,8 +75,9 @@ def fill_log(address, count):
     Returns, for each number in OWED, how many offsets it has got: two messages may fall on one.
     """
     # The MQTT topic of each offset that a device is owed. The 300 shifts the devices' messages against each other.
+    # In a short log it would push some past the end, so they wrap around.
     topic_at = {
-        number * count // owed + 300 * place: b"owed/%d" % owed
+        (number * count // owed + 300 * place) % count: b"owed/%d" % owed
         for place, owed in enumerate(OWED)
         for number in range(owed)
     }
