@@ -56,7 +56,7 @@ class Surveyor:
             elif file is not None:  # otherwise it has expired since the listing
                 self._count(survey, file)
                 expected = file.footer.end
-        if listing.first and not listing.files:  # expiry has named a file to stay, but none is listed
+        if listing.first and not listing.files:  # an expiry mark names the oldest file, but none is listed
             _check_present(survey, listing.first)
         return survey
 

@@ -34,6 +34,7 @@ class ExpiryLimits(NamedTuple):
         """How long a session is kept while it is offline; NEVER for ever."""
         if session.protocol == PROTOCOL_UNKNOWN:
             return session.expiry_seconds
+        # NEVER is the largest value, so any limit wins over it.
         return min(session.expiry_seconds, self.v5 if session.protocol == V5 else self.before_v5)
 
     def has_expired(self, session: StoredSession, now_ms: int) -> bool:

@@ -34,7 +34,8 @@ HELD_BYTES_MAX: Final = 256 << 10
 """Sending pauses while this much output waits for the session to store packet ids."""
 OWED_POOL_SHARE: Final = 1 / 4
 """The node is short of memory if undelivered messages take more than this fraction of its pool for clients. Slow
-clients then drop their queued messages, to read them from the log later, and windows shrink to NARROW_WINDOW.
+clients then drop their queued messages, to read them from the log later, and windows shrink to
+`flights.NARROW_WINDOW`.
 """
 _DUP: Final = 8
 """The flag of a PUBLISH that may be a repeat."""
@@ -61,7 +62,10 @@ class Deliverer:
         self._awaiting_report: list[PendingReply] | None = None
         """The packets that wait for the next report of progress to be stored; None while no report is queued."""
         self._released: list[int] = []
-        """Packet ids of messages that the client has published, which the next report tells the session to forget."""
+        """Packet ids of messages that the client has published, which the next report tells the session to forget.
+
+        Not to be confused with `flights.releasing`, which has ids of messages that the node has sent.
+        """
         self._final_progress: mq.Progress | None = None
         """Set by `close`, for a report that is still queued."""
         self._counted_bytes = 0
@@ -141,7 +145,7 @@ class Deliverer:
         packet = b""
         if message.has_expired(now_ms) and not self.flights.was_sent_with_qos_2(delivery.offset):
             client.hub.context.drops[Drop.EXPIRED] += 1
-        elif client.access.read.allows(message.topic):
+        elif client.access.read.allows(message.topic):  # a forbidden message is not owed, so it counts as no drop
             encoder = client.encoder
             flags = delivery.qos << 1 | delivery.retain
             if delivery.may_repeat and delivery.qos:

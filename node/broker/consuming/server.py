@@ -90,7 +90,8 @@ class ConsumerServer:
         """End the consumers of a node that is gone."""
         for request_id in [request_id for session, request_id in self.consumers if session is broken]:
             consumer = self.consumers.pop((broken, request_id))
-            consumer.served.await_consumers()  # they may reconnect, so the queue does not count as unused yet
+            # They may reconnect, so the queue does not count as unused yet. This only sets a time, and does not block.
+            consumer.served.await_consumers()
             if self._is_stopping(broken.peer):
                 consumer.release_all()  # after an orderly shutdown, its messages do not lose an attempt
             self._close(consumer)
