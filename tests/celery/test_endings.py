@@ -2,7 +2,7 @@
 
 A chord runs its *members*, and then its *body*. A member that ends stores its result as a *part*. Records expire after
 `result_expires`, so each process has a *keeper* that *renews* those of unfinished chords, by writing them again. It
-fails a chord of which no worker has had a member for too long.
+fails a chord of which no worker has had a member for too long. The key `#sent` says that a chord is over.
 """
 
 import os
@@ -24,6 +24,8 @@ from tests.harness.waiting import WAIT, until
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 HOUR_MS = 3_600_000
+EXPIRES_IN_AN_HOUR = {"result_expires": 3600}
+"""With this, keeper.PATIENCE_EXPIRIES is in hours: how long a chord may go without any worker having a member."""
 QUICK_LOSS = {"worker_lost_wait": 0.1}
 """Makes a worker report the death of a pool process without Celery's usual delay."""
 
@@ -134,31 +136,32 @@ class SlowChord:
 
 
 def test_a_chord_is_kept_without_a_scan_while_a_worker_has_its_last_member(new_app, monkeypatch):
-    app = new_app(result_expires=3600)
+    app = new_app(**EXPIRES_IN_AN_HOUR)
     slow = SlowChord(app, monkeypatch, size=2)
     _waiting = slow.receive(1)
     slow.finish(0, "large" * 200)  # too large for its part, so it gets a key "#result"
     with monkeypatch.context() as patched:
         patched.delattr(Store, "scan")  # a scan would now fail
+        # The second time is past the keeper's patience, but a worker still has a member.
         for hours in 0.5, 1 + keeper.PATIENCE_EXPIRIES:
             slow.tend_after(hours)
-    assert slow.renewed().count(b"result") == 2
+    assert slow.renewed().count(b"result") == 2  # once for each `tend_after`
     slow.finish(1)
     assert take_bodies(app) == [["large" * 200, 1]]
 
 
 def test_a_chord_is_known_to_have_ended_while_a_member_runs_for_a_second_time(new_app, monkeypatch):
-    slow = SlowChord(new_app(result_expires=3600), monkeypatch, size=1)
+    slow = SlowChord(new_app(**EXPIRES_IN_AN_HOUR), monkeypatch, size=1)
     repeated = slow.receive(0)
-    slow.finish(0)
-    slow.tend_after(0.5)
+    slow.finish(0)  # the member's first run ends the chord
+    slow.tend_after(0.5)  # renews `#sent`, because the repeat is unacknowledged
     repeated.acknowledged = True
-    slow.tend_after(1)
+    slow.tend_after(1)  # forgets the chord, and renews nothing
     assert slow.renewed() == [b"sent"]
 
 
 def test_a_chord_whose_first_member_ends_after_result_expires_runs_its_body(new_app, monkeypatch):
-    app = new_app(result_expires=3600)
+    app = new_app(**EXPIRES_IN_AN_HOUR)
     finish = new_chord(app, 2)
     later_ms = keeper.wall_ms() + 2 * HOUR_MS
     monkeypatch.setattr(keeper, "wall_ms", lambda: later_ms)
@@ -172,29 +175,31 @@ def test_a_chord_whose_first_member_ends_after_result_expires_runs_its_body(new_
 @pytest.mark.filterwarnings("ignore::celery.exceptions.CPendingDeprecationWarning")
 @pytest.mark.parametrize(("was_watched", "redelivered"), [(True, False), (False, False), (False, True)])
 def test_a_chord_that_cannot_end_fails_once_with_the_cause(new_app, monkeypatch, was_watched, redelivered):
-    app = new_app(result_expires=3600)
+    """A redelivered member stores its part by another path, which must have the same outcome."""
+    app = new_app(**EXPIRES_IN_AN_HOUR)
     slow = SlowChord(app, monkeypatch, size=3)
     slow.finish(0, redelivered=redelivered)
-    # If the chord went unwatched for longer than result_expires, the keeper waits only twice that long.
+    # If the chord went unwatched for longer than result_expires, the keeper waits only twice the unwatched time.
     first_hour = 0.5 if was_watched else 2
-    patience_hours = keeper.PATIENCE_EXPIRIES if was_watched else 4
+    patience_hours = keeper.PATIENCE_EXPIRIES if was_watched else 2 * first_hour
     slow.tend_after(first_hour)
     slow.tend_after(first_hour + patience_hours - 0.5)
     assert slow.result.state == states.PENDING
     slow.tend_after(first_hour + patience_hours + 0.1)
     assert "result_expires" in str(app.AsyncResult(slow.result.id).result)
+    # Late members neither run the body nor fail the chord again.
     slow.finish(1)
     slow.tend_after(first_hour + patience_hours + 1)
     slow.finish(2)
     assert take_bodies(app) == ["errback"]
 
 
-def test_a_tasks_two_chords_with_one_first_id_run_once_each_although_it_runs_twice(new_app, start, tmp_path):
+def test_two_chords_whose_members_share_an_id_run_once_each_if_their_sender_runs_twice(new_app, start, tmp_path):
     app = new_app()
     start(app, WORKER, **QUICK_LOSS)
     (tmp_path / "crash").touch()  # makes the task die once, after it has sent both chords
     app.tasks["send_two_chords"].delay().get(4 * WAIT)
-    until(lambda: len(lines(tmp_path / "members")) == 4)
+    until(lambda: len(lines(tmp_path / "members")) == 4)  # each chord has one member, which is sent twice
     for _ in range(3):  # what the members have sent is ahead of these
         app.tasks["echo"].delay(0).get(WAIT)
     until(lambda: len(lines(tmp_path / "bodies")) >= 2)
@@ -203,8 +208,9 @@ def test_a_tasks_two_chords_with_one_first_id_run_once_each_although_it_runs_twi
 
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_a_member_that_is_skipped_as_a_duplicate_still_ends_its_chord(new_app, start, tmp_path, pool):
+    """The task `add_one` returns "adder", and adds a member that returns "added". Each notes its run in `members`."""
     app = new_app()
-    (tmp_path / "die-before-part").touch()  # see `add_one` in shop.py
+    (tmp_path / "die-before-part").touch()  # makes it die once, after its success is stored and before its part is
     result = chord([app.tasks["add_one"].s()], app.tasks["echo"].s()).delay()
     settings = QUICK_LOSS | {"worker_deduplicate_successful_tasks": True}
     worker = start(app, f"{WORKER} -P {pool}", **settings)

@@ -2,6 +2,11 @@
 
 The *operator* works in the test's folder, where `prod` is the set-up folder. Hosts see its folder `shared` as /srv.
 `admin` is the guide's line of shell that sets the administrator's variables.
+
+`guide` returns a section's code blocks, which the tests run. In "Create a cluster", `create` writes a *bundle* (an
+installer) for each host, `install` runs one on its host, and `finish` makes the cluster match the set-up folder.
+In "Add or replace a host", `add` writes the bundle of 10.0.0.4, `join` is `finish` and a rebalance, and `remove` takes
+10.0.0.1 out of the cluster.
 """
 
 import re
@@ -101,10 +106,15 @@ def until_healthy(variables):
 
 def run_bundle(host, command=None):
     """Copy a host's bundle to it, and run it as the guide says, or with `command`, which names host 1's bundle."""
-    command = command or guide("cluster.md", "Create a cluster")[1]
+    if not command:
+        _create, command, _finish, _administer = guide("cluster.md", "Create a cluster")
     bundle = f"{host.address}.pyz"
     shutil.copy(f"prod/{bundle}", "shared")
     print(host.run(f"cp /srv/{bundle} .\n{command.replace('10.0.0.1.pyz', bundle)}"), flush=True)
+
+
+def at_the_same_time(*functions):
+    on_each(functions, call)
 
 
 def metrics_of(host):
@@ -117,8 +127,9 @@ def node_pid(host):
 
 def assert_an_archiver_trims_the_ledger(host, operator, admin):
     """Install its unit and give it its permissions as the guides say. It writes to a folder."""
-    copying, trimming, _ = blocks((ROOT / "docs/messaging/archive.md").read_text(), "Permissions")
-    operator(f"{admin}\nquorumlog cert prod/pki --client archiver\n" + (copying + trimming).replace("logs", "ledger"))
+    acl_to_copy, acls_to_trim, _ = blocks((ROOT / "docs/messaging/archive.md").read_text(), "Permissions")
+    add_acls = (acl_to_copy + acls_to_trim).replace("logs", "ledger")  # the guide's topic is `logs`
+    operator(f"{admin}\nquorumlog cert prod/pki --client archiver\n{add_acls}")
     shutil.copytree("prod/pki/client-archiver", "shared/archive-tls")
     shutil.copy(DEPLOY / "systemd/quorumlog-archive@.service", "shared")
     variables = dict(settings((DEPLOY / "systemd/archive.env").read_text())) | {
@@ -140,6 +151,7 @@ def assert_an_archiver_trims_the_ledger(host, operator, admin):
     assert host.run("systemctl show --value --property=Result quorumlog-archive@lake").strip() == "success"
     consume = "quorumlog consume ledger -o start --until end"
     assert operator(f"{admin}\n{consume}") == ""
+    # The first value that `writing` has sent now comes from the archive.
     assert "0" in host.run(f"{consume} --archive /archive/prod -b {BOOTSTRAP} --tls /srv/archive-tls").split()
 
 
@@ -236,17 +248,20 @@ def test_the_second_year(operator, files, tmp_path, subtests):
         print(hosts[1].run(re.sub(r"==\S+", f"=={patched}", patch)), flush=True)
         assert evaluate_on(hosts[1], CRYPTOGRAPHY_VERSION) == patched
 
-    def a_new_python():
+    def repair_for_the_new_python():
         print(hosts[2].run(*guide("hosts.md", "A new Python")), flush=True)
         assert evaluate_on(hosts[2], "sys.version").startswith(NEW_PYTHON)
         assert evaluate_on(hosts[2], CRYPTOGRAPHY_VERSION) == tested
 
     def a_new_python_during_a_patch():
-        """The patched host must wait for the other's repair, or the writer would fail."""
+        """hosts[2] loses its Python, and is down until `quorumlog-host repair` has run there.
+
+        hosts[1] is patched meanwhile. It must delay its restart, or the writer's partitions could lose their majority.
+        """
         shutil.copytree(new_python(), "shared/python", symlinks=True)
         hosts[2].run("rm /usr/bin/python3.11; ln -sf /srv/python/bin/python3 /usr/bin/python3")
         hosts[2].run("systemctl restart quorumlog", code=1)
-        on_each((a_new_python, a_patched_dependency), call)  # both at the same time
+        at_the_same_time(repair_for_the_new_python, a_patched_dependency)
 
     def a_returning_host():
         name_it, rejoin = guide("hosts.md", "Bring a removed host back")
@@ -261,20 +276,23 @@ def test_the_second_year(operator, files, tmp_path, subtests):
         hosts[0].run("test -e /var/lib/quorumlog/removed-node-1-*/data/identity")
 
     with booted_hosts(4, files, tmp_path) as hosts:
-        (index := tmp_path / "shared/index").mkdir()
-        with_version("cryptography", patched, index)
+        patched_wheels = tmp_path / "shared/index"
+        patched_wheels.mkdir()
+        with_version("cryptography", patched, patched_wheels)
+        # A host's pip finds its wheels in /mnt. Let it find the patched cryptography too.
         on_each(hosts, lambda host: host.run("sed -i 's|/mnt|/mnt /srv/index|' /etc/pip.conf"))
         operator(f"{create.strip()} {hosts[3].address}")  # so that a removed host's replicas have a place
         on_each(hosts, run_bundle)
         operator(finish + schedule_backups)
-        run_bundle(hosts[0])
-        operator(finish)
+        run_bundle(hosts[0])  # its new bundle installs the backup timer
+        operator(finish)  # gives the timer its rights
         operator(f"{admin}\nquorumlog cert prod/pki --client shop --days 9; cp -r prod/pki/client-shop shop")
         operator(f"{admin}\nquorumlog acl add shop --role admin")
         with writing(BOOTSTRAP, tmp_path / "shop"):
             for step in renewal_with_a_connected_program, a_lost_folder, a_new_python_during_a_patch, a_returning_host:
                 with subtests.test(step.__name__):
                     step()
+            # No line reports a problem. `(?!0)` skips the summary, which begins with "PROBLEM 0".
             assert not re.search("(?m)^PROBLEM (?!0)", operator(f"{admin}\nquorumlog doctor || true"))
 
 

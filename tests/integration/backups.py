@@ -11,13 +11,13 @@ def backup(verb, folder, cluster=None, *more):
 
 
 def records(client, topic, **options):
-    """The topic's records as plain tuples, by partition and offset."""
+    """The topic's records, by partition and offset. Their leader epochs are set to 0, so that copies compare equal."""
     with client.consumer(topic, stop="latest", **options) as consumer:
-        return sorted(record[:-1] for record in consumer)  # without the leader epoch
+        return sorted(record._replace(leader_epoch=0) for record in consumer)
 
 
 def values(client, topic, **options):
-    return [value for *_, value, _headers in records(client, topic, **options)]
+    return [record.value for record in records(client, topic, **options)]
 
 
 def before_call(patch, owner, method, action, when=lambda *_: True):

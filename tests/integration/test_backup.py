@@ -162,8 +162,9 @@ def client(cluster):
 
 def test_records_keep_their_offsets_and_timestamps(saved, client):
     assert {name: records(client, name) for name in saved.records} == saved.records
-    assert [record[2] for record in saved.records["keyed"]] == [0, 1, 2, 59]
-    assert [one[:-1] for one in client.lookup("keyed", ["k0", "k1", "k2", "k3"])] == saved.records["keyed"]
+    assert [record.offset for record in saved.records["keyed"]] == [0, 1, 2, 59]
+    looked_up = client.lookup("keyed", ["k0", "k1", "k2", "k3"])
+    assert [one._replace(leader_epoch=0) for one in looked_up] == saved.records["keyed"]
     assert values(client, "again") == [b"new"]
     assert client.offsets("plain", at="earliest") == {0: 7, 1: 0}
     assert client.offsets("emptied", at="earliest") == {0: 4}

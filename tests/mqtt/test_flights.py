@@ -1,7 +1,7 @@
-"""Packet ids and stored progress, under random acknowledgements and reconnects.
+"""Packet ids and stored progress, under random acknowledgements and reconnects; and the order of retained topics.
 
 `Flights` tracks the unacknowledged messages of one connection. Its `Progress` is what the session stores of them for
-the next connection. Feature level 12 is that of release 0.6, which stores less.
+the next connection. Feature level 12 is that of release 0.6, which stores less. A `Trie` holds values by MQTT topic.
 """
 
 from random import Random
@@ -53,6 +53,7 @@ def test_a_packet_id_that_the_client_may_still_hold_is_released_before_it_is_use
     # An earlier connection has sent a retained message with the id 5, which is also the id for offset 4.
     flights = Flights(window=10, stored=mq.Progress(sending={5: NOT_IN_LOG}), is_level_12=True)
     assert not flights.choose_id(delivery(offset=4, qos=2))
+    # NOT_IN_LOG is below every offset. The result has the ids that need a PUBREL.
     assert flights.give_up_below(4) == [5]
     del flights.releasing[5]  # PUBCOMP
     assert flights.choose_id(delivery(offset=4, qos=2)) == 5

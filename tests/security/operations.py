@@ -2,9 +2,15 @@
 
 GRPC and KAFKA map an operation to (its request's fields, *its permissions). A row of AMQP is (a method of pika's
 channel, its arguments, *its permissions). A permission is "OPERATION KIND NAME", as `acl_of` in site.py reads it.
+Without NAME, it covers all of that kind. A row with only fields, such as `({},)`, needs no permission.
 
 test_matrix.py creates what the requests name: the topic t, the queue q, the queue on-t that is attached to t, the
-group g, the exchange e, and the transactional ids x and open.
+group g, the exchange e, and the transactional ids x and open. For gRPC and Kafka, other names need not exist, because
+an answer such as "not found" also shows that the request was allowed.
+
+Two things lead to t, so using them can need a permission on t too:
+- The queue on-t keeps its messages in t.
+- The exchange e is bound with the key t to ql.topics, the exchange that writes to the topic which the key names.
 """
 
 from tests.kafka.batches import batch_of, fetch_fields, produce_fields
@@ -62,7 +68,11 @@ GRPC = {
     "CreateQueue": ({"name": "n"} | T, "create topic n", "create topic n.dead", "read topic t", "alter topic t"),
     "AlterQueue": (
         {"name": "on-t", "policy": {"dead_letters": "q"}, "fields": ["dead_letters"]},
-        *("alter-configs topic on-t", "read topic on-t", "alter-configs topic t", "read topic t", "write topic q"),
+        "alter-configs topic on-t",
+        "read topic on-t",
+        "alter-configs topic t",
+        "read topic t",
+        "write topic q",
     ),
     "DeleteQueue": ({"name": "n"}, "delete topic n"),
     "ListQueues": ({}, "describe topic on-t"),
@@ -86,7 +96,9 @@ GRPC = {
     "InitTransactions": (X, "write transactional-id x"),
     "AddToTransaction": (
         X | {"partitions": [T], "groups": ["g"]},
-        *("write transactional-id x", "write topic t", "read group g"),
+        "write transactional-id x",
+        "write topic t",
+        "read group g",
     ),
     "EndTransaction": (X, "write transactional-id x"),
     "ListTransactions": ({}, "describe transactional-id open"),
@@ -120,7 +132,8 @@ KAFKA = {
     "InitProducerId": (X | {"transaction_timeout_ms": 1000}, "write transactional-id x"),
     "AddPartitionsToTxn": (
         {"v3_and_below_transactional_id": "x", "v3_and_below_topics": [{"name": "t", "partitions": [0]}]},
-        *("write transactional-id x", "write topic t"),
+        "write transactional-id x",
+        "write topic t",
     ),
     "AddOffsetsToTxn": (X | GID, "write transactional-id x", "read group g"),
     "EndTxn": (X, "write transactional-id x"),
@@ -142,7 +155,8 @@ KAFKA = {
     **dict.fromkeys(["OffsetCommit", "TxnOffsetCommit"], (GID | TOPICS, "read group g", "read topic t")),
     "OffsetFetch": (
         {"groups": [GID | {"topics": [{"name": "t", "partition_indexes": [0]}]}]},
-        *("describe group g", "describe topic t"),
+        "describe group g",
+        "describe topic t",
     ),
     "OffsetDelete": ({"group_id": "old"} | TOPICS, "delete group old", "read topic t"),
     "ListGroups": ({}, "describe group g"),
@@ -153,7 +167,8 @@ KAFKA = {
     **dict.fromkeys(["ShareFetch", "ShareAcknowledge"], (GID, "read group g")),  # topics: test_share_groups.py
     "DescribeShareGroupOffsets": (
         {"groups": [GID | {"topics": [{"topic_name": "t", "partitions": [0]}]}]},
-        *("describe group g", "describe topic t"),
+        "describe group g",
+        "describe topic t",
     ),
     "AlterShareGroupOffsets": ({"group_id": "s", "topics": [{"topic_name": "t"}]}, "read group s", "read topic t"),
     "DeleteShareGroupOffsets": ({"group_id": "s", "topics": [{"topic_name": "t"}]}, "delete group s", "read topic t"),
@@ -179,7 +194,7 @@ def publish(exchange, key):
 
 
 E = {"exchange": "e"}
-ENTER = "describe exchange amq.direct"
+TO_CONNECT = "describe exchange amq.direct"
 """A permission that no row needs. A user without any could not open an AMQP connection."""
 AMQP = [
     ("exchange_declare", E, "describe exchange e"),

@@ -16,7 +16,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto.acls import RESOURCE_TYPES
 from tests.harness.waiting import until
 from tests.kafka.wire import BY_NAME, Wire, request
-from tests.security.operations import AMQP, ENTER, GRPC, KAFKA, VIEW, T, kafka_version, leaves
+from tests.security.operations import AMQP, GRPC, KAFKA, TO_CONNECT, VIEW, T, kafka_version, leaves
 from tests.security.site import METHODS, PASSWORD
 from tests.tidy.sources import SOURCES, calls
 
@@ -167,10 +167,10 @@ def test_amqp(site, nobody, case):
             channel.confirm_delivery()
             getattr(channel, method)(**fields)
 
-    for user, _ in refused_users(site, site.user(ENTER), needs):
+    for user, _ in refused_users(site, site.user(TO_CONNECT), needs):
         with pytest.raises(ChannelClosedByBroker, match=r"403.*permission"):
             run(user)
-    run(user := site.user(*needs or [ENTER]))
+    run(user := site.user(*needs or [TO_CONNECT]))
     with pytest.raises(ProbableAuthenticationError, match="403"):
         run(user, "wrong")
 

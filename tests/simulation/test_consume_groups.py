@@ -89,13 +89,13 @@ def test_a_dead_letter_queue_is_added_only_within_the_rights_of_the_user():
     assert dead_letters(world, 1, user=ADMIN) == [b"bad"]
 
 
-@pytest.mark.parametrize("cause", ["level", "choice"])
+@pytest.mark.parametrize("cause", ["old feature level", "turned off by the user"])
 def test_without_a_dead_letter_queue_a_rejected_message_is_kept(cause):
     world = with_topic()
     store(world, b"bad")
     reader = Reader(world, world.nodes[1])
     reader.wait(1)
-    if cause == "level":
+    if cause == "old feature level":
         for node in world.nodes.values():
             node.broker.catalogue.feature_level = 12  # before temporary groups and automatic dead-letter queues
         assert Reader(world, world.nodes[2], group="new", temporary=True).error().code == pb.UNSUPPORTED_VERSION

@@ -30,14 +30,14 @@ class Producer:
         node.enter(lambda: node.broker.parts.transactions.find_coordinator(name))  # the first use creates the topic
         self.identity = self.call("init", pb.InitTransactionsRequest(timeout_ms=timeout_ms)).producer
 
-    def start(self, name, request, node=None, **options):
-        """Start a request to the coordinator's method `name`, as the function `start` does."""
+    def start(self, method, request, node=None, **options):
+        """Start a request to the coordinator's `method`, as the function `start` does."""
         request.transactional_id = self.name
         node = node or leader(self.world, 0, COORDINATOR)
-        return start(node, lambda broker: getattr(broker.parts.transactions, name), request, **options)
+        return start(node, lambda broker: getattr(broker.parts.transactions, method), request, **options)
 
-    def call(self, name, request, **options):
-        return answer(self.world, self.start(name, request, **options), seconds=15)
+    def call(self, method, request, **options):
+        return answer(self.world, self.start(method, request, **options), seconds=15)
 
     def add(self, *partitions, groups=()):
         named = [pb.TopicPartition(topic="t", partition=number) for number in partitions]

@@ -144,7 +144,7 @@ def test_seeks_match_a_list_after_any_history(seed, monkeypatch):
 @pytest.mark.parametrize(
     "sizes",
     [[900_000], [300_000], [20_000], [900_000, 10], [900_000, 400_000, 100_000, 50_000, 1000]],
-    ids=["one fits", "three fit", "many fit", "with markers", "mixed"],
+    ids=["one fits", "three fit", "many fit", "large and tiny", "mixed"],
 )
 def test_copies_and_replays_read_little_more_than_they_return(sizes):
     partition = Partition()
