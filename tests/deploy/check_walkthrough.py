@@ -41,7 +41,7 @@ def test_a_new_user_gets_a_cluster_that_keeps_its_records_and_sends_telemetry(
     for words in ("node 1 is not ready", "initialized with 3 nodes", "reloaded its TLS files"):
         assert words in said
     assert {"first", "second", "third"} <= set(said.splitlines())
-    assert all("quorumlog.tls.certificate.remaining" in collector.metrics(node) for node in (1, 2, 3))
+    assert [node for node in (1, 2, 3) if "quorumlog.tls.certificate.remaining" not in collector.metrics(node)] == []
     assert any("serves cluster" in record.body.string_value for record in collector.logs())
     trace_id = collector.spans("send orders")[0].span.trace_id
     steps = "send orders", "append orders", "commit", "fetch orders"
