@@ -28,7 +28,7 @@ class Query(NamedTuple):
     @property
     def is_common(self) -> bool:
         """Whether traffic.py gives it series. test_queries.py checks the names in the others too."""
-        rare = r'quorumlog_(archive|audit|mirror|bridge|half|backup_age|oidc)|route="exchange"'
+        rare = r'quorumlog_(archive|audit|mirror|bridge|half|backup_age|oidc|mqtt_subscriber_lag)|route="exchange"'
         return not re.search(rare, self.expression)
 
     @property
