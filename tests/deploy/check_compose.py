@@ -97,6 +97,8 @@ def test_the_services_form_a_cluster_of_which_prometheus_has_all_that_is_asked_f
         node.until_said("reloaded its TLS files")
 
     (prometheus := hosts["prometheus"]).until(9090, "/-/ready")
+    for query in PANEL_QUERIES:
+        series(prometheus, query.expression)  # Prometheus must accept each, also those that show nothing here
     for expression in ("sum(quorumlog_ready) == 3", *(query.expression for query in PANEL_QUERIES if query.is_common)):
         until(partial(series, prometheus, expression), f"{expression} shows something", seconds=PATIENCE_SECONDS)
     for query in (query for query in (*ALERT_QUERIES, *PANEL_QUERIES) if query.is_common):

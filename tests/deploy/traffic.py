@@ -1,4 +1,4 @@
-"""A program that gives every panel something to show, errors too, until it is killed."""
+"""A program that gives most panels something to show (see `Query.is_common`), errors too, until it is killed."""
 
 import os
 import time
