@@ -4,10 +4,13 @@ import codecs
 import logging
 import os
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 FILE_BYTES_MAX: Final = 16 << 20
+EXAMPLES_MAX: Final = 3
+"""How many names `first_few` shows."""
 
 # The mark of UTF-32-LE starts with that of UTF-16-LE, so it comes first.
 BYTE_ORDER_MARKS: Final = {
@@ -85,6 +88,13 @@ def size(size_bytes: int) -> str:
             return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
         value /= 1024
     return f"{value:.1f} TiB"
+
+
+def first_few(names: Sequence[str]) -> str:
+    """List the first few names, and count the rest: "a, b, c and 2 more"."""
+    more = len(names) - EXAMPLES_MAX
+    shown = ", ".join(names[:EXAMPLES_MAX])
+    return f"{shown} and {more} more" if more > 0 else shown
 
 
 def printable(text: str, keep: str = "") -> str:

@@ -7,12 +7,13 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
-from quorumlog.diagnosis.causes import Diagnosis, diagnosis, first_few
+from quorumlog.diagnosis.causes import Diagnosis, diagnosis
 from quorumlog.diagnosis.consumers import GroupProgress
 from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.names import internal_last
+from quorumlog.proto.text import first_few
 from quorumlog.records import TopicPartition
 
 BACKLOG_SECONDS: Final = 3.0

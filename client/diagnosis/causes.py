@@ -1,6 +1,6 @@
 """Merges the findings of several nodes into one diagnosis per cause."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -8,7 +8,6 @@ from quorumlog.core.status import finding_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import PEER_UNREACHABLE, About, finding, nodes_named
 
-EXAMPLES_MAX: Final = 3
 _GONE_FOR_GOOD: Final = (
     "only if permanently lost: quorumlog cluster recover --all, then quorumlog cluster drain and remove"
 )
@@ -90,9 +89,3 @@ def _merged(diagnoses: list[Diagnosis]) -> Diagnosis:
 
 def _joined(parts: Iterable[str]) -> str:
     return "; ".join(dict.fromkeys(parts))
-
-
-def first_few(names: Sequence[str]) -> str:
-    """List the first few, and count the rest."""
-    more = len(names) - EXAMPLES_MAX
-    return ", ".join(names[:EXAMPLES_MAX]) + (f" and {more} more" if more > 0 else "")

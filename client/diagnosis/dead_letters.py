@@ -5,10 +5,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from quorumlog.diagnosis.causes import Diagnosis, diagnosis, first_few
+from quorumlog.diagnosis.causes import Diagnosis, diagnosis
 from quorumlog.diagnosis.examine import Examination
 from quorumlog.diagnosis.queues import stats_by_queue
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.text import first_few
 
 NEW_MS: Final = 3_600_000
 

@@ -5,8 +5,9 @@ from dataclasses import replace
 from typing import Final
 
 from quorumlog.core.old_wording import UNKNOWN
-from quorumlog.diagnosis.causes import EXAMPLES_MAX, Diagnosis, first_few
+from quorumlog.diagnosis.causes import Diagnosis
 from quorumlog.diagnosis.refusals import CLIENT_REFUSED
+from quorumlog.proto.text import EXAMPLES_MAX, first_few
 
 ALIKE_MAX: Final = 5
 """Up to this many findings with one severity and code are all shown."""

@@ -18,10 +18,9 @@ from quorumlog.cli.archive.place import add_connection, add_place, open_source, 
 from quorumlog.cli.arguments import add_output
 from quorumlog.cli.errors import FAILED, CommandFailed
 from quorumlog.cli.output import Cell, Progress, print_json, print_table
-from quorumlog.diagnosis.causes import first_few
 from quorumlog.errors import ArchiveDamaged, QuorumlogError, UnknownTopic
 from quorumlog.proto.findings.archives import BEHIND, Report, behind_finding, stalled_finding
-from quorumlog.proto.text import printable, size
+from quorumlog.proto.text import first_few, printable, size
 from quorumlog.util.clock import wall_ms
 
 VERIFY_BYTES = 32 << 20

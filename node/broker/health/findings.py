@@ -18,7 +18,7 @@ from quorumlog.node.broker.core.resources.loop_lag import LAGGING_MS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.health.copy_findings import copy_findings
 from quorumlog.node.broker.health.failures import failure_findings
-from quorumlog.node.broker.health.placement_findings import first_few, placement_findings
+from quorumlog.node.broker.health.placement_findings import placement_findings
 from quorumlog.node.broker.health.reclaimable import reclaimable_findings
 from quorumlog.node.broker.produce.handler import PRESSURE_MAX
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
@@ -29,6 +29,7 @@ from quorumlog.node.storage.startup.open import ENTERED_REPAIR, REPAIR_FIX
 from quorumlog.proto import client_pb2
 from quorumlog.proto.findings import PEER_UNREACHABLE, finding, nodes_named
 from quorumlog.proto.names import internal_last, is_internal
+from quorumlog.proto.text import first_few
 
 LEADERLESS_SECONDS: Final = 3.0
 """A Raft group with a live majority is reported after this long without a leader. An election takes less."""

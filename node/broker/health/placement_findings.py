@@ -11,8 +11,8 @@ from quorumlog.node.metadata.topics import CLUSTER_TOPIC, Partition, PlacedRepli
 from quorumlog.proto import client_pb2
 from quorumlog.proto.findings import finding, nodes_named
 from quorumlog.proto.names import internal_last
+from quorumlog.proto.text import first_few
 
-EXAMPLES_MAX: Final = 3
 VOTERS_SAFE: Final = 3
 """With this many voters, the metadata Raft group survives the loss of one."""
 
@@ -257,13 +257,6 @@ def _out_of_reach(catalogue: CatalogueState, silent: set[int]) -> Iterator[clien
             f"start {nodes} again, or check the network; only if permanently lost: delete the topic, or let the "
             f"partition {GO_ON_EMPTY}",
         )
-
-
-def first_few(names: Sequence[str]) -> str:
-    """List the first few items, and the number of the others."""
-    more = len(names) - EXAMPLES_MAX
-    shown = ", ".join(names[:EXAMPLES_MAX])
-    return f"{shown} and {more} more" if more > 0 else shown
 
 
 def _names(found: Sequence[Found | tuple[Topic, Partition]]) -> str:
