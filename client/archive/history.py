@@ -107,14 +107,26 @@ class History:
         return span.start if newest is None else newest.footer.end
 
     def check_files(self, offsets: range) -> None:
-        """Read the footers of the files with these offsets. Expired files and accepted gaps are no damage."""
+        """Raise ArchiveDamaged unless these offsets are in files with intact footers, or were until those expired."""
         for span in self._spans:
             needed = range(max(span.start, offsets.start), min(span.end, offsets.stop))
             if not needed:
                 continue
             file = span.chain.locate(needed.start)
-            while file is not None and file.footer.end < needed.stop:
-                file = span.chain.follow(file.footer.end)
+            while file is not None:
+                footer = file.footer
+                # The offsets between a file's name and its start were gone when it was written. A restore or a
+                # promotion can bring them back.
+                unstored = range(max(footer.name_offset, needed.start), min(footer.start, needed.stop))
+                if unstored:
+                    path = span.chain.path(footer.name_offset)
+                    raise ArchiveDamaged(
+                        f"offsets {unstored.start} to {unstored.stop - 1} are in no file before "
+                        f"{self._store.location}/{path}"
+                    )
+                if footer.end >= needed.stop:
+                    break
+                file = span.chain.follow(footer.end)
             if file is None:
                 newest = span.chain.newest()
                 raise span.chain.missing(0 if newest is None else newest.footer.end)

@@ -208,17 +208,18 @@ class PartitionArchiver:
             assert self.newest is not None, "only archived records may be trimmed"
             await self.find_end()  # raises if the newest file is gone
             if self.log_start < self.newest.start:  # some of the records are in older files, or older chains
-                await in_thread(partial(self._check_files, range(self.log_start, before_offset)))
+                in_cluster = await self._source.offsets(self.log)  # `log_start` may still lie before a gap
+                await in_thread(partial(self._check_files, range(in_cluster.start, before_offset)))
             await in_thread(self.chain.make_durable)  # another archiver may not have synced its file yet
             self.log_start = await self._source.trim(self.log, before_offset, archived_end=self.position)
 
     def _check_files(self, offsets: range) -> None:
-        """Raise ArchiveDamaged if a file with these offsets is missing, or its footer is damaged. Blocks."""
+        """Raise ArchiveDamaged if these offsets were never stored, or their file is missing or damaged. Blocks."""
         try:
             self._history.check_files(offsets)
         except ArchiveDamaged as error:
             hint = (
-                "put it back from a copy; without one, save its records, which the cluster still has, "
-                "and then delete them with quorumlog topic delete-records"
+                "if a file is missing or damaged, put it back from a copy; otherwise save these records, which the "
+                "cluster still has, and then delete them with quorumlog topic delete-records"
             )
             raise ArchiveDamaged(error.message, hint=hint) from None

@@ -97,6 +97,9 @@ class ModelLog:
     def batch_at(self, log, position):
         return next(iter(self.read(log, position).batches), None)
 
+    def offsets(self, _):
+        return range(self.start, self.end)
+
     def check_unchanged(self, _):
         pass
 

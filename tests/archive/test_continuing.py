@@ -110,6 +110,41 @@ def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_
         assert read(client, "logs", archive=archive.folder) == [*range(10), *range(110, 125)]
 
 
+@pytest.mark.parametrize("cause", ["archiving began later", "an accepted gap", "a lost link"])
+def test_a_trim_spares_restored_records_that_no_reader_can_get_from_the_archive(make_cluster, tmp_path, cause):
+    cluster = make_cluster(1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        client.topics.create("logs")
+        send(client, "logs", range(5))
+        if cause == "an accepted gap":
+            archive.run("logs")
+        send(client, "logs", range(5, 20))
+        archive.program.run("backup", "create", tmp_path / "backup")
+        if cause != "a lost link":
+            client.topics.delete_records("logs", before={0: 10})
+        if cause == "an accepted gap":
+            archive.command("accept-gap", "logs")
+        archive.run("logs")
+        client.topics.delete("logs")
+        archive.program.run("backup", "restore", tmp_path / "backup")
+        assert run_continue(archive, "logs") == [20]
+        send(client, "logs", range(20, 25))
+        if cause == "a lost link":
+            archive.run("logs")
+            (link,) = archive.folder.rglob("_link.json")
+            link.unlink()
+            assert link.name in archive.command("status", code=1).stdout
+
+        assert "delete-records" in archive.run("logs", "--local", "0s", code=1)
+        assert read(client, "logs") == list(range(25))
+
+        # The advised way out.
+        client.topics.delete_records("logs", before={0: 20})
+        archive.run("logs", "--local", "0s")
+        assert read(client, "logs") == []
+
+
 def test_a_trim_spares_records_whose_file_in_the_older_chain_is_missing_but_not_expired_ones(make_cluster, tmp_path):
     cluster = make_cluster(1).up()
     archive = Archive(cluster, tmp_path / "lake")

@@ -9,6 +9,7 @@ from typing import Any
 
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.links import read_link
+from quorumlog.archive.lives import read_lives
 from quorumlog.archive.names import ChainId, list_chains, list_partitions, list_topics
 from quorumlog.archive.store import Store, is_archive
 from quorumlog.archive.survey import ChainSurvey, Surveyor
@@ -118,6 +119,10 @@ def _status(arguments: argparse.Namespace) -> int:
             status.warnings.append(f"topic {topic!r} has no files")
         for chain_id in chains[topic]:
             _survey(store, surveyor, chain_id, status)
+        try:
+            read_lives(store, topic).check_links(store)
+        except ArchiveDamaged as error:
+            status.problems.append(error)
     asyncio.run(_compare_with_cluster(arguments, store, topics, status))
     if arguments.output == "json":
         print_json(_as_json(store, group_at(arguments.place), status))
