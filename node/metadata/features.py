@@ -163,6 +163,8 @@ class FeatureLevel(IntEnum):
     ARCHIVE_GROUPS = 13
     """The consumer group of an archiver does not expire."""
 
+    RELEASE_0_8 = 14
+
 
 NEWEST: Final = max(FeatureLevel)
 """The highest level that this version supports."""
