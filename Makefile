@@ -17,7 +17,8 @@ FUZZ_LOCK := requirements/fuzz.lock
 # Stamp files are named by a hash of the install's inputs, so any change reinstalls. The list of source files is
 # an input because a strict editable install links file by file (in exchange, type checkers see the package).
 stamp = .venv/.locked-$(shell cat $(1) | sha256sum | cut -c1-16)
-TREE_HASH := $(shell { cat pyproject.toml $(LOCK); find chaos client node proto raft -name '*.py' -o -name '*.pyi' | LC_ALL=C sort; } \
+TREE_HASH := $(shell { cat pyproject.toml $(LOCK); \
+	find chaos cli client common integrations node proto raft tools -name '*.py' -o -name '*.pyi' | LC_ALL=C sort; } \
 	| sha256sum | cut -c1-16)
 # The small lock serves if the demo or the shop is the only goal and the full one is not installed.
 NEEDED_LOCK := $(if $(filter-out demo shop setup-demo,$(MAKECMDGOALS))$(wildcard $(call stamp,$(LOCK))),$(LOCK),$(DEMO_LOCK))
@@ -92,7 +93,7 @@ $(INSTALLED): | $(LOCKED)
 	@touch $@
 
 demo: setup-demo ## three nodes, real data, a leader killed; under a minute
-	$(BIN)/python -m quorumlog.demo
+	$(BIN)/python -m quorumlog.cli.demo
 
 shop: setup-demo ## the example application, on SQLite and a temporary cluster; ARGS="--port N"
 	$(BIN)/python examples/shop $(ARGS)

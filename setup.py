@@ -3,11 +3,18 @@
 import os
 import shutil
 import tempfile
+import tomllib
 from pathlib import Path
 
-from setuptools import Extension, setup
+from setuptools import Extension, find_packages, setup
 
 COMPILED = Path("build/compiled")
+
+
+def packages() -> list[str]:
+    """Each folder that pyproject.toml gives an import name, and the packages within it."""
+    folders = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"]
+    return [*folders, *(f"{name}.{inner}" for name, folder in folders.items() for inner in find_packages(folder))]
 
 
 def compiled_codec() -> list[Extension]:
@@ -41,4 +48,4 @@ match os.environ.get("QUORUMLOG_COMPILE") or "0":
 # Releases up to 0.5 leave their files in build/lib, where an even older one would find them.
 shutil.rmtree("build/lib", ignore_errors=True)
 with tempfile.TemporaryDirectory() as folder:
-    setup(ext_modules=extensions, options={"build": {"build_base": folder}})
+    setup(packages=packages(), ext_modules=extensions, options={"build": {"build_base": folder}})

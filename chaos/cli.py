@@ -37,9 +37,9 @@ from quorumlog.chaos.workloads.catalogue import WORKLOADS, check_workloads
 from quorumlog.cli.arguments import add_output, duration, whole
 from quorumlog.cli.errors import INTERRUPTED, UsageError
 from quorumlog.cli.output import print_json
+from quorumlog.common.paths import path_argument
+from quorumlog.common.text import printable
 from quorumlog.errors import InvalidRequest
-from quorumlog.proto.paths import path_argument
-from quorumlog.proto.text import printable
 
 NODES_MAX = 9
 EXIT_CODES = (

@@ -13,6 +13,8 @@ from dataclasses import replace
 
 import uvloop
 
+from quorumlog.common.paths import path_argument
+from quorumlog.common.text import log_to_stderr, with_priority
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.config.explain import chosen, commented_file, explanation
 from quorumlog.node.config.fields import FIELDS
@@ -29,8 +31,6 @@ from quorumlog.node.runtime.file_modes import private_files
 from quorumlog.node.runtime.pidfile import pid_file
 from quorumlog.node.runtime.systemd import Notifier
 from quorumlog.node.web.launcher import check_installed
-from quorumlog.proto.paths import path_argument
-from quorumlog.proto.text import log_to_stderr, with_priority
 
 GC_THRESHOLD = 50_000
 """Allocations between collections of the youngest generation: batches come and go by reference counts, and a collection

@@ -10,7 +10,7 @@ from typing import Any
 from quorumlog.chaos.checkers.anomaly import Anomaly
 from quorumlog.chaos.checkers.validity import Gate
 from quorumlog.chaos.history.telling import how_it_ended
-from quorumlog.proto.text import printable
+from quorumlog.common.text import printable
 
 APPLICATION_FAILED = 6
 

@@ -36,8 +36,8 @@ from quorumlog.chaos.history.events import (
     Sample,
     TransactionEvent,
 )
+from quorumlog.common.text import read_text
 from quorumlog.errors import InvalidRequest
-from quorumlog.proto.text import read_text
 
 T = TypeVar("T", bound=Operation)
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from quorumlog.chaos.history import events
-from quorumlog.proto.text import printable
+from quorumlog.common.text import printable
 
 
 def tell(operation: events.Operation) -> str:

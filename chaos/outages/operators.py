@@ -11,8 +11,8 @@ from quorumlog.chaos.outages.machine import RESTART_SECONDS, Machine
 from quorumlog.chaos.outages.patience import Patience
 from quorumlog.chaos.outages.programs import PARTITIONS
 from quorumlog.chaos.outages.sites import Site
-from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.records import TopicPartition
+from quorumlog.tools.diagnosis.examine import examine, judge
 
 SETTLING_SECONDS: Final = 120.0
 """The timeout for changes that proceed a few Raft groups at a time, or only after a node was silent for a minute."""

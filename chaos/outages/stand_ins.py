@@ -55,7 +55,7 @@ def standing_in(site: Site) -> Iterator[None]:
         "quorumlog.aio.rpc.channels.produces_without_grpcio": lambda *_: False,
         "quorumlog.aio.client.base.random": seeded,
         "quorumlog.aio.lifetime.Lifetime.start": _no_exit_hooks,
-        "quorumlog.diagnosis.examine.random": seeded,
+        "quorumlog.tools.diagnosis.examine.random": seeded,
         "quorumlog.util.clock.time": SimpleNamespace(
             monotonic=clock.now,
             CLOCK_BOOTTIME=None,

@@ -13,7 +13,7 @@ from matplotlib.patches import Patch
 
 from quorumlog.chaos.history.events import NOTE, STDERR, STDOUT
 from quorumlog.chaos.report.timeline import Activity, Reign, Timeline, Trouble
-from quorumlog.proto.text import printable
+from quorumlog.common.text import printable
 
 INK: Final = "#010203"
 """A placeholder colour for text and lines. It is replaced by `currentColor`, to suit dark and light pages."""

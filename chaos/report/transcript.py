@@ -9,7 +9,7 @@ from quorumlog.chaos.cluster.observer import ANY_TOPIC
 from quorumlog.chaos.history.events import NEVER, NOTE, History, Nemesis, OutputLine
 from quorumlog.chaos.history.telling import as_text
 from quorumlog.chaos.report.timeline import SECOND
-from quorumlog.proto.text import printable
+from quorumlog.common.text import printable
 
 FAULT = "fault"
 """The source and the style of the entries for faults."""

@@ -20,13 +20,13 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.chaos.cluster.supervisor import node_number_of
 from quorumlog.chaos.faults.fault import Scene
 from quorumlog.chaos.history.writer import Recorder
-from quorumlog.diagnosis.consumers import GroupProgress, ask_coordinator
-from quorumlog.diagnosis.examine import Examination
-from quorumlog.diagnosis.queues import stats_by_queue
-from quorumlog.diagnosis.sample import Sample, sample_of
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import is_internal
+from quorumlog.tools.diagnosis.consumers import GroupProgress, ask_coordinator
+from quorumlog.tools.diagnosis.examine import Examination
+from quorumlog.tools.diagnosis.queues import stats_by_queue
+from quorumlog.tools.diagnosis.sample import Sample, sample_of
 from quorumlog.util.clock import monotonic
 
 PERIOD_SECONDS = 1.0

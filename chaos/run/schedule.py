@@ -15,8 +15,8 @@ from quorumlog.chaos.cluster.observer import ANY_TOPIC, REPLICAS_MAX
 from quorumlog.chaos.faults.catalogue import FAULTS
 from quorumlog.chaos.faults.fault import Layout
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
+from quorumlog.common.text import read_text
 from quorumlog.errors import InvalidRequest
-from quorumlog.proto.text import read_text
 from quorumlog.testing.proxy import CLIENTS
 
 WARM_UP_SECONDS = 3.0

@@ -19,7 +19,7 @@ from quorumlog.chaos.sim.record import Record
 from quorumlog.chaos.sim.seeds import PROCESSES, Job, perform, perform_all
 from quorumlog.chaos.sim.shrink import shrink
 from quorumlog.chaos.sim.tally import Outcome, Tally
-from quorumlog.proto.units import parse_duration
+from quorumlog.common.units import parse_duration
 
 STORIES_MAX = 3
 

@@ -7,9 +7,9 @@ from typing import Any
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.security import describe_security, user_names
+from quorumlog.common.oidc.names import is_token_user, labelled
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.oidc.names import is_token_user, labelled
 from quorumlog.util.durations import Timeout
 
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from quorumlog.common.oidc.formats import TOKEN_BYTES_MAX, issuer_problem
+from quorumlog.common.paths import user_path
+from quorumlog.common.text import TextInvalid, read_password
 from quorumlog.errors import AuthenticationFailed, InvalidRequest, Retriable
-from quorumlog.proto.oidc.formats import TOKEN_BYTES_MAX, issuer_problem
-from quorumlog.proto.paths import user_path
-from quorumlog.proto.text import TextInvalid, read_password
 
 TokenSource: TypeAlias = str | Callable[[], str | Awaitable[str]]
 
@@ -50,7 +50,7 @@ class ClientCredentials:
 
     def __call__(self) -> str:
         """Ask the provider, and block meanwhile. Raises AuthenticationFailed, or Retriable while it is down."""
-        from quorumlog.proto.oidc.provider import Provider, ProviderFailed, ProviderRefused  # slow to import
+        from quorumlog.common.oidc.provider import Provider, ProviderFailed, ProviderRefused  # slow to import
 
         given = self.client_secret
         secret = _read(given, "client secret") if isinstance(given, Path) else given.strip()

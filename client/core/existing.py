@@ -6,11 +6,11 @@ from contextlib import suppress
 from functools import cache
 from typing import Any, cast
 
+from quorumlog.common.units import UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.core.queues.settings import QueueChanges, QueueInfo, info_of, to_policy
 from quorumlog.descriptions import TopicDescription
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queues.rates import per_second
-from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 
 TOPIC_SETTINGS = ("partitions", "replicas", "configs")
 _ANEW = "create it anew"

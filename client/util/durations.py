@@ -3,8 +3,8 @@
 import math
 from datetime import UTC, datetime, timedelta
 
+from quorumlog.common.units import UnitInvalid, parse_duration, parse_size
 from quorumlog.errors import InvalidRequest
-from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
 
 Duration = float | int | timedelta | str
 """Seconds, a timedelta, or text with units such as "250ms" or "1h30m"."""

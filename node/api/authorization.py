@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.node.amqp.route_permissions import RoutePermissions
 from quorumlog.node.api.audit import AuditLog
 from quorumlog.node.api.context import (
@@ -40,7 +41,6 @@ from quorumlog.proto.acls import (
     amqp_resource,
 )
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.oidc.names import is_sign_on_name
 
 EXPIRY_CHECK_SECONDS: Final = 1.0
 UNKNOWN_IDS_MAX: Final = 4096

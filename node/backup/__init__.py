@@ -1,1 +1,1 @@
-"""The side of backup and restore that runs in a node, without IO. The command is in `client/backup`."""
+"""The side of backup and restore that runs in a node, without IO. The command is in `tools/backup`."""

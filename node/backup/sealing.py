@@ -1,7 +1,7 @@
 """Seals the MQTT topics that a restore is about to replace. A sealed topic refuses all writes.
 
 Otherwise a write could be acknowledged, and then be deleted with the topic. The seal is an entry in the partition's own
-log, so that each later leader knows it too. client/backup/mqtt.py drives the restore.
+log, so that each later leader knows it too. tools/backup/mqtt.py drives the restore.
 """
 
 from __future__ import annotations

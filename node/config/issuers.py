@@ -7,9 +7,9 @@ from dataclasses import MISSING, dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
+from quorumlog.common.oidc.formats import issuer_problem, url_problem
+from quorumlog.common.oidc.names import DEFAULT_PREFIX, PREFIX
 from quorumlog.node.errors import ConfigError
-from quorumlog.proto.oidc.formats import issuer_problem, url_problem
-from quorumlog.proto.oidc.names import DEFAULT_PREFIX, PREFIX
 
 ISSUERS_MAX: Final = 16
 

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from quorumlog.common.text import read_password
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
-from quorumlog.proto.text import read_password
 
 _SHARED: Final = (
     *("oidc_issuer", "oidc_audience", "oidc_principal_claim", "oidc_groups_claim"),
@@ -30,7 +30,7 @@ def check_oidc_files(config: NodeConfig) -> None:
     """Raise ConfigError now, and not at somebody's first login."""
     if not config.issuers:
         return
-    from quorumlog.proto.oidc.provider import read_bearer_token, read_keys, trust  # slow to import
+    from quorumlog.common.oidc.provider import read_bearer_token, read_keys, trust  # slow to import
 
     _check("oidc_ca_file", config.oidc_ca_file, trust, "PEM certificates")
     _check("console_oidc_client_secret_file", config.console_oidc_client_secret_file, read_password, "only the secret")

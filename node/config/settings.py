@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from quorumlog.common.oidc.formats import issuer_problem, url_problem
+from quorumlog.common.oidc.names import DEFAULT_PREFIX
 from quorumlog.node.config.addresses import address_problem, is_loopback, is_wildcard, split_address
 from quorumlog.node.config.fields import FIELDS, NodeFields, setting_of
 from quorumlog.node.config.issuers import Issuer, issuers_problems
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL, TCP_LISTENERS, WEB_LISTENERS
 from quorumlog.node.config.proxies import proxy_problems
 from quorumlog.node.errors import ConfigError
-from quorumlog.proto.oidc.formats import issuer_problem, url_problem
-from quorumlog.proto.oidc.names import DEFAULT_PREFIX
 
 _OIDC_NEEDS: Final = {
     "oidc_issuer": ("oidc_audience", "oidc_principal_claim", "oidc_token_types"),

@@ -13,13 +13,13 @@ from dataclasses import MISSING
 from pathlib import Path
 from typing import Final
 
+from quorumlog.common.paths import is_remote
+from quorumlog.common.text import TextInvalid, read_text
+from quorumlog.common.units import UnitInvalid, parse_duration, parse_size
 from quorumlog.node.config.fields import FIELDS, setting_of
 from quorumlog.node.config.issuers import issuer_from
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
-from quorumlog.proto.paths import is_remote
-from quorumlog.proto.text import TextInvalid, read_text
-from quorumlog.proto.units import UnitInvalid, parse_duration, parse_size
 
 log = logging.getLogger(__name__)
 

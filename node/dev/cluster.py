@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from quorumlog.common.text import read_text
 from quorumlog.node.clock import Clock, SystemClock
 from quorumlog.node.config.addresses import split_address
 from quorumlog.node.config.fields import FIELDS, USUAL_MEMORY_BYTES
@@ -27,7 +28,6 @@ from quorumlog.node.errors import NodeError
 from quorumlog.node.runtime.file_modes import private_files
 from quorumlog.node.runtime.pidfile import serving_pid
 from quorumlog.node.web.options import INSTALL_HINT, is_installed
-from quorumlog.proto.text import read_text
 
 if TYPE_CHECKING:
     from quorumlog.proto.client_pb2 import StatusResponse

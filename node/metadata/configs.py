@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from quorumlog.common.units import UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
@@ -19,7 +20,6 @@ from quorumlog.proto.amqp.arguments import age_ms
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import MQTT_MARK
-from quorumlog.proto.units import UnitInvalid, parse_milliseconds, parse_size
 
 NO_LIMIT: Final = -1
 HEAD_MS: Final = 60_000

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from quorumlog.common.text import size
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto.peer_pb2 import SpaceReport
-from quorumlog.proto.text import size
 
 SMALL_BYTES: Final = 64 << 10
 """A replica of at most this size may be copied to any disk that is not full, even below `copy_floor_bytes`. So nearly

@@ -1,1 +1,1 @@
-"""Decisions about mirrored topics, and the entries of their logs. `client/mirror/` reads the source."""
+"""Decisions about mirrored topics, and the entries of their logs. `tools/mirror/` reads the source."""

@@ -11,7 +11,7 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Final
 
-from quorumlog.proto.tls import TlsFiles
+from quorumlog.common.tls import TlsFiles
 
 RESUMABLE_MAX: Final = 32_768
 """More than the 20,480 sessions that OpenSSL keeps."""

@@ -15,6 +15,7 @@ from typing import Final
 
 import grpc
 
+from quorumlog.common.tls import TlsFiles
 from quorumlog.node.broker.core.peers.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.net.http2.client import ClientCall
 from quorumlog.node.net.options import HELLO_SECONDS, PATIENT_PING_TIMEOUT_SECONDS, PING_TIMEOUT_SECONDS
@@ -24,7 +25,6 @@ from quorumlog.node.peer.dial_errors import DialFailure, failure_of
 from quorumlog.node.peer.flow_control import SendWindow
 from quorumlog.node.peer.link_quality import LinkSample, StreamMeter
 from quorumlog.proto import internal_pb2, peer_pb2
-from quorumlog.proto.tls import TlsFiles
 
 log = logging.getLogger(__name__)
 

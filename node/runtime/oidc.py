@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from quorumlog.common.oidc.formats import unverified_claims
+from quorumlog.common.oidc.provider import TIMEOUT_SECONDS, Provider, read_keys
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.tokens.logins import RefusedToken, token_refusal
 from quorumlog.node.clock import Clock
@@ -34,8 +36,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.findings import finding
-from quorumlog.proto.oidc.formats import unverified_claims
-from quorumlog.proto.oidc.provider import TIMEOUT_SECONDS, Provider, read_keys
 
 log = logging.getLogger(__name__)
 

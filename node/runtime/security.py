@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
+from quorumlog.common.text import TextInvalid, read_password
 from quorumlog.node.api import audit
 from quorumlog.node.api.authentication import Authenticator
 from quorumlog.node.clock import SystemClock
@@ -16,7 +17,6 @@ from quorumlog.node.telemetry.audit_file import AuditFile
 from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.proto.client_pb2 import ScramCredential
 from quorumlog.proto.scram import hash_password
-from quorumlog.proto.text import TextInvalid, read_password
 
 log = logging.getLogger(__name__)
 

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME
 from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import CertificateUnusable
@@ -24,7 +25,6 @@ from quorumlog.node.tls.in_use import WARNING_TIME
 from quorumlog.node.tls.trust import authority_ends, peer_trust
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME
 
 log = logging.getLogger(__name__)
 

@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Container, Iterator
 from typing import Final
 
+from quorumlog.common.oidc.names import is_sign_on_name, is_token_user
 from quorumlog.node.security.grant_changes import decide_grants
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import DISPLAY_NAME_CHARACTERS_MAX
@@ -34,7 +35,6 @@ from quorumlog.proto.acls import (
 from quorumlog.proto.amqp.grants import by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity
-from quorumlog.proto.oidc.names import is_sign_on_name, is_token_user
 from quorumlog.proto.scram import HASHES, IMPORTED_HASHES, ITERATIONS, ITERATIONS_MIN, KEEP_PREVIOUS_MS_MAX, are_valid
 
 USERS_MAX: Final = 2000

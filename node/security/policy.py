@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
+from quorumlog.common.oidc.names import group_principal
 from quorumlog.node.security.grants import Grants, acl_operation
 from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal
 from quorumlog.node.tls.names import NODE_SUBJECT
@@ -20,7 +21,6 @@ from quorumlog.proto.acls import (
     split_amqp_resource,
 )
 from quorumlog.proto.amqp.grants import DEFAULT_EXCHANGE
-from quorumlog.proto.oidc.names import group_principal
 
 DECISIONS_MAX: Final = 32_768
 SEARCHES_MAX: Final = 4096

@@ -11,8 +11,8 @@ import re
 from base64 import b64decode, b64encode
 from typing import Final
 
+from quorumlog.common.oidc.formats import TOKEN_BYTES_MAX
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.oidc.formats import TOKEN_BYTES_MAX
 from quorumlog.proto.scram import HASHES
 
 MESSAGE_BYTES_MAX: Final = 4096

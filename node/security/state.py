@@ -6,13 +6,13 @@ from collections.abc import Callable, Collection, Iterable
 from heapq import nsmallest
 from typing import Final
 
+from quorumlog.common.oidc.names import labelled
 from quorumlog.node.security.grants import Grants
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_from_wire, acl_to_wire
 from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, PreviousPassword
-from quorumlog.proto.oidc.names import labelled
 from quorumlog.proto.scram import IMPORTED_HASHES
 
 SEEN_USERS_MAX: Final = 5000

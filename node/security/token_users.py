@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from quorumlog.common.oidc.names import is_token_user
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.oidc.names import is_token_user
 
 TOKEN_USERS_MAX: Final = 2000
 TOTAL_BYTES_MAX: Final = 1 << 20

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from quorumlog.aio.client import Client, tls_of
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.credentials import Credentials
-from quorumlog.diagnosis.examine import ATTEMPT_SECONDS, Examination, examine_with
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.node.config.addresses import split_address
 from quorumlog.node.setup.folder import ADMIN, Folder
@@ -23,7 +23,7 @@ from quorumlog.node.setup.members import Corrections, Membership, correct, membe
 from quorumlog.node.setup.plan import Plan
 from quorumlog.node.tls.checking import hosts_in, parse_der
 from quorumlog.node.tls.names import ANY_NODE_NAME
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
+from quorumlog.tools.diagnosis.examine import ATTEMPT_SECONDS, Examination, examine_with
 
 CLIENT_ID: Final = "quorumlog-setup"
 _T = TypeVar("_T")

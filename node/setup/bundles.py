@@ -13,13 +13,13 @@ from collections.abc import Collection, Mapping
 from datetime import timedelta
 from pathlib import Path
 
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 from quorumlog.node.setup.folder import BACKUP_USER, Folder
 from quorumlog.node.setup.host.machine import write
 from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE, program
 from quorumlog.node.setup.host.software import OWN_WHEELS, version_of
 from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.node.tls.issuing import Authority, check_host
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME
 
 
 class BundleWriter:

@@ -14,6 +14,8 @@ from ipaddress import ip_address
 from pathlib import PurePosixPath
 from typing import Final
 
+from quorumlog.common.paths import path_argument
+from quorumlog.common.text import TextInvalid
 from quorumlog.node.config.addresses import address_problem
 from quorumlog.node.errors import NodeError
 from quorumlog.node.setup.folder import Folder
@@ -22,8 +24,6 @@ from quorumlog.node.setup.host.main import duration
 from quorumlog.node.setup.plan import NODES_PER_HOST_MAX, Host, Plan
 from quorumlog.node.tls.command import days_argument
 from quorumlog.node.tls.issuing import check_host
-from quorumlog.proto.paths import path_argument
-from quorumlog.proto.text import TextInvalid
 
 TIMEOUT_SECONDS: Final = 300.0
 _HIDDEN_FROM_BACKUPS: Final = ("/home", "/root", "/run", "/tmp", "/var/tmp", "/var/lib/quorumlog")

@@ -22,6 +22,7 @@ from importlib.metadata import distribution
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+from quorumlog.common.tls import AUTHORITIES_NAME
 from quorumlog.node.clock import SystemClock, wall_time
 from quorumlog.node.setup.access import AdminAccess
 from quorumlog.node.setup.bundles import BundleWriter, software_in
@@ -34,7 +35,6 @@ from quorumlog.node.tls.device_ca import read_device_ca
 from quorumlog.node.tls.in_use import WARNING_TIME
 from quorumlog.node.tls.issuing import Authority
 from quorumlog.node.tls.renewing import issued_in, renew, renewal_notice
-from quorumlog.proto.tls import AUTHORITIES_NAME
 
 
 @dataclass(frozen=True, slots=True)

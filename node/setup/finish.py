@@ -12,8 +12,8 @@ from functools import partial
 
 from quorumlog.aio.client import Client
 from quorumlog.aio.credentials import Credentials
+from quorumlog.common.text import TextInvalid, read_password
 from quorumlog.descriptions import ClusterStatus
-from quorumlog.diagnosis.examine import Examination
 from quorumlog.errors import AuthenticationFailed, QuorumlogError
 from quorumlog.node.setup.access import AdminAccess
 from quorumlog.node.setup.folder import ADMIN, BACKUP_USER, Folder
@@ -21,7 +21,7 @@ from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.host.readiness import wait
 from quorumlog.node.setup.plan import PORTS, Host, Plan
 from quorumlog.proto.acls import Acl
-from quorumlog.proto.text import TextInvalid, read_password
+from quorumlog.tools.diagnosis.examine import Examination
 
 
 def finish(folder: Folder, plan: Plan, seconds: float) -> None:

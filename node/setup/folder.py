@@ -13,11 +13,11 @@ import shlex
 from pathlib import Path
 from typing import Final
 
+from quorumlog.common.text import TextInvalid, read_password, read_text
 from quorumlog.node.setup.host.machine import SetupFailed, write
 from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.node.tls.command import AUTHORITY_FOLDER
 from quorumlog.node.tls.issuing import AUTHORITY_KEY_NAME
-from quorumlog.proto.text import TextInvalid, read_password, read_text
 
 ADMIN: Final = "admin"
 BACKUP_USER: Final = "quorumlog-backup"

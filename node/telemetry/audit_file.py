@@ -14,9 +14,9 @@ from logging.handlers import WatchedFileHandler
 from pathlib import Path
 from typing import Final
 
+from quorumlog.common.text import size
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
-from quorumlog.proto.text import size
 
 log = logging.getLogger(__name__)
 

@@ -16,9 +16,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, node_name, node_named
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
 
 NAME_CHARACTERS_MAX: Final = 128
 

@@ -9,6 +9,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, read_tls
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.checking import (
     Checked,
@@ -19,7 +20,6 @@ from quorumlog.node.tls.checking import (
     has_signed,
     parse_certificates,
 )
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, read_tls
 
 INTERMEDIATES_MAX: Final = 8
 

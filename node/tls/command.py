@@ -9,11 +9,11 @@ from typing import Final
 
 from cryptography import x509
 
+from quorumlog.common.paths import path_argument
 from quorumlog.node.clock import SystemClock, wall_time
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.issuing import AUTHORITY_KEY_NAME, AUTHORITY_LIFETIME, Authority, check_client, check_host
 from quorumlog.node.tls.renewing import issued_in, renew, renewal_notice
-from quorumlog.proto.paths import path_argument
 
 AUTHORITY_FOLDER: Final = "authority"
 

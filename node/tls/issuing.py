@@ -17,10 +17,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, read_pem
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.checking import has_signed
 from quorumlog.node.tls.names import ANY_NODE_NAME, DOMAIN, NODE_SUBJECT, node_name
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, read_pem
 
 AUTHORITY_KEY_NAME: Final = "ca.key"
 AUTHORITY_LIFETIME: Final = timedelta(days=3650)

@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 from cryptography import x509
 
+from quorumlog.common.tls import CERTIFICATE_NAME, read_pem
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.checking import common_name, hosts_in, node_of, parse_certificates
 from quorumlog.node.tls.issuing import Authority, check_host
-from quorumlog.proto.tls import CERTIFICATE_NAME, read_pem
 
 
 class Issued(NamedTuple):

@@ -9,9 +9,9 @@ from hashlib import sha256
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, TlsFiles
 from quorumlog.node.tls.checking import common_name, has_signed, parse_certificates
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, TlsFiles
 
 
 @lru_cache(maxsize=1)

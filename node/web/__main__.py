@@ -8,8 +8,8 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 
+from quorumlog.common.text import log_to_stderr
 from quorumlog.node.web.options import OPTIONS_VARIABLE, Options
-from quorumlog.proto.text import log_to_stderr
 
 
 def _exit_with_node() -> None:

@@ -17,7 +17,6 @@ from starlette.routing import Match, Route
 from starlette.types import ASGIApp, Scope
 
 from quorumlog.errors import QuorumlogError
-from quorumlog.forms.text import to_json
 from quorumlog.node.web import search
 from quorumlog.node.web.accounts import Accounts
 from quorumlog.node.web.arguments import PAGE_ROWS, Arguments, Json, read_json
@@ -32,6 +31,7 @@ from quorumlog.node.web.rendering import FOLDER, render
 from quorumlog.node.web.routes import API, PAGES, Endpoint
 from quorumlog.node.web.sessions import Sessions
 from quorumlog.node.web.static_files import static_route
+from quorumlog.tools.forms.text import to_json
 from quorumlog.util.clock import monotonic
 
 LOGIN_BYTES_MAX: Final = 8 << 10

@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from starlette.requests import Request
 
-from quorumlog.forms.positions import Position, parse_position
 from quorumlog.node.web.errors import HttpError, invalid
+from quorumlog.tools.forms.positions import Position, parse_position
 
 BODY_BYTES_MAX: Final = 4 << 20
 PAGE_ROWS: Final = 50

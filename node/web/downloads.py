@@ -7,10 +7,10 @@ from typing import Final
 
 from starlette.responses import Response
 
-from quorumlog.forms.text import to_json
+from quorumlog.common.text import printable
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
-from quorumlog.proto.text import printable
+from quorumlog.tools.forms.text import to_json
 
 _FORMULA: Final = re.compile(r'(^|;)(?=[ "]*+[-=+@\uff0b\uff0d\uff1d\uff20])')
 """In many languages, spreadsheets split at semicolons."""

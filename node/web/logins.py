@@ -9,8 +9,8 @@ from typing import TypeAlias
 
 from quorumlog.aio.credentials import Credentials, TokenCredentials
 from quorumlog.aio.token_sources import checked_token
+from quorumlog.common.oidc.formats import unverified_claims
 from quorumlog.node.web.errors import HttpError
-from quorumlog.proto.oidc.formats import unverified_claims
 from quorumlog.proto.scram import PASSWORD_BYTES_MAX
 
 # Both logins are `insecure`: without TLS, nodes listen beyond loopback only if the operator has passed --insecure.

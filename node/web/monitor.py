@@ -8,12 +8,12 @@ from typing import Final
 
 from quorumlog.aio.activity.types import ConnectionInfo
 from quorumlog.aio.cluster import Cluster
-from quorumlog.diagnosis.causes import Diagnosis
-from quorumlog.diagnosis.examine import examine_with
-from quorumlog.diagnosis.history import History
-from quorumlog.diagnosis.sample import Sample, sample_of
-from quorumlog.diagnosis.view import View
 from quorumlog.errors import NotAuthorized
+from quorumlog.tools.diagnosis.causes import Diagnosis
+from quorumlog.tools.diagnosis.examine import examine_with
+from quorumlog.tools.diagnosis.history import History
+from quorumlog.tools.diagnosis.sample import Sample, sample_of
+from quorumlog.tools.diagnosis.view import View
 from quorumlog.util.clock import monotonic, wall_ms
 
 INTERVAL_SECONDS: Final = 1.5

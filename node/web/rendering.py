@@ -11,11 +11,11 @@ from urllib.parse import quote
 
 import jinja2
 
-from quorumlog.diagnosis.causes import Diagnosis
-from quorumlog.diagnosis.folding import folded
-from quorumlog.forms.text import counted
+from quorumlog.common.text import printable, size
 from quorumlog.proto.names import is_internal
-from quorumlog.proto.text import printable, size
+from quorumlog.tools.diagnosis.causes import Diagnosis
+from quorumlog.tools.diagnosis.folding import folded
+from quorumlog.tools.forms.text import counted
 
 FOLDER: Final = Path(__file__).parent
 UNKNOWN: Final = "\N{EN DASH}"

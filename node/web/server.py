@@ -15,6 +15,7 @@ from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
+from quorumlog.common.tls import TlsFiles, read_tls
 from quorumlog.node.config.listeners import CONSOLE, MANAGEMENT
 from quorumlog.node.net.acceptor import Acceptor, TlsHandshake
 from quorumlog.node.net.proxies import TrustedProxies
@@ -26,7 +27,6 @@ from quorumlog.node.web.options import Options, RefusalReport
 from quorumlog.node.web.rabbitmq.app import create_management_app
 from quorumlog.node.web.refusals import report
 from quorumlog.node.web.visitors import VISITOR
-from quorumlog.proto.tls import TlsFiles, read_tls
 
 CONNECTIONS_MAX: Final = 256
 HEADER_BYTES_MAX: Final = 256 << 10

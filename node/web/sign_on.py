@@ -15,13 +15,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
 from quorumlog.aio.token_sources import no_token
+from quorumlog.common.oidc.provider import Provider, ProviderFailed, ProviderRefused
+from quorumlog.common.text import TextInvalid, read_password
 from quorumlog.node.config.issuers import Issuer
 from quorumlog.node.security.tokens import TokenInvalid, signing_keys, verified_claims
 from quorumlog.node.web.errors import HttpError
 from quorumlog.node.web.logins import BearerLogin
 from quorumlog.node.web.options import CALLBACK_PATH, SignOnOptions
-from quorumlog.proto.oidc.provider import Provider, ProviderFailed, ProviderRefused
-from quorumlog.proto.text import TextInvalid, read_password
 from quorumlog.util.clock import monotonic
 
 log = logging.getLogger(__name__)

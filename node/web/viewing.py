@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Final
 
 from quorumlog.core.filters import PARTS
 from quorumlog.errors import QuorumlogError
-from quorumlog.forms.records import record_fields
 from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.records import Record
 from quorumlog.schemas.reading import Reader
 from quorumlog.schemas.registry import SchemaRegistry
+from quorumlog.tools.forms.records import record_fields
 from quorumlog.util.clock import monotonic
 from quorumlog.util.schema_frames import schema_id_of
 

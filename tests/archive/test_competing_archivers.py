@@ -14,10 +14,10 @@ from quorumlog import ArchiveUnavailable, OffsetOutOfRange
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.lives import Stage
 from quorumlog.archive.store import Page, Tail
-from quorumlog.archiver.partition import PartitionArchiver
-from quorumlog.archiver.source import Log, end_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL
+from quorumlog.tools.archiver.partition import PartitionArchiver
+from quorumlog.tools.archiver.source import Log, end_of
 from tests.archive.files import CHAIN, batch
 
 pytestmark = pytest.mark.slow

@@ -8,12 +8,12 @@ import pytest
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.archive.disk import DiskStore
-from quorumlog.archiver import pace
-from quorumlog.archiver.backlog import FileLimits
-from quorumlog.archiver.copier import Totals
-from quorumlog.archiver.run import ArchiveRun, Options
-from quorumlog.archiver.source import Source
 from quorumlog.proto.findings.archives import GROUP_PREFIX
+from quorumlog.tools.archiver import pace
+from quorumlog.tools.archiver.backlog import FileLimits
+from quorumlog.tools.archiver.copier import Totals
+from quorumlog.tools.archiver.run import ArchiveRun, Options
+from quorumlog.tools.archiver.source import Source
 from tests.integration.programs import Program
 
 HOUR_MS = 3_600_000

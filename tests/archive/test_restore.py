@@ -10,9 +10,9 @@ from functools import partial
 import pytest
 
 from quorumlog.archive import writing
-from quorumlog.archiver import restore_target
 from quorumlog.cli.main import main
 from quorumlog.errors import TimedOut
+from quorumlog.tools.archiver import restore_target
 from tests.archive.archived_topic import ArchivedTopic
 from tests.harness.cluster import Cluster
 

@@ -16,8 +16,8 @@ import pytest
 
 from quorumlog import ArchiveError
 from quorumlog.archive.disk import DiskStore
-from quorumlog.archiver.backlog import FileLimits
 from quorumlog.proto.findings.archives import GROUP_PREFIX
+from quorumlog.tools.archiver.backlog import FileLimits
 from tests.archive.archivers import Archive, read, send
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from quorumlog.archiver.progress import group_at
 from quorumlog.cli.main import main
 from quorumlog.proto.findings import archives
+from quorumlog.tools.archiver.progress import group_at
 from tests.archive.archivers import Archive, send
 from tests.compat.release import Release, in_history
 from tests.security.site import PASSWORD, Site

@@ -15,9 +15,9 @@ import grpc
 import pika
 
 import quorumlog
+from quorumlog.common.tls import read_tls
 from quorumlog.proto import messaging_pb2 as mp
 from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
-from quorumlog.proto.tls import read_tls
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT
 from tests.mqtt.clients import Device

@@ -2,8 +2,8 @@
 
 import sys
 
-from quorumlog.diagnosis.examine import Examination
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.diagnosis.examine import Examination
 
 SECONDS = 60.0
 """How long a test waits for the process."""

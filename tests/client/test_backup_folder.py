@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.backup.disk import Disk
-from quorumlog.backup.folder import Folder
-from quorumlog.backup.store import DATA, BackupError
-from quorumlog.backup.upkeep import prune
 from quorumlog.cli.main import main
 from quorumlog.proto.backup_pb2 import Contents, LogPosition
+from quorumlog.tools.backup.disk import Disk
+from quorumlog.tools.backup.folder import Folder
+from quorumlog.tools.backup.store import DATA, BackupError
+from quorumlog.tools.backup.upkeep import prune
 
 
 @pytest.fixture

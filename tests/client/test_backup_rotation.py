@@ -8,12 +8,12 @@ import random
 
 import pytest
 
-from quorumlog.backup import rotation, upkeep
-from quorumlog.backup.disk import Disk
-from quorumlog.backup.folder import Folder
-from quorumlog.backup.rotation import DAY_MS, ROTATION_DAYS, Rotation
-from quorumlog.backup.store import DATA
 from quorumlog.proto.backup_pb2 import Contents, LogPosition
+from quorumlog.tools.backup import rotation, upkeep
+from quorumlog.tools.backup.disk import Disk
+from quorumlog.tools.backup.folder import Folder
+from quorumlog.tools.backup.rotation import DAY_MS, ROTATION_DAYS, Rotation
+from quorumlog.tools.backup.store import DATA
 
 FILE_BYTES = 8 << 20
 

@@ -3,13 +3,13 @@
 import shlex
 
 from quorumlog.cli.commands.doctor import report, report_json
-from quorumlog.diagnosis.backlogs import seconds_to_judge
-from quorumlog.diagnosis.consumers import GroupProgress
-from quorumlog.diagnosis.findings import diagnoses_of
-from quorumlog.diagnosis.sample import Sample
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import GROUP_PREFIX
 from quorumlog.records import TopicPartition
+from quorumlog.tools.diagnosis.backlogs import seconds_to_judge
+from quorumlog.tools.diagnosis.consumers import GroupProgress
+from quorumlog.tools.diagnosis.findings import diagnoses_of
+from quorumlog.tools.diagnosis.sample import Sample
 from tests.client.command_line import healthy
 
 NAME = "it's; $(odd)"

@@ -6,7 +6,7 @@ import pytest
 
 import quorumlog
 from quorumlog.cli.main import main
-from quorumlog.proto.paths import is_remote
+from quorumlog.common.paths import is_remote
 from quorumlog.util.ignored import log_ignored
 
 

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from quorumlog.demo.files import Ack, Consumed, acks_path, consumed_path, read_acks, read_consumed
-from quorumlog.demo.replicas import Log
-from quorumlog.demo.samples import Identity, Sample, decode, encode, parse_stat, sample_processes
-from quorumlog.demo.story import Kill, Outcome
-from quorumlog.demo.verdict import Verdict, add_jobs, compare
-from quorumlog.demo.windows import WINDOW_SECONDS, Windows
+from quorumlog.cli.demo.files import Ack, Consumed, acks_path, consumed_path, read_acks, read_consumed
+from quorumlog.cli.demo.replicas import Log
+from quorumlog.cli.demo.samples import Identity, Sample, decode, encode, parse_stat, sample_processes
+from quorumlog.cli.demo.story import Kill, Outcome
+from quorumlog.cli.demo.verdict import Verdict, add_jobs, compare
+from quorumlog.cli.demo.windows import WINDOW_SECONDS, Windows
 
 NODES = (1, 2, 3)
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorumlog.diagnosis.partitions import depending_on
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.diagnosis.partitions import depending_on
 
 
 def answers(voters=(1, 2, 3), outgoing=(), leader=2, down=0, behind=0, catching_up=0, in_repair=0):

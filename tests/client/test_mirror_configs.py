@@ -1,10 +1,10 @@
 """Which topic configs a mirror copies."""
 
-from quorumlog.mirror.configs import translate
-from quorumlog.mirror.source import Config
 from quorumlog.node.metadata.configs import CONFIGS
 from quorumlog.proto.mirrors.configs import COPIED
 from quorumlog.proto.names import MQTT_MARK
+from quorumlog.tools.mirror.configs import translate
+from quorumlog.tools.mirror.source import Config
 
 NOT_COPIED = {"durability"}  # it has only one value
 

@@ -5,13 +5,13 @@ from contextlib import nullcontext
 
 import pytest
 
-from quorumlog.mirror import promote
-from quorumlog.mirror.differences import Bounds, GroupOffsets, differences_of, expiry_of
-from quorumlog.mirror.source import MirrorError
 from quorumlog.proto.internal_pb2 import MirrorReport, TopicMirror
 from quorumlog.proto.mirror_pb2 import DescribeMirrorResponse, MirroredTopic
 from quorumlog.proto.mirrors.health import health_of
 from quorumlog.proto.mirrors.problems import LEFT_BEHIND, add_problem
+from quorumlog.tools.mirror import promote
+from quorumlog.tools.mirror.differences import Bounds, GroupOffsets, differences_of, expiry_of
+from quorumlog.tools.mirror.source import MirrorError
 
 EQUAL = Bounds(source_start=10, source_end=100, start=10, end=100)
 

@@ -3,12 +3,12 @@
 import pytest
 
 from quorumlog.errors import InvalidRequest
-from quorumlog.mirror.kafka_batches import committed_batches
-from quorumlog.mirror.properties import KafkaLogin, read_login
-from quorumlog.mirror.source import Fetched, MirrorError
-from quorumlog.mirror.tombstones import TombstoneWatch
 from quorumlog.proto.internal_pb2 import MirrorReport
 from quorumlog.proto.mirror_pb2 import MirroredTopic
+from quorumlog.tools.mirror.kafka_batches import committed_batches
+from quorumlog.tools.mirror.properties import KafkaLogin, read_login
+from quorumlog.tools.mirror.source import Fetched, MirrorError
+from quorumlog.tools.mirror.tombstones import TombstoneWatch
 from tests.kafka.batches import batch_of
 from tests.node.tls.pki import Pki
 

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 import pytest
 
 from quorumlog.cli.top.screen import lines_of
-from quorumlog.diagnosis.examine import Examination
-from quorumlog.diagnosis.findings import diagnoses_of
-from quorumlog.diagnosis.sample import Sample, sample_of
-from quorumlog.diagnosis.traffic import Traffic
-from quorumlog.diagnosis.view import View, view_of
 from quorumlog.errors import ConnectionFailed
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.diagnosis.examine import Examination
+from quorumlog.tools.diagnosis.findings import diagnoses_of
+from quorumlog.tools.diagnosis.sample import Sample, sample_of
+from quorumlog.tools.diagnosis.traffic import Traffic
+from quorumlog.tools.diagnosis.view import View, view_of
 
 NODES = (1, 2, 3)
 

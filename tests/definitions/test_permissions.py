@@ -6,11 +6,11 @@ from itertools import product
 
 import pytest
 
-from quorumlog.definitions.older_clusters import Vhost, to_acls, translate
-from quorumlog.definitions.patterns import Names
-from quorumlog.definitions.permissions import RIGHTS, to_patterns
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto.acls import Acl, amqp_resource
+from quorumlog.tools.definitions.older_clusters import Vhost, to_acls, translate
+from quorumlog.tools.definitions.patterns import Names
+from quorumlog.tools.definitions.permissions import RIGHTS, to_patterns
 
 NAMES = ["".join(one) for size in (1, 2, 3) for one in product("ab./", repeat=size)] + ["*", "amq.default"]
 VHOSTS = ["/", "a", "a/b"]

@@ -7,13 +7,13 @@ from contextlib import suppress
 import pytest
 
 from quorumlog.aio.amqp import AmqpTopology
-from quorumlog.definitions.document import DefinitionsInvalid, parse
-from quorumlog.definitions.export import of_cluster
-from quorumlog.definitions.plan import Present
-from quorumlog.definitions.planner import make_plan
 from quorumlog.node.security.decisions import new_feature
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.scram import matches
+from quorumlog.tools.definitions.document import DefinitionsInvalid, parse
+from quorumlog.tools.definitions.export import of_cluster
+from quorumlog.tools.definitions.plan import Present
+from quorumlog.tools.definitions.planner import make_plan
 from tests.definitions.sample import sample, user
 
 EMPTY = AmqpTopology(["/"], [], [], [], [], {"/": "classic"})

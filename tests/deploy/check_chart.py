@@ -38,7 +38,7 @@ from tests.harness.waiting import until
 
 POD_NAME = "statefulset.kubernetes.io/pod-name"
 LOAD_KAFKA_KEY = """
-from quorumlog.mirror.properties import login_of
+from quorumlog.tools.mirror.properties import login_of
 files = {"ssl.certificate.location": "/secrets/bridge/tls.crt", "ssl.key.location": "/secrets/bridge/tls.key"}
 assert login_of({"security.protocol": "SSL", **files}).tls
 """

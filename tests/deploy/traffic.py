@@ -8,9 +8,9 @@ import grpc
 from paho.mqtt import publish
 
 import quorumlog
+from quorumlog.common.tls import read_tls
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import LogStub
-from quorumlog.proto.tls import read_tls
 
 files = read_tls(folder := Path(os.environ["QUORUMLOG_CLIENT_TLS"]))
 credentials = grpc.ssl_channel_credentials(files.authorities, files.key, files.certificate)

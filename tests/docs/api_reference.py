@@ -13,7 +13,7 @@ from itertools import pairwise
 import quorumlog
 from tests.docs.markdown import ROOT, escape, files, table
 
-NOT_CLIENT = {"__main__", "chaos", "cli", "demo", "django", "node", "proto", "raft"}
+NOT_CLIENT = {"__main__", "chaos", "cli", "common", "django", "node", "proto", "raft", "tools"}
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 SEE_ASYNCIO = re.compile(r"[;,.]\s+[sS]ee\s+`quorumlog\.aio[\w.]*`")
 ABOUT_ASYNCIO = re.compile(r"(?!\w+:\n| ).*(await|event loop|cancelled)", re.DOTALL)
@@ -34,7 +34,7 @@ def page():
 def aliases(names):
     """Definitions of the aliases among `names`. Where two modules define one, the later path (sync) wins."""
     found = {}
-    for file in files("client/*.py", *(f":!client/{name}" for name in NOT_CLIENT)):
+    for file in files("client/*.py", "integrations/celery/*.py", "integrations/testing/*.py"):
         for node, about in documented(ast.parse((ROOT / file).read_text())):
             match node:
                 case ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)) if name in names:

@@ -4,11 +4,11 @@ from contextlib import suppress
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.bridges.rocketmq import fields, handles, logins, messages
-from quorumlog.bridges.rocketmq.status import Refused
+from quorumlog.common.text import TextInvalid, decode_text
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.amqp_headers import ENVELOPE
-from quorumlog.proto.text import TextInvalid, decode_text
+from quorumlog.tools.bridges.rocketmq import fields, handles, logins, messages
+from quorumlog.tools.bridges.rocketmq.status import Refused
 
 
 def rocketmq(data: bytes) -> None:

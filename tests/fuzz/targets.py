@@ -15,14 +15,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from quorumlog.aio.amqp import AmqpTopology
-from quorumlog.definitions.document import DefinitionsInvalid
-from quorumlog.definitions.document import parse as parse_definitions
-from quorumlog.definitions.older_clusters import translate
-from quorumlog.definitions.plan import Present
-from quorumlog.definitions.planner import make_plan
-from quorumlog.mirror.kafka_batches import committed_batches
-from quorumlog.mirror.properties import login_of, parse_properties
-from quorumlog.mirror.source import Fetched, MirrorError
+from quorumlog.common.text import TextInvalid, decode_text
 from quorumlog.node.amqp.arguments import policy_of, set_queue_arguments
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
 from quorumlog.node.amqp.errors import AmqpError
@@ -72,7 +65,14 @@ from quorumlog.proto.kafka_records import (
     validate_records,
 )
 from quorumlog.proto.rows import BatchRows, batch_to_rows, rows_to_batch
-from quorumlog.proto.text import TextInvalid, decode_text
+from quorumlog.tools.definitions.document import DefinitionsInvalid
+from quorumlog.tools.definitions.document import parse as parse_definitions
+from quorumlog.tools.definitions.older_clusters import translate
+from quorumlog.tools.definitions.plan import Present
+from quorumlog.tools.definitions.planner import make_plan
+from quorumlog.tools.mirror.kafka_batches import committed_batches
+from quorumlog.tools.mirror.properties import login_of, parse_properties
+from quorumlog.tools.mirror.source import Fetched, MirrorError
 from tests.fuzz.archive_target import archive
 from tests.fuzz.http2_targets import client_http2, peer_dialling, peer_listening
 from tests.fuzz.mqtt_target import mqtt

@@ -3,10 +3,10 @@
 from base64 import urlsafe_b64encode
 from contextlib import suppress
 
+from quorumlog.common.oidc.formats import issuer_problem, unverified_claims
 from quorumlog.node.config.issuers import Issuer
 from quorumlog.node.security.sasl import SaslInvalid, parse_bearer
 from quorumlog.node.security.tokens import TokenInvalid, signing_keys, verified_claims
-from quorumlog.proto.oidc.formats import issuer_problem, unverified_claims
 
 
 def token(data: bytes) -> None:

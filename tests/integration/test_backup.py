@@ -10,12 +10,12 @@ import pika
 import pytest
 
 import quorumlog
-from quorumlog.backup import create, restore
-from quorumlog.backup.folder import Folder
-from quorumlog.backup.remote import Remote
-from quorumlog.backup.rotation import Rotation
-from quorumlog.backup.upkeep import prune
 from quorumlog.cli.main import main
+from quorumlog.tools.backup import create, restore
+from quorumlog.tools.backup.folder import Folder
+from quorumlog.tools.backup.remote import Remote
+from quorumlog.tools.backup.rotation import Rotation
+from quorumlog.tools.backup.upkeep import prune
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.integration.backups import backup, before_call, fail, records, values
@@ -128,7 +128,7 @@ def saved(tmp_path_factory, frequent_cleanup):
             plain.send("right", "tail").result()
             transact("split")  # the backup already has the end of "left"
 
-        patch.setattr("quorumlog.backup.remote.PARALLEL", 1)
+        patch.setattr("quorumlog.tools.backup.remote.PARALLEL", 1)
         before_call(patch, create.BackupRun, "_save_tail", meanwhile, lambda one: one.topic.name == "right")
         before_call(patch, create.BackupRun, "_save_state", lambda: client.topics.delete("doomed"))
         assert backup("create", folder, cluster) == 0

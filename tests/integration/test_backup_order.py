@@ -5,10 +5,10 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from quorumlog.backup.order import checkpoint_order
-from quorumlog.backup.remote import Remote
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
+from quorumlog.tools.backup.order import checkpoint_order
+from quorumlog.tools.backup.remote import Remote
 from tests.harness.cluster import Cluster
 from tests.integration.backups import backup, values
 
@@ -100,7 +100,7 @@ def test_a_full_and_an_incremental_backup_have_the_work_before_each_ack(seed, tm
         return await checkpoint(*given, release=release)
 
     monkeypatch.setattr(Remote, "checkpoint", after_work)
-    monkeypatch.setattr("quorumlog.backup.remote.PARALLEL", 1)
+    monkeypatch.setattr("quorumlog.tools.backup.remote.PARALLEL", 1)
     with Cluster(1) as old, old.connect() as client, ExitStack() as stack:
         work = Work(client, stack, random.Random(seed))
         assert backup("create", tmp_path, old) == backup("create", tmp_path, old) == 0

@@ -7,16 +7,16 @@ import socket
 import pytest
 from obstore.store import S3Store
 
-from quorumlog.backup.create import BackupRun
-from quorumlog.backup.folder import Folder
-from quorumlog.backup.s3 import lease
-from quorumlog.backup.s3.bucket import Bucket
-from quorumlog.backup.store import BackupError
-from quorumlog.backup.upkeep import prune
 from quorumlog.proto.backup_pb2 import Contents
 from quorumlog.s3.errors import StoreError
 from quorumlog.s3.objects import Objects
 from quorumlog.s3.settings import BucketUrl
+from quorumlog.tools.backup.create import BackupRun
+from quorumlog.tools.backup.folder import Folder
+from quorumlog.tools.backup.s3 import lease
+from quorumlog.tools.backup.s3.bucket import Bucket
+from quorumlog.tools.backup.store import BackupError
+from quorumlog.tools.backup.upkeep import prune
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.integration.backups import backup, before_call, fail, records

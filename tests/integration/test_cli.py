@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 import quorumlog
-from quorumlog.demo.comparer import judge
-from quorumlog.demo.files import Ack, Consumed, acks_path, consumed_path
-from quorumlog.demo.samples import Identity, Sample, encode
+from quorumlog.cli.demo.comparer import judge
+from quorumlog.cli.demo.files import Ack, Consumed, acks_path, consumed_path
+from quorumlog.cli.demo.samples import Identity, Sample, encode
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.integration.programs import SECONDS, Program, command
 

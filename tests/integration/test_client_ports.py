@@ -8,7 +8,7 @@ import pytest
 
 import quorumlog
 from quorumlog.chaos.sim.clients.kafka.client import request
-from quorumlog.diagnosis.examine import examine, judge
+from quorumlog.tools.diagnosis.examine import examine, judge
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.integration.programs import Program

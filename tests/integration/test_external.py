@@ -7,9 +7,9 @@ import pytest
 
 import quorumlog
 from quorumlog.aio.rpc.channels import ERROR_METADATA_KEY
-from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, GroupsStub, LogStub
+from quorumlog.tools.diagnosis.examine import examine, judge
 from tests.compat.outside import round_trip
 from tests.compat.release import RELEASES, Release, in_history
 from tests.harness.cluster import Cluster

@@ -8,11 +8,11 @@ import grpc
 import pytest
 
 import quorumlog
+from quorumlog.common.tls import read_tls
 from quorumlog.node.metadata.features import ADVERTISED
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from quorumlog.proto.tls import read_tls
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until

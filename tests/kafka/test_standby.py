@@ -13,11 +13,11 @@ from aiokafka.record.memory_records import MemoryRecords
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.cli.main import main
-from quorumlog.mirror import kafka_wire, promote
-from quorumlog.mirror.kafka_source import KafkaSource
-from quorumlog.mirror.native_source import NativeSource
-from quorumlog.mirror.properties import KafkaLogin
-from quorumlog.mirror.source import MirrorError, SourceReplaced
+from quorumlog.tools.mirror import kafka_wire, promote
+from quorumlog.tools.mirror.kafka_source import KafkaSource
+from quorumlog.tools.mirror.native_source import NativeSource
+from quorumlog.tools.mirror.properties import KafkaLogin
+from quorumlog.tools.mirror.source import MirrorError, SourceReplaced
 from tests.harness.streams import consuming
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import KafkaCluster, fresh
@@ -297,9 +297,9 @@ def test_the_warning_of_missed_tombstones_survives_a_round_that_does_not_finish(
     async def fail(*_):
         raise SourceReplaced(east.bootstrap, "new", "old")  # ends the run between the commits and the report
 
-    monkeypatch.setattr("quorumlog.mirror.tombstones.DELAY_MS_MIN", 0)
-    monkeypatch.setattr("quorumlog.mirror.run.ROUND_SECONDS", 0)
-    monkeypatch.setattr("quorumlog.mirror.run.Comparison.read_starts", fail)
+    monkeypatch.setattr("quorumlog.tools.mirror.tombstones.DELAY_MS_MIN", 0)
+    monkeypatch.setattr("quorumlog.tools.mirror.run.ROUND_SECONDS", 0)
+    monkeypatch.setattr("quorumlog.tools.mirror.run.Comparison.read_starts", fail)
     mirror("run", *words, code=1)
     assert "delete.retention.ms" in "".join(mirror.status(topic)["warnings"])
 
@@ -317,8 +317,8 @@ def test_a_failed_batch_of_commits_counts_all_its_groups(east, west, mirror_into
         problems.extend(report.problems)
         raise SourceReplaced(east.bootstrap, "new", "old")  # ends the run
 
-    monkeypatch.setattr("quorumlog.mirror.target.Target.commit", refuse)
-    monkeypatch.setattr("quorumlog.mirror.run.Comparison.fill", end)
+    monkeypatch.setattr("quorumlog.tools.mirror.target.Target.commit", refuse)
+    monkeypatch.setattr("quorumlog.tools.mirror.run.Comparison.fill", end)
     mirror("run", "--from", east.bootstrap, "--topics", topic, code=1)
     assert " 37 " in "".join(problems)
 

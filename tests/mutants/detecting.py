@@ -14,11 +14,10 @@ from typing import Final, NamedTuple
 
 from quorumlog.chaos.sim.cluster.failures import Verdict
 from tests.mutants.catalogue import GENERAL
+from tests.tidy.sources import FOLDERS, PACKAGE_FOLDERS
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-FOLDERS: Final = ("chaos", "client", "node", "proto", "raft", "tests")
 FILES: Final = ("pyproject.toml",)
-SHIPPED: Final = ("chaos", "node", "proto", "raft")
 
 SIM_SECONDS: Final = 30
 """Of faults in a seed of `sim`. A quarter of the usual length, so that naming and confirming a seed is cheap."""
@@ -45,11 +44,12 @@ def copy_tree(target: Path, source: Path = ROOT) -> None:
     target.mkdir(parents=True)
     for name in FILES:
         shutil.copy2(source / name, target / name)
-    for name in FOLDERS:
+    for name in (*FOLDERS, "tests"):
         shutil.copytree(source / name, target / name, ignore=shutil.ignore_patterns(".hypothesis"))
     package = target / "packages" / "quorumlog"
     package.mkdir(parents=True)
-    for path in [target / name for name in SHIPPED] + list((target / "client").iterdir()):
+    packages_elsewhere = [target / folder for name, folder in PACKAGE_FOLDERS.items() if name != "quorumlog"]
+    for path in [*packages_elsewhere, *(target / "client").iterdir()]:
         if path.name != "__pycache__":
             (package / path.name).symlink_to(path)
 

@@ -25,7 +25,7 @@ def test_a_mutant_applies_and_is_still_python(mutant: Mutant, tmp_path: Path) ->
         shutil.copy(ROOT / hunk.path, copy)
     for changed in apply(mutant.text, tmp_path):
         compile(changed.read_text(), str(changed), "exec")
-        assert changed.relative_to(tmp_path).parts[0] in {"client", "node", "proto", "raft"}, "shipped code is broken"
+        assert changed.relative_to(tmp_path).parts[0] not in {"chaos", "tests"}, "shipped code is broken"
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda one: one.name)

@@ -17,7 +17,6 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from quorumlog import aio
-from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.errors import NotYetAvailable
 from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS
 from quorumlog.node.broker.core.cluster.node_health import NodeHealth
@@ -38,6 +37,7 @@ from quorumlog.node.storage.startup.interrupt import Interrupted
 from quorumlog.node.storage.startup.quarantine import SCRATCH_COPIES_NAME
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
+from quorumlog.tools.diagnosis.examine import examine, judge
 from tests.harness.ports import free_ports
 from tests.kafka.wire import Wire
 from tests.node.starting import deciding, found, started

@@ -7,12 +7,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.bridges.rocketmq import filters, polling
-from quorumlog.bridges.rocketmq.background import Background
-from quorumlog.bridges.rocketmq.subscriptions import Subscriptions
 from quorumlog.chaos.outages.sites import CLIENTS
 from quorumlog.errors import UnknownQueue
 from quorumlog.node.api.queues import QueuesApi
+from quorumlog.tools.bridges.rocketmq import filters, polling
+from quorumlog.tools.bridges.rocketmq.background import Background
+from quorumlog.tools.bridges.rocketmq.subscriptions import Subscriptions
 from tests.outages.scenes import SOON_SECONDS, broker_of, play
 
 pytestmark = pytest.mark.slow

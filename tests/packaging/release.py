@@ -61,7 +61,7 @@ def build_and_try(folder):
     run("venv/bin/pip", "install", "--quiet", "--require-hashes", "--requirement", "source/requirements/demo.lock")
     for wheel in pure, platform:
         run("venv/bin/pip", "install", "--quiet", "--no-index", f"{wheel}[node]")
-        demo = ("venv/bin/python", "-m", "quorumlog.demo")
+        demo = ("venv/bin/python", "-m", "quorumlog.cli.demo")
         if (code := run(*demo, check=False)) == INCONCLUSIVE:  # as on a busy machine
             run(*demo)
         elif code:

@@ -32,4 +32,4 @@ def test_every_module_finds_the_names_that_it_imports():
                 yield found.name
                 yield from load(importlib.import_module(found.name))
 
-    assert {"quorumlog.mirror.kafka_wire", "quorumlog.s3.objects"} <= set(load(quorumlog))
+    assert {"quorumlog.tools.mirror.kafka_wire", "quorumlog.s3.objects"} <= set(load(quorumlog))

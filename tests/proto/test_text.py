@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorumlog.proto.text import TextInvalid, decode_text, printable, read_text
+from quorumlog.common.text import TextInvalid, decode_text, printable, read_text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])

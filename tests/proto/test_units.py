@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorumlog.proto.units import UnitInvalid, parse_duration, parse_milliseconds, parse_size
+from quorumlog.common.units import UnitInvalid, parse_duration, parse_milliseconds, parse_size
 
 
 def test_durations():

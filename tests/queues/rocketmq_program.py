@@ -11,7 +11,7 @@ import rocketmq as mq
 from rocketmq.grpc_protocol import service_pb2
 from rocketmq.v5.util import Misc
 
-from quorumlog.bridges.rocketmq.service import METHODS, SERVICE
+from quorumlog.tools.bridges.rocketmq.service import METHODS, SERVICE
 
 Misc.get_local_ip = staticmethod(lambda: "127.0.0.1")  # otherwise it points a socket at a public address
 CONFIG = mq.ClientConfiguration(sys.argv[1], mq.Credentials(*sys.argv[2:]), request_timeout=60)

@@ -17,13 +17,13 @@ import pytest
 
 from quorumlog import aio
 from quorumlog.aio.cluster import Deadline
-from quorumlog.bridges.rocketmq.background import Background
-from quorumlog.bridges.rocketmq.fields import from_ms
-from quorumlog.bridges.rocketmq.messages import to_record
-from quorumlog.bridges.rocketmq.service import METHODS, SERVICE
-from quorumlog.bridges.rocketmq.subscriptions import Subscriptions, queue_of
 from quorumlog.cli.main import main
 from quorumlog.proto import rocketmq_pb2 as mq
+from quorumlog.tools.bridges.rocketmq.background import Background
+from quorumlog.tools.bridges.rocketmq.fields import from_ms
+from quorumlog.tools.bridges.rocketmq.messages import to_record
+from quorumlog.tools.bridges.rocketmq.service import METHODS, SERVICE
+from quorumlog.tools.bridges.rocketmq.subscriptions import Subscriptions, queue_of
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.queues import bridge_metrics

@@ -8,20 +8,20 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from quorumlog.bridges.rocketmq import sessions
-from quorumlog.bridges.rocketmq.background import Background
-from quorumlog.bridges.rocketmq.consuming import wait_seconds
-from quorumlog.bridges.rocketmq.failures import CLIENT_IDS_MAX, FailureLog
-from quorumlog.bridges.rocketmq.filters import Demand
-from quorumlog.bridges.rocketmq.handles import Receipt
-from quorumlog.bridges.rocketmq.logins import UsersFile, named_user, verify
-from quorumlog.bridges.rocketmq.polling import Poller
-from quorumlog.bridges.rocketmq.status import Refused, status_of
 from quorumlog.cli.bridge import rocketmq
 from quorumlog.cli.main import main
 from quorumlog.errors import InvalidRequest, NotAuthorized, Outcome
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq
+from quorumlog.tools.bridges.rocketmq import sessions
+from quorumlog.tools.bridges.rocketmq.background import Background
+from quorumlog.tools.bridges.rocketmq.consuming import wait_seconds
+from quorumlog.tools.bridges.rocketmq.failures import CLIENT_IDS_MAX, FailureLog
+from quorumlog.tools.bridges.rocketmq.filters import Demand
+from quorumlog.tools.bridges.rocketmq.handles import Receipt
+from quorumlog.tools.bridges.rocketmq.logins import UsersFile, named_user, verify
+from quorumlog.tools.bridges.rocketmq.polling import Poller
+from quorumlog.tools.bridges.rocketmq.status import Refused, status_of
 
 
 def test_a_broken_users_file_is_named_by_line_and_changes_nothing(tmp_path):

@@ -10,8 +10,8 @@ from itertools import islice
 import pytest
 import zmq
 
-from quorumlog.bridges.zeromq import sockets
 from quorumlog.cli.main import main
+from quorumlog.tools.bridges.zeromq import sockets
 from tests.queues import bridge_metrics
 
 pytestmark = pytest.mark.slow

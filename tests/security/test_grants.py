@@ -6,7 +6,6 @@ from itertools import product
 
 import pytest
 
-from quorumlog.backup.plan import settings
 from quorumlog.node.security import grants
 from quorumlog.node.security.decisions import decide, feature_of_0_4
 from quorumlog.node.security.grants import BIND, Grants
@@ -17,6 +16,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.amqp.grants import key_of, to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterSnapshot
+from quorumlog.tools.backup.plan import settings
 from tests.security.site import CREDENTIALS, acl_of
 
 LONG_VHOST = "/" * 255

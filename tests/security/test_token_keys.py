@@ -11,12 +11,12 @@ from unittest.mock import Mock, patch
 import pytest
 
 from quorumlog.chaos.sim.cluster.failures import SeededBug
+from quorumlog.common.oidc.provider import Provider, ProviderFailed
 from quorumlog.node.api.tokens.logins import RefusedToken
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.runtime.oidc import OidcVerifier
 from quorumlog.node.security.key_ring import RETRY_SECONDS
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.oidc.provider import Provider, ProviderFailed
 from tests.harness.waiting import WAIT
 from tests.node.tls.company import Company
 from tests.security.oidc import CONFIG, curve_key
@@ -31,7 +31,7 @@ class Documents(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def server(tmp_path, monkeypatch):
-    monkeypatch.setattr("quorumlog.proto.oidc.provider.TIMEOUT_SECONDS", WAIT)
+    monkeypatch.setattr("quorumlog.common.oidc.provider.TIMEOUT_SECONDS", WAIT)
     folder, tls = Company(tmp_path / "company").server("127.0.0.1"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(folder / "tls.crt", folder / "tls.key")
     with HTTPServer(("127.0.0.1", 0), Documents) as server:

@@ -17,7 +17,8 @@ from jwt.utils import base64url_encode
 
 import quorumlog
 from quorumlog.aio.credentials import TokenCredentials, credentials_of
-from quorumlog.diagnosis.oidc import oidc_findings
+from quorumlog.common.oidc.formats import unverified_claims
+from quorumlog.common.oidc.provider import Provider, ProviderFailed
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import MemoryPool, RequestContext, RequestRejected
 from quorumlog.node.api.tokens.logins import TokenLogins
@@ -38,8 +39,7 @@ from quorumlog.node.security.tokens import TokenInvalid, signing_keys
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_to_wire
 from quorumlog.proto.internal_pb2 import Founding
-from quorumlog.proto.oidc.formats import unverified_claims
-from quorumlog.proto.oidc.provider import Provider, ProviderFailed
+from quorumlog.tools.diagnosis.oidc import oidc_findings
 from tests.security.oidc import CONFIG, ISSUER, Key, curve_key, forged
 from tests.security.site import acl_of
 

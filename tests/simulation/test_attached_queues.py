@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from quorumlog.backup.replay import Replay
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.cleanup import compaction
@@ -15,6 +14,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import group_queue_name
 from quorumlog.proto.queue_headers import TAG
 from quorumlog.raft import EntryKind
+from quorumlog.tools.backup.replay import Replay
 from tests.simulation.helpers import backup
 from tests.simulation.helpers import compaction as by_key
 from tests.simulation.helpers.held_messages import ask, churn, copies, freed, holding, peek, put, receive, record  # noqa: F401

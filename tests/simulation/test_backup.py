@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from quorumlog.backup.replay import Replay
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import PartitionSnapshot, RestoreControl, StoreTimers, TimersSnapshot
+from quorumlog.tools.backup.replay import Replay
 from tests.simulation.helpers.backup import ask, content, import_all, import_cluster, request_for, restoring
 from tests.simulation.helpers.compaction import (
     EAGER,

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from quorumlog.backup.replay import Replay
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.cleanup import compaction
@@ -15,6 +14,7 @@ from quorumlog.proto.amqp_headers import ENVELOPE
 from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
 from quorumlog.raft import EntryKind
 from quorumlog.records import Offset, TopicPartition
+from quorumlog.tools.backup.replay import Replay
 from tests.simulation.helpers import backup
 from tests.simulation.helpers.compaction import compaction_state, rows_on
 from tests.simulation.helpers.held_messages import (

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from quorumlog.backup.replay import Replay
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -23,6 +22,7 @@ from quorumlog.proto.internal_pb2 import TopicMirror, UpdateMirror
 from quorumlog.proto.kafka_records import encode_record
 from quorumlog.proto.mirrors import health
 from quorumlog.proto.mirrors.problems import add_problem, problems_of
+from quorumlog.tools.backup.replay import Replay
 from tests.simulation.helpers import backup
 from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets_on_all_replicas, rows_on
 from tests.simulation.helpers.mirror import call, change

@@ -8,7 +8,6 @@ import random
 
 import pytest
 
-from quorumlog.backup.replay import Replay
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.produce import internal_producer, receipt_expiry
@@ -19,6 +18,7 @@ from quorumlog.node.replica import snapshots
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table
+from quorumlog.tools.backup.replay import Replay
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp_methods import exchange_declare, queue_bind, queue_delete
 from tests.simulation.helpers.backup import ask, import_all, import_cluster

@@ -5,10 +5,8 @@ from functools import partial
 
 import pytest
 
-from quorumlog.backup import plan
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT, GAP, REJECT, RELEASE, RENEW
 from quorumlog.chaos.sim.cluster.node import CALLER
-from quorumlog.diagnosis.consumers import Coordinated, progress_of
 from quorumlog.node.api.discovery import ListenerEndpoint
 from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.backup.decisions import decide
@@ -33,6 +31,8 @@ from quorumlog.proto.internal_pb2 import ClusterSnapshot, ShareGroupRequest
 from quorumlog.proto.queue_headers import TTL
 from quorumlog.proto.quotas import FETCH_BYTES
 from quorumlog.proto.rows import rows_to_batch
+from quorumlog.tools.backup import plan
+from quorumlog.tools.diagnosis.consumers import Coordinated, progress_of
 from tests.simulation.helpers.kafka import EARLIEST, alter_queue, at_coordinator, join, send, started
 from tests.simulation.helpers.scheduling import call
 from tests.simulation.helpers.security import change_security

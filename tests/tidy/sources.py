@@ -1,12 +1,20 @@
 """The source files, parsed."""
 
 import ast
+import tomllib
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("chaos", "client", "node", "proto", "raft")
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PACKAGE_FOLDERS = {
+    package: folder
+    for package, folder in PROJECT["tool"]["setuptools"]["package-dir"].items()
+    if folder != "deploy/systemd"  # has no code
+}
+"""The folder of `quorumlog`, and of each of its packages that lies elsewhere."""
+FOLDERS = sorted({folder.split("/")[0] for folder in PACKAGE_FOLDERS.values()})
 
 
 @dataclass(frozen=True)
@@ -24,6 +32,11 @@ class Source:
     @property
     def folder(self) -> str:
         return self.name.split("/")[0]
+
+    @property
+    def module(self) -> str:
+        [(package, folder)] = [one for one in PACKAGE_FOLDERS.items() if self.name.startswith(f"{one[1]}/")]
+        return package + self.name.removeprefix(folder).removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 
 SOURCES = [

@@ -8,19 +8,26 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.tidy.sources import FOLDERS, SOURCES, Source, calls, nodes
+from tests.tidy.sources import PACKAGE_FOLDERS, SOURCES, Source, calls, nodes
 
 # importer -> what it may import of this package
 DIRECTIONS = {
     "proto": {"proto"},
     "raft": {"raft"},
-    "node": {"node", "proto", "raft"},
-    "node/web": {"client", "node", "proto"},  # a process of its own, and a client of the nodes
-    "node/setup": {"client", "node", "proto"},  # on the operator's machine
-    "client": {"client", "proto"},
-    "chaos": {"chaos", "client", "proto"},
-    "chaos/sim": {"chaos", "client", "node", "proto", "raft"},
-    "chaos/outages": {"chaos", "client", "node", "proto"},
+    "common": {"common", "proto"},
+    "node": {"common", "node", "proto", "raft"},
+    "node/web": {"client", "common", "node", "proto", "tools"},  # a process of its own, and a client of the nodes
+    "node/setup": {"client", "common", "node", "proto", "tools"},  # on the operator's machine
+    "client": {"client", "common", "proto"},
+    "client/__main__.py": {"cli"},
+    "tools": {"client", "common", "proto", "tools"},
+    "cli": {"cli", "client", "common", "integrations/testing", "proto", "tools"},
+    "integrations/celery": {"client", "common", "integrations/celery", "proto"},
+    "integrations/django": {"cli", "client", "common", "integrations/django", "proto"},
+    "integrations/testing": {"client", "common", "integrations/testing", "proto"},
+    "chaos": {"chaos", "cli", "client", "common", "integrations/testing", "proto", "tools"},
+    "chaos/sim": {"chaos", "client", "common", "node", "proto", "raft", "tools"},
+    "chaos/outages": {"chaos", "cli", "client", "common", "node", "proto", "tools"},
 }
 
 # What the simulator does not drive, because it waits for sockets, threads or an event loop.
@@ -59,7 +66,10 @@ THIRD_PARTY = {
         "node/net/",
         "node/peer/",
         "node/listeners/grpc/",
+        "cli/",
         "client/",
+        "integrations/",
+        "tools/",
         "proto/",
         "chaos/workloads/",
         "chaos/cluster/observer.py",
@@ -68,20 +78,20 @@ THIRD_PARTY = {
     "grpc_health": ("node/listeners/grpc/",),
     "grpc_reflection": ("node/listeners/grpc/",),
     "grpc_status": ("node/net/",),
-    "google": ("node/", "client/", "proto/"),
-    "pika": ("chaos/workloads/amqp.py", "chaos/workloads/mixed/", "client/demo/amqp_publisher.py"),
-    "amqp": ("client/celery/",),
-    "celery": ("client/celery/",),
-    "kombu": ("client/celery/",),
-    "django": ("client/django/",),
+    "google": ("cli/", "client/", "integrations/", "node/", "proto/", "tools/"),
+    "pika": ("chaos/workloads/amqp.py", "chaos/workloads/mixed/", "cli/demo/amqp_publisher.py"),
+    "amqp": ("integrations/celery/",),
+    "celery": ("integrations/celery/",),
+    "kombu": ("integrations/celery/",),
+    "django": ("integrations/django/",),
     "psycopg": ("client/aio/sql/drivers.py",),
     "psycopg2": ("client/aio/sql/drivers.py",),
     "sqlalchemy": ("client/aio/sql/drivers.py", "client/aio/sql/sessions.py"),
     "obstore": ("client/s3/objects.py",),
-    "aiokafka": ("client/mirror/kafka_",),
-    "zmq": ("client/bridges/zeromq/sockets.py",),
+    "aiokafka": ("tools/mirror/kafka_",),
+    "zmq": ("tools/bridges/zeromq/sockets.py",),
     "confluent_kafka": (
-        "client/demo/kafka_producer.py",
+        "cli/demo/kafka_producer.py",
         "client/schemas/deserializers.py",
         "chaos/workloads/kafka.py",
         "chaos/workloads/mixed/",
@@ -95,9 +105,9 @@ THIRD_PARTY = {
         "client/schemas/columns.py",
     ),
     "pydantic": ("client/codecs.py",),
-    "pytest": ("client/testing/plugin.py",),
-    "shtab": ("client/cli/commands/completion.py",),
-    "rich": ("client/cli/top/screen.py",),
+    "pytest": ("integrations/testing/plugin.py",),
+    "shtab": ("cli/commands/completion.py",),
+    "rich": ("cli/top/screen.py",),
     "google_crc32c": ("proto/crc32c.py",),
     "cramjam": ("proto/compression.py",),
 }
@@ -125,8 +135,7 @@ SPEAKERS = (
     "chaos/sim/__main__.py",
     "chaos/sim/search.py",
     "chaos/sim/stories.py",
-    "client/cli/",
-    "client/demo/",
+    "cli/",
     "node/commands.py",
     "node/setup/host/machine.py",
     "node/tls/command.py",
@@ -154,13 +163,13 @@ def imports(source: Source) -> Iterator[tuple[int, str]]:
 
 def directions(source: Source) -> set[str]:
     """What a module may import of this package: by its folder, or by a more exact one."""
-    return DIRECTIONS[max((folder for folder in DIRECTIONS if source.name.startswith(f"{folder}/")), key=len)]
+    return DIRECTIONS[max((path for path in DIRECTIONS if f"{source.name}/".startswith(f"{path}/")), key=len)]
 
 
 def part_of(module: str) -> str:
-    """The top-level folder of a module of this package."""
-    second = [*module.split("."), ""][1]
-    return second if second in FOLDERS else "client"
+    """The folder that pyproject.toml maps a module of this package to."""
+    package = ".".join(module.split(".")[:2])
+    return PACKAGE_FOLDERS.get(package, "client")
 
 
 @each_source
@@ -262,9 +271,9 @@ def findings_have_codes(source: Source) -> None:
 
 @each_source
 def one_module_installs_the_clients_signal_handlers(source: Source) -> None:
-    for line, called, _ in (
-        calls(source) if source.folder == "client" and source.name != "client/util/signals.py" else ()
-    ):
+    if source.folder in ("chaos", "node") or source.name == "client/util/signals.py":
+        return
+    for line, called, _ in calls(source):
         installs = called in ("signal", "signal.signal") or called.endswith(".add_signal_handler")
         assert not installs, f"{source.name}:{line}: register with quorumlog.util.signals"
 
@@ -336,6 +345,9 @@ def test_every_module_follows_the_rule(rule):
     [
         (imports_go_in_the_allowed_direction, "proto/x.py", "from quorumlog.raft import types"),
         (imports_go_in_the_allowed_direction, "client/x.py", "import quorumlog.node.clock"),
+        (imports_go_in_the_allowed_direction, "client/x.py", "from quorumlog.tools.backup import plan"),
+        (imports_go_in_the_allowed_direction, "client/x.py", "from quorumlog.celery import configure"),
+        (imports_go_in_the_allowed_direction, "tools/forms/x.py", "from quorumlog.cli import errors"),
         (imports_go_in_the_allowed_direction, "node/x.py", "from quorumlog import connect"),
         (imports_go_in_the_allowed_direction, "raft/x.py", "from . import types"),
         (imports_go_in_the_allowed_direction, "chaos/faults/x.py", "from quorumlog.node.clock import SystemClock"),

@@ -1,32 +1,16 @@
 """The house: what is packaged, what is written down, nothing left lying about."""
 
 import re
-import tomllib
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from tests.docs.markdown import files
-
-ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("chaos", "client", "node", "proto", "raft")
-
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-SETUPTOOLS = PROJECT["tool"]["setuptools"]
+from tests.tidy.sources import FOLDERS, PROJECT, ROOT
 
 TRACKED = [Path(name) for name in files("*", untracked=False)]
 MARKDOWN = [path for path in TRACKED if path.suffix == ".md"]
-
-
-def test_every_folder_with_python_is_a_package_of_the_wheel() -> None:
-    places = {SETUPTOOLS["package-dir"][package]: package for package in SETUPTOOLS["package-dir"]}
-    packages = {places["deploy/systemd"]}
-    for path in TRACKED:
-        if path.parts[0] in FOLDERS and path.suffix == ".py":
-            folder = path.parent
-            packages.add(".".join([places[folder.parts[0]], *folder.parts[1:]]))
-    assert packages == set(SETUPTOOLS["packages"]), "add it to [tool.setuptools] packages"
 
 
 def test_every_package_has_an_init() -> None:

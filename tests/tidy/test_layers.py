@@ -21,8 +21,8 @@ LAYERS = {
     " < mirror < health < components < broker",
     "node/broker/core": "resources < peers < leader < supervisor < service registry < cluster < context < leader_rpc",
     "client": "errors records descriptions < util < waiting futures codecs s3 < core < archive"
-    " < aio schemas < backup sync < archiver bridges celery definitions forms mirror sql testing"
-    " < diagnosis < cli < demo django __main__",
+    " < aio schemas < sync < sql __main__",
+    "tools": "backup < archiver bridges definitions forms mirror < diagnosis",
     "chaos": "history record < cluster < workloads < faults < checkers < report < judge < run < cli < long"
     " < sim < outages",
     "chaos/sim": "cluster < clients < faults < checks < disaster < *",
@@ -37,12 +37,7 @@ TYPING_CYCLES = {
 }
 
 
-def module_of(name):
-    dotted = name.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
-    return "quorumlog" + dotted.removeprefix("client") if name.startswith("client/") else f"quorumlog.{dotted}"
-
-
-FILES = {module_of(source.name): source.name for source in SOURCES}
+FILES = {source.module: source.name for source in SOURCES}
 
 
 def imported_files(node, typing=True):
@@ -74,8 +69,8 @@ def violations(source):
             listener = "/".join(source.name.split("/")[:3])
             if name.startswith(("node/broker/", "node/listeners/")) and not name.startswith(listener):
                 yield f"{source.name} imports {name}: go through node/api"
-        if source.name.startswith("node/") and name.startswith(("client/cli/", "client/demo/", "client/django/")):
-            yield f"{source.name} imports {name}: move what the console shares with commands to client/forms"
+        if source.name.startswith("node/") and name.startswith(("cli/", "integrations/")):
+            yield f"{source.name} imports {name}: move what the console shares with commands to tools/forms"
         for package in LAYERS:
             own, other = layer_of(source.name, package), layer_of(name, package)
             if own is not None and other is not None and other > own:
@@ -121,7 +116,7 @@ def test_a_cycle_through_a_typing_import_is_found(name, module, depth):
         ("node/broker/core/peers/x.py", "def f():\n  import quorumlog.node.broker.fetch.handler"),
         ("node/listeners/http/x.py", "from quorumlog.node.broker.broker import Broker"),
         ("node/web/handlers/x.py", "from quorumlog.cli.output import table"),
-        ("client/forms/x.py", "from quorumlog.cli import errors"),
+        ("tools/forms/x.py", "from quorumlog.tools.diagnosis import examine"),
         ("client/core/peers/x.py", "from quorumlog.aio import Client"),
     ],
 )

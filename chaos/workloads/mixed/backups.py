@@ -9,15 +9,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quorumlog.aio.cluster import Cluster
-from quorumlog.backup.create import BackupRun
-from quorumlog.backup.folder import Folder
-from quorumlog.backup.remote import Partition, Remote
-from quorumlog.backup.restore import RestoreRun
 from quorumlog.chaos.cluster.clients import STOP_SECONDS
 from quorumlog.chaos.workloads.mixed.layout import TRIMMED
 from quorumlog.chaos.workloads.mixed.messages import Actor
 from quorumlog.chaos.workloads.program import LOOK_SECONDS, Stage
 from quorumlog.proto.backup_pb2 import CheckpointResponse
+from quorumlog.tools.backup.create import BackupRun
+from quorumlog.tools.backup.folder import Folder
+from quorumlog.tools.backup.remote import Partition, Remote
+from quorumlog.tools.backup.restore import RestoreRun
 from quorumlog.util.clock import monotonic
 
 PAUSE_SECONDS = 5.0

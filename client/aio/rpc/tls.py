@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from quorumlog.aio.rpc.key_types import unsupported_key_type
+from quorumlog.common.paths import user_path
+from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
 from quorumlog.errors import ConnectionFailed, InvalidRequest
-from quorumlog.proto.paths import user_path
-from quorumlog.proto.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
 from quorumlog.util.timeouts import within
 
 TlsFolder: TypeAlias = str | os.PathLike[str]

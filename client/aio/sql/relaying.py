@@ -19,10 +19,10 @@ from quorumlog.aio.sql.retries import Retries
 from quorumlog.aio.sql.sent import age_ms
 from quorumlog.aio.sql.store import LEASE_SECONDS, Batch, Lease, LeaseTaken, Store
 from quorumlog.aio.telemetry.switch import outbox_gauges
+from quorumlog.common.text import printable
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.core.queues.settings import positive
 from quorumlog.errors import Fenced, InvalidRequest, QuorumlogError
-from quorumlog.proto.text import printable
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Duration

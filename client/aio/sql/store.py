@@ -13,9 +13,9 @@ from quorumlog.aio.sql.backlog import OutboxStatus, read_status
 from quorumlog.aio.sql.drivers import Database
 from quorumlog.aio.sql.ownership import Identity, identify
 from quorumlog.aio.sql.rows import Row
+from quorumlog.common.text import printable
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.errors import QuorumlogError
-from quorumlog.proto.text import printable
 from quorumlog.util.clock import monotonic
 
 LEASE_SECONDS = 10.0

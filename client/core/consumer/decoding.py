@@ -8,11 +8,11 @@ from operator import attrgetter
 from typing import Any, Literal, TypeAlias
 
 from quorumlog.codecs import Codec, CodecLike, codec_for
+from quorumlog.common.text import printable
 from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.positions import one_of
 from quorumlog.errors import DecodeFailed, InvalidRequest, RegistryUnavailable
-from quorumlog.proto.text import printable
 from quorumlog.records import Record
 from quorumlog.util.schema_frames import decode_failure
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorumlog.common.oidc.names import group_principal
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext
 from quorumlog.node.api.refusals import Refusal
@@ -17,7 +18,6 @@ from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, overlap, shared_filte
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
 from quorumlog.proto.names import MQTT_MESSAGES
-from quorumlog.proto.oidc.names import group_principal
 
 OPERATION: Final = "mqtt_connect"
 """The name of an MQTT connection in `api/rules.py`, where it needs only a valid login."""

@@ -6,13 +6,13 @@ import shlex
 from collections.abc import Iterator
 from itertools import islice
 
+from quorumlog.common.oidc.names import group_principal, is_sign_on_name, is_token_user, prefix_of, suggestion
 from quorumlog.node.api.revocations import WARNINGS_MAX
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.internal_pb2 import ChangeSecurity
-from quorumlog.proto.oidc.names import group_principal, is_sign_on_name, is_token_user, prefix_of, suggestion
 
 
 class LeaverWarnings:

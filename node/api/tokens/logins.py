@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from quorumlog.common.oidc.names import DEFAULT_PREFIX, prefix_of
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import TOKEN_LOGIN, RequestContext
 from quorumlog.node.api.host import ApiHost
@@ -19,7 +20,6 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.principals import Token, TokenLogin
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.oidc.names import DEFAULT_PREFIX, prefix_of
 
 CACHED_MAX: Final = 2048
 PENDING_PER_HOST_MAX: Final = 1024

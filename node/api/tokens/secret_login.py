@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from quorumlog.common.oidc.formats import unverified_claims
 from quorumlog.node.api.authentication import Done
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.oidc.formats import unverified_claims
 from quorumlog.proto.scram import PASSWORD_BYTES_MAX
 
 

@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from quorumlog.common.text import first_few
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.groups.group import Group
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import BEHIND, Report, behind_finding, stalled_finding
-from quorumlog.proto.text import first_few
 
 
 class ArchiveHealth(NamedTuple):

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
+from quorumlog.common.text import first_few
 from quorumlog.node.broker.cleanup.retention import Held, Retention
 from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager, era_of
 from quorumlog.node.broker.core.context import BrokerContext
@@ -29,7 +30,6 @@ from quorumlog.node.storage.startup.open import ENTERED_REPAIR, REPAIR_FIX
 from quorumlog.proto import client_pb2
 from quorumlog.proto.findings import PEER_UNREACHABLE, finding, nodes_named
 from quorumlog.proto.names import internal_last, is_internal
-from quorumlog.proto.text import first_few
 
 LEADERLESS_SECONDS: Final = 3.0
 """A Raft group with a live majority is reported after this long without a leader. An election takes less."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
+from quorumlog.common.text import first_few
 from quorumlog.node.metadata import reassigning
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC, Partition, PlacedReplica, Topic
 from quorumlog.proto import client_pb2
 from quorumlog.proto.findings import finding, nodes_named
 from quorumlog.proto.names import internal_last
-from quorumlog.proto.text import first_few
 
 VOTERS_SAFE: Final = 3
 """With this many voters, the metadata Raft group survives the loss of one."""

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from quorumlog.proto.text import printable
+from quorumlog.common.text import printable
 
 USER: Final = "quorumlog"
 UNITS: Final = ("quorumlog.service", "quorumlog@.service")

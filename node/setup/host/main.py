@@ -16,12 +16,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+from quorumlog.common.units import UnitInvalid, parse_duration
 from quorumlog.node.setup.host.bundle import install_bundle
 from quorumlog.node.setup.host.dependencies import SoftwareChoice
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
 from quorumlog.node.setup.host.program import MANIFEST, NAME
 from quorumlog.node.setup.host.switching import RunOptions, repair, roll_back, upgrade
-from quorumlog.proto.units import UnitInvalid, parse_duration
 
 TIMEOUT_SECONDS: Final = 600.0
 _SOURCES_HELP: Final = "a clone, a wheel, or a folder of wheels; with the wheels of all dependencies, no index is used"

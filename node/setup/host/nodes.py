@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from quorumlog.common.text import TextInvalid, read_text
 from quorumlog.node.setup.host.environments import python_of, version
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, write
-from quorumlog.proto.text import TextInvalid, read_text
 
 _RECORD_FILE: Final = "bundle.json"
 _CHECK_DATA_SCRIPT: Final = """

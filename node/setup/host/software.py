@@ -21,7 +21,10 @@ from quorumlog.node.setup.host.machine import UNITS, SetupFailed, run
 OWN_WHEELS: Final = "quorumlog-*.whl"
 """Matches the wheels of quorumlog itself."""
 QUIET: Final = ("--quiet", "--disable-pip-version-check")
-_BUILT_FROM: Final = "pyproject.toml setup.py README.md LICENSE chaos client node proto raft deploy/systemd"
+_BUILT_FROM: Final = (
+    "pyproject.toml setup.py README.md LICENSE deploy/systemd"
+    " chaos cli client common integrations node proto raft tools"
+)
 """The parts of a clone that building a wheel needs."""
 PACKAGED_UNITS: Final = "quorumlog/node/setup/units"
 """Where a wheel of quorumlog has the systemd units."""

@@ -8,13 +8,13 @@ from quorumlog.aio.people import labels, user_rows
 from quorumlog.aio.quotas import Amount
 from quorumlog.aio.security import change_acls, describe_security
 from quorumlog.errors import NotAuthorized
-from quorumlog.forms.numbers import parse_amount
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.proto.acls import RESOURCE_TYPES, ROLES, WILDCARD, Acl
 from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
+from quorumlog.tools.forms.numbers import parse_amount
 
 
 async def users(account: Account, arguments: Arguments) -> Json:

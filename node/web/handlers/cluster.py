@@ -4,13 +4,13 @@ from contextlib import suppress
 from dataclasses import asdict
 
 from quorumlog.core.status import feature_level, moving_partitions
-from quorumlog.diagnosis.backups import last_backup_json
-from quorumlog.diagnosis.partitions import Partition
 from quorumlog.errors import Retriable
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json, whole_number
 from quorumlog.node.web.monitor import MonitorSnapshot
 from quorumlog.proto.names import is_internal
+from quorumlog.tools.diagnosis.backups import last_backup_json
+from quorumlog.tools.diagnosis.partitions import Partition
 from quorumlog.util.clock import monotonic
 
 _COPIED = ("topic", "partition", "commit_index", "log_start_offset", "high_watermark", "size_bytes")

@@ -6,11 +6,11 @@ from dataclasses import asdict
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.descriptions import MemberDescription
 from quorumlog.errors import NotAuthorized, OffsetOutOfRange
-from quorumlog.forms.positions import Position, choose_offsets, lookup_for
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import OFFSET_MAX, Arguments, Json, whole_number
 from quorumlog.node.web.errors import invalid
 from quorumlog.proto import activity_pb2 as ap
+from quorumlog.tools.forms.positions import Position, choose_offsets, lookup_for
 
 
 async def list_all(account: Account, arguments: Arguments) -> Json:

@@ -10,14 +10,14 @@ from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
-from quorumlog.forms.positions import Position, lookup_for
-from quorumlog.forms.records import InputRecord, exported_record
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.search import BYTES_MAX, SECONDS_MAX, NewestSearch, Search
 from quorumlog.node.web.viewing import View
 from quorumlog.records import Offset, RecordMetadata, TopicPartition
+from quorumlog.tools.forms.positions import Position, lookup_for
+from quorumlog.tools.forms.records import InputRecord, exported_record
 
 RECORD_FIELDS: Final = "value value_base64 key key_base64 headers partition timestamp_ms"
 LIMIT_MAX: Final = 1000

@@ -4,13 +4,13 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from quorumlog.aio.mqtt import MqttSession, RetainedMessage
-from quorumlog.forms.mqtt import parse_user, retained_json
-from quorumlog.forms.numbers import parse_positive_duration
-from quorumlog.forms.text import counted
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.proto.quotas import ANONYMOUS
+from quorumlog.tools.forms.mqtt import parse_user, retained_json
+from quorumlog.tools.forms.numbers import parse_positive_duration
+from quorumlog.tools.forms.text import counted
 from quorumlog.util.clock import wall_ms
 
 ROWS_MAX: Final = 2000

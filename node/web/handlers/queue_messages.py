@@ -9,7 +9,6 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.names import stored_as
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.errors import NotAuthorized, Retriable, UnknownQueue
-from quorumlog.forms.records import state_fields
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import PAGE_ROWS, Arguments, Json
 from quorumlog.node.web.errors import invalid
@@ -19,6 +18,7 @@ from quorumlog.node.web.handlers.queues import find
 from quorumlog.node.web.queue_walk import QueueWalk, death_of, group_of
 from quorumlog.node.web.search import size_of
 from quorumlog.node.web.viewing import View
+from quorumlog.tools.forms.records import state_fields
 
 GROUPS_MAX: Final = 1000
 _DONE: Final = "end"

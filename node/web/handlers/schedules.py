@@ -11,8 +11,6 @@ from quorumlog.aio.queueing.search import record_of
 from quorumlog.aio.schedules import CONCURRENT_CALLS
 from quorumlog.core.queues.job import headers_of
 from quorumlog.errors import NotAuthorized, QuorumlogError
-from quorumlog.forms.descriptions import delayed_json, schedule_json
-from quorumlog.forms.text import shortened
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
 from quorumlog.node.web.errors import HttpError, invalid
@@ -20,6 +18,8 @@ from quorumlog.node.web.handlers.messages import RESPONSE_BYTES, record_from, se
 from quorumlog.node.web.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
 from quorumlog.node.web.viewing import View
 from quorumlog.records import Record, Schedule
+from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
+from quorumlog.tools.forms.text import shortened
 
 SEARCH_PAGE_MAX = 250
 

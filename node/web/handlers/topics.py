@@ -8,14 +8,14 @@ from dataclasses import replace
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.aio.queueing.names import delayed_exchanges, is_stream
 from quorumlog.descriptions import ConfigEntry
-from quorumlog.diagnosis.view import TopicRow
 from quorumlog.errors import NotAuthorized, Retriable, UnknownGroup
-from quorumlog.forms.descriptions import topic_json
 from quorumlog.node.metadata.configs import CONFIGS
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.proto import activity_pb2 as ap
+from quorumlog.tools.diagnosis.view import TopicRow
+from quorumlog.tools.forms.descriptions import topic_json
 
 _STATISTICS = ("size_bytes", "records_per_second", "leaderless", "under_replicated")
 

@@ -2,13 +2,13 @@
 
 from functools import partial
 
-from quorumlog.definitions.document import parse
-from quorumlog.definitions.transfer import carry_out, export_definitions, plan_import
+from quorumlog.common.text import FILE_BYTES_MAX
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json, read_body
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import ManagementCall
-from quorumlog.proto.text import FILE_BYTES_MAX
+from quorumlog.tools.definitions.document import parse
+from quorumlog.tools.definitions.transfer import carry_out, export_definitions, plan_import
 from quorumlog.util.threads import in_thread
 
 

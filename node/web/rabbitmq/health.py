@@ -9,7 +9,6 @@ from starlette.responses import JSONResponse, Response
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Deadline
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.diagnosis.partitions import depending_on
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.util.patterns import compile_pattern
 from quorumlog.node.web.accounts import TIMEOUT
@@ -18,6 +17,7 @@ from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import ManagementCall, node_name
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.diagnosis.partitions import depending_on
 
 _SILENCE_SECONDS: Final = 5.0
 """A node that has just died counts as running until its peers miss it, so the alarm check waits this long."""

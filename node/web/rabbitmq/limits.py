@@ -3,12 +3,12 @@
 from dataclasses import dataclass
 from typing import Final
 
-from quorumlog.definitions.limits import limit_name, limits_json, read_limits, store_limit
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import ManagementCall, not_found
 from quorumlog.proto.quotas import UNLIMITED
+from quorumlog.tools.definitions.limits import limit_name, limits_json, read_limits, store_limit
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,10 +5,6 @@ from functools import partial
 from starlette.responses import Response
 
 from quorumlog.aio.security import user_names
-from quorumlog.definitions.changes import allowing_acls, clear_permission, set_permission
-from quorumlog.definitions.document import Entry
-from quorumlog.definitions.permissions import is_within, names_in, permissions_json
-from quorumlog.definitions.transfer import plan_import
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import HttpError, invalid
@@ -17,6 +13,10 @@ from quorumlog.node.web.rabbitmq.users import change, list_users, security_state
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_command, acl_to_wire
 from quorumlog.proto.amqp.grants import RIGHTS, as_dict, by_key, key_of, to_wire
+from quorumlog.tools.definitions.changes import allowing_acls, clear_permission, set_permission
+from quorumlog.tools.definitions.document import Entry
+from quorumlog.tools.definitions.permissions import is_within, names_in, permissions_json
+from quorumlog.tools.definitions.transfer import plan_import
 from quorumlog.util.threads import in_thread
 
 

@@ -7,11 +7,7 @@ from functools import partial
 from starlette.responses import Response
 
 from quorumlog.aio.security import alter_security, deletable_names, describe_security, user_names
-from quorumlog.definitions.changes import set_tags
-from quorumlog.definitions.document import Entry
-from quorumlog.definitions.export import hash_json
-from quorumlog.definitions.older_clusters import UPGRADE_HINT, tag_acls
-from quorumlog.definitions.users import credentials_of, tags_of
+from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.errors import NotAuthorized
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import TokenPrincipal
@@ -22,8 +18,12 @@ from quorumlog.node.web.rabbitmq.call import ManagementCall, first, not_found, p
 from quorumlog.node.web.rabbitmq.limits import USER_LIMITS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD, acl_from_wire, acl_to_wire
-from quorumlog.proto.oidc.names import is_sign_on_name
 from quorumlog.proto.scram import IMPORTED_HASHES, PASSWORD_BYTES_MAX, hash_password, matches
+from quorumlog.tools.definitions.changes import set_tags
+from quorumlog.tools.definitions.document import Entry
+from quorumlog.tools.definitions.export import hash_json
+from quorumlog.tools.definitions.older_clusters import UPGRADE_HINT, tag_acls
+from quorumlog.tools.definitions.users import credentials_of, tags_of
 from quorumlog.util.threads import in_thread
 
 

@@ -8,8 +8,6 @@ from functools import partial
 from starlette.responses import Response
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.definitions.export import vhost_metadata
-from quorumlog.definitions.transfer import grant_to_administrator
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.web.accounts import TIMEOUT
@@ -19,6 +17,8 @@ from quorumlog.node.web.rabbitmq.limits import VHOST_LIMITS
 from quorumlog.node.web.rabbitmq.queues import figures
 from quorumlog.node.web.rabbitmq.unsupported import refusal
 from quorumlog.proto import activity_pb2 as ap
+from quorumlog.tools.definitions.export import vhost_metadata
+from quorumlog.tools.definitions.transfer import grant_to_administrator
 
 
 async def list_vhosts(call: ManagementCall, only: str | None = None) -> list[Json]:

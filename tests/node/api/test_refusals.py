@@ -4,9 +4,6 @@ import random
 
 import pytest
 
-from quorumlog.diagnosis.examine import Examination
-from quorumlog.diagnosis.refusals import refusal_findings
-from quorumlog.diagnosis.sample import sample_of
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import ENTRIES_MAX, RECENT_SECONDS, Refusal, RefusalLog
 from quorumlog.node.clock import ManualClock
@@ -15,6 +12,9 @@ from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.node.listeners.kafka.response_errors import refusals_in
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import ProposalRefused
+from quorumlog.tools.diagnosis.examine import Examination
+from quorumlog.tools.diagnosis.refusals import refusal_findings
+from quorumlog.tools.diagnosis.sample import sample_of
 
 KEYLESS = Refusal("kafka", "Produce", "INVALID_RECORD")
 SHOP = RequestContext("kafka", "shop", host="10.0.0.1")

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.node.bootstrap.discovery import founders_in
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
+from quorumlog.tools.diagnosis.examine import examine, judge
 from tests.harness.ports import free_ports
 from tests.node.starting import deciding, found
 from tests.node.tls.findings import finding_of

@@ -7,10 +7,10 @@ from contextlib import ExitStack
 
 import pytest
 
+from quorumlog.common.tls import read_tls
 from quorumlog.node.net.acceptor import ACCEPTS_PER_ITERATION
 from quorumlog.node.net.dead_connections import Keepalive
 from quorumlog.node.net.tls_stream import TlsStream
-from quorumlog.proto.tls import read_tls
 from tests.node.tls.pki import Pki, running
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")

@@ -13,6 +13,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
+from quorumlog.common.tls import read_tls
 from quorumlog.node.net.access import RoleGuard, certified_node
 from quorumlog.node.net.grpc_errors import ERROR_METADATA_KEY
 from quorumlog.node.net.transport import Transport
@@ -22,7 +23,6 @@ from quorumlog.node.peer.links import STREAM_METHOD
 from quorumlog.node.peer.service import PROTOCOL_VERSION
 from quorumlog.proto import activity_pb2, backup_pb2, client_pb2, internal_pb2, mirror_pb2, peer_pb2
 from quorumlog.proto.peer_pb2_grpc import PeerStub
-from quorumlog.proto.tls import read_tls
 from tests.node.tls.pki import Pki, running, trust
 
 

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from quorumlog.cli.main import main
+from quorumlog.common.tls import read_tls
 from quorumlog.node.clock import ManualClock, SystemClock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.config.sources import load_config
@@ -25,7 +26,6 @@ from quorumlog.node.runtime.tls_reload import TlsReloader
 from quorumlog.node.tls.checking import read_checked
 from quorumlog.node.tls.names import node_named
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.tls import read_tls
 from tests.node.tls.company import Company
 from tests.node.tls.pki import ANY_PORT, YEAR, Pki, trust
 

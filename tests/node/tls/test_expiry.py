@@ -9,7 +9,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from quorumlog.cli.main import main
-from quorumlog.diagnosis.examine import examine
 from quorumlog.node.broker.core.resources.request_memory import MemoryPool
 from quorumlog.node.clock import ManualClock, SystemClock
 from quorumlog.node.config.settings import NodeConfig
@@ -19,6 +18,7 @@ from quorumlog.node.tls.checking import read_checked
 from quorumlog.node.tls.expiry import DEVICES_NAMED_MAX, PROGRAMS_NAMED_MAX, client_ends, client_findings
 from quorumlog.node.tls.in_use import NAMES_MAX, CertificatesInUse, CertificateUse, ClientCertificate, ClientPool
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.diagnosis.examine import examine
 from tests.harness.ports import free_ports
 from tests.node.tls.pki import ANY_PORT, YEAR, Pki, running
 

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 
 from quorumlog import aio
 from quorumlog.aio.rpc.tls import ClientTls
-from quorumlog.diagnosis.examine import examine, judge
 from quorumlog.errors import ConnectionFailed, Fatal, InvalidRequest
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.diagnosis.examine import examine, judge
 from quorumlog.waiting import Wait
 from tests.node.starting import found
 from tests.node.tls.findings import finding_of

@@ -3,9 +3,9 @@
 import asyncio
 import shutil
 
-from quorumlog.diagnosis.examine import Examination
-from quorumlog.diagnosis.findings import diagnoses_of
-from quorumlog.diagnosis.sample import sample_of
+from quorumlog.tools.diagnosis.examine import Examination
+from quorumlog.tools.diagnosis.findings import diagnoses_of
+from quorumlog.tools.diagnosis.sample import sample_of
 from tests.node.tls.pki import Pki, running, trust
 
 

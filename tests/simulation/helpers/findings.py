@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.diagnosis.examine import Examination
-from quorumlog.diagnosis.findings import diagnoses_of
-from quorumlog.diagnosis.sample import sample_of
 from quorumlog.node.telemetry.metrics import Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
 from quorumlog.node.telemetry.survey import survey_archives, survey_backup, survey_quotas, survey_replicas
+from quorumlog.tools.diagnosis.examine import Examination
+from quorumlog.tools.diagnosis.findings import diagnoses_of
+from quorumlog.tools.diagnosis.sample import sample_of
 from tests.simulation.scenes import FAST
 
 TOLD_SECONDS = 2 * FAST.tick_seconds

@@ -1,0 +1,1 @@
+"""`quorumlog bridge`: the arguments, ports and signals of the bridges in `quorumlog.tools.bridges`."""

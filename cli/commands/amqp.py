@@ -1,0 +1,139 @@
+"""`quorumlog amqp`: lists what AMQP clients have declared, and manages virtual hosts and policies."""
+
+import argparse
+import json
+from dataclasses import asdict, fields
+from functools import partial
+
+from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
+from quorumlog.cli.arguments import add_common, open_client
+from quorumlog.cli.commands import definitions
+from quorumlog.cli.errors import UsageError
+from quorumlog.cli.output import Cell, note, print_json, print_table
+from quorumlog.cli.people import labels_of
+from quorumlog.common.text import printable
+from quorumlog.proto.amqp.arguments import APPLY_TO, QUEUE_TYPES, STREAM
+from quorumlog.proto.amqp_headers import to_json
+
+_LISTED = {"exchanges": AmqpExchange, "queues": AmqpQueue, "bindings": AmqpBinding, "policies": AmqpPolicy}
+_COLUMNS = {
+    kind: [one.name for one in fields(row) if one.name != "declared_arguments"] for kind, row in _LISTED.items()
+}
+_EXAMPLE = """'{"max-length": 10000}'"""
+
+
+def amqp(parser: argparse.ArgumentParser) -> None:
+    """List AMQP exchanges, queues and bindings, and manage virtual hosts and policies."""
+    commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+
+    def add(name: str, what: str, run: object) -> argparse.ArgumentParser:
+        one = commands.add_parser(name, help=what, description=f"{what.capitalize()}.")
+        add_common(one)
+        one.set_defaults(run=run)
+        return one
+
+    for kind in _COLUMNS:
+        add(kind, f"list the {kind}", partial(_list, kind)).add_argument("--vhost", help="only of this virtual host")
+    add("vhosts", "list the virtual hosts", _vhosts)
+    for verb, what in ("create", "create a virtual host"), ("delete", "delete a virtual host that has no queues"):
+        one = add(f"{verb}-vhost", what, partial(_change, verb))
+        one.add_argument("name", help="name of the virtual host")
+        if verb == "create":
+            one.add_argument("--default-queue-type", choices=QUEUE_TYPES, help="for new queues that name no type")
+    definitions.add_import_options(add("import", "add the contents of a definitions.json", definitions.run_import))
+    definitions.add_export_options(add("export", "write a definitions.json", definitions.run_export))
+    setting = add("set-policy", "add or replace a policy, which changes existing queues too", _set_policy)
+    for one in setting, add("delete-policy", "delete a policy", _delete_policy):
+        one.add_argument("name", help="name of the policy")
+        one.add_argument("--vhost", default="/", help="its virtual host (default: /)")
+    setting.add_argument("pattern", help="regular expression that is searched for in names")
+    setting.add_argument("definition", help=f"a JSON object, such as {_EXAMPLE}")
+    setting.add_argument("--apply-to", choices=APPLY_TO, default="all", help="what it is for (default: all)")
+    setting.add_argument("--priority", type=int, default=0, help="only the highest match applies (default: 0)")
+
+
+def _list(kind: str, arguments: argparse.Namespace) -> int:
+    with open_client(arguments) as client:
+        topology = client.amqp.describe(timeout=arguments.timeout)
+        listed = [one for one in getattr(topology, kind) if arguments.vhost in (None, one.vhost)]
+        owners = labels_of(client, (one.owner for one in listed if one.owner), arguments.timeout)
+    if arguments.vhost not in (None, *topology.vhosts):
+        raise UsageError(f"virtual host {arguments.vhost!r} does not exist", "list them: quorumlog amqp vhosts")
+    if arguments.output == "json":
+        print(to_json([asdict(one) | ({"owner": one.owner} if owners else {}) for one in listed]))
+    else:
+        rows = [asdict(one) | {"owner": owners.get(one.owner)} for one in listed]
+        columns = _COLUMNS[kind] + (["owner"] if owners else [])
+        header = [column.upper().replace("_", "-") for column in columns]
+        print_table(header, [[_cell(row[column]) for column in columns] for row in rows])
+    return 0
+
+
+def _cell(value: Cell | dict[str, object]) -> Cell:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return (to_json(value) if value else None) if isinstance(value, dict) else value
+
+
+def _set_policy(arguments: argparse.Namespace) -> int:
+    name, vhost, timeout, hint = arguments.name, arguments.vhost, arguments.timeout, f"give one such as {_EXAMPLE}"
+    try:
+        definition = json.loads(arguments.definition)
+    except (ValueError, RecursionError) as error:
+        raise UsageError(f"the definition is not a JSON object: {error}", hint) from None
+    if not isinstance(definition, dict):
+        raise UsageError("the definition is not a JSON object", hint)
+    if abs(arguments.priority) >= 2**63:
+        raise UsageError("the priority is out of range", "give a 64-bit integer")
+    with open_client(arguments) as client:
+        options = {"apply_to": arguments.apply_to, "priority": arguments.priority}
+        client.amqp.set_policy(name, arguments.pattern, definition, **options, vhost=vhost, timeout=timeout)
+        topology = client.amqp.describe(timeout=timeout)
+    queues = [one.name for one in topology.queues if (one.vhost, one.policy) == (vhost, name)]
+    exchanges = [one.name for one in topology.exchanges if (one.vhost, one.policy) == (vhost, name)]
+    streams = [one.name for one in topology.queues if (one.vhost, one.policy, one.type) == (vhost, name, STREAM)]
+    if streams and arguments.apply_to != "streams" and "max-age" not in definition:  # perhaps meant only for queues
+        fix = "to leave them out, use --apply-to classic_queues or quorum_queues"
+        note(f"this policy also applies to streams, such as {streams[0]!r}, and can change their retention; {fix}")
+    if arguments.output == "json":
+        print_json({"set": name, "queues": queues, "exchanges": exchanges})
+    else:
+        print(f"set policy {printable(name)} (queues: {len(queues)}, exchanges: {len(exchanges)})")
+    return 0
+
+
+def _delete_policy(arguments: argparse.Namespace) -> int:
+    with open_client(arguments) as client:
+        if not client.amqp.delete_policy(arguments.name, vhost=arguments.vhost, timeout=arguments.timeout):
+            message = f"virtual host {arguments.vhost!r} has no policy {arguments.name!r}"
+            raise UsageError(message, "list them: quorumlog amqp policies")
+    if arguments.output == "json":
+        print_json({"deleted": arguments.name})
+    else:
+        print(f"deleted policy {printable(arguments.name)}")
+    return 0
+
+
+def _vhosts(arguments: argparse.Namespace) -> int:
+    with open_client(arguments) as client:
+        names = client.amqp.describe(timeout=arguments.timeout).vhosts
+    if arguments.output == "json":
+        print_json(names)
+    else:
+        print_table(["VHOST"], [[name] for name in names])
+    return 0
+
+
+def _change(verb: str, arguments: argparse.Namespace) -> int:
+    with open_client(arguments) as client:
+        if verb == "create":
+            client.amqp.create_vhost(
+                arguments.name, default_queue_type=arguments.default_queue_type, timeout=arguments.timeout
+            )
+        else:
+            client.amqp.delete_vhost(arguments.name, timeout=arguments.timeout)
+    if arguments.output == "json":
+        print_json({f"{verb}d": arguments.name})
+    else:
+        print(f"{verb}d virtual host {printable(arguments.name)}")
+    return 0

@@ -1,0 +1,287 @@
+"""`quorumlog queue`: creates, inspects and empties work queues."""
+
+import argparse
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from operator import itemgetter
+from typing import Any
+
+from quorumlog.aio.activity.types import ConsumerInfo
+from quorumlog.aio.queueing.names import (
+    delayed_exchanges,
+    description_fields,
+    is_work_queue,
+    name_fields,
+    stored_as,
+    unique_name,
+)
+from quorumlog.cli.arguments import (
+    ClientCommand,
+    add_common,
+    byte_size,
+    duration,
+    pair,
+    pairs,
+    position,
+    positive,
+    whole,
+    with_client,
+)
+from quorumlog.cli.commands.queue_messages import add_message_commands, report, stored_name
+from quorumlog.cli.errors import UsageError
+from quorumlog.cli.output import print_json, print_table
+from quorumlog.cli.people import labels_of
+from quorumlog.cli.queue_names import add_vhost, look_up
+from quorumlog.common.text import printable
+from quorumlog.core.queues.settings import QueueChanges
+from quorumlog.errors import QuorumlogError, UnknownQueue
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_SHARE_PREFIX
+from quorumlog.proto.queues.backoff import retry_seconds
+from quorumlog.sync import Client
+
+
+def queue(parser: argparse.ArgumentParser) -> None:
+    """Create, inspect, purge, redrive and delete work queues."""
+    commands = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+
+    def add(name: str, command: ClientCommand, what: str) -> argparse.ArgumentParser:
+        one = commands.add_parser(name, help=what, description=f"{what.capitalize()}.")
+        if name != "list":
+            one.add_argument("name", help="queue name")
+        if name != "create":
+            add_vhost(one)
+        add_common(one)
+        one.set_defaults(run=with_client(command))
+        return one
+
+    create = add("create", _create, "create a queue, with its own topic or attached to one")
+    _add_settings(create)
+    create.add_argument("--priorities", type=whole, metavar="N", help="deliver by priority, from N down to 0")
+    create.add_argument("--ordered-by", choices=("key",), help="run messages with the same key one after another")
+    create.add_argument("--topic", help="attach to this existing topic")
+    create.add_argument(
+        "--tag", action="append", default=[], help="with --topic: only records with this tag; repeatable"
+    )
+    create.add_argument(
+        "--start", type=position, default="start", metavar="start|end|@TIME", help="with --topic (default start)"
+    )
+    create.add_argument(
+        "--follow-retention", action="store_true", help="with --topic: do not keep unsettled records from being deleted"
+    )
+    create.add_argument("-p", "--partitions", type=positive, help="of its own topic (default 1)")
+    create.add_argument("-r", "--replicas", type=positive, help="of its own topic (default 3)")
+    create.add_argument(
+        "-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help="of its own topic; repeatable"
+    )
+    create.add_argument("--if-not-exists", action="store_true", help="succeed if the queue exists")
+    alter = add("alter", _alter, "change the settings of a queue")
+    _add_settings(alter)
+    tags = alter.add_mutually_exclusive_group()
+    tags.add_argument("--tag", action="append", help="replace the tags of an attached queue; repeatable")
+    tags.add_argument("--all-tags", dest="tag", action="store_const", const=[], help="remove its tag filter")
+    add("list", _list, "list queues with their counts")
+    add("describe", _describe, "show the counts and settings of a queue")
+    add_message_commands(add)
+    delete = add("delete", _delete, "delete a queue with its messages")
+    delete.add_argument("--if-exists", action="store_true", help="succeed if there is no such queue")
+
+
+def _add_settings(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("settings", argument_default=argparse.SUPPRESS)
+    for flag, kind, metavar, what in (
+        ("--lease", duration, "DURATION", "how long a silent worker keeps its jobs (default 30s)"),
+        ("--max-attempts", _or_none(positive), "N|none", "deliveries before a message is dead-lettered (default 8)"),
+        ("--backoff", _backoff, "FIRST[,LONGEST]", "wait after a failure, doubling up to LONGEST (default 1s,10m)"),
+        ("--dead-letters", _or_none(str), "QUEUE|none", "where dead letters go; none drops them (default NAME.dead)"),
+        ("--ttl", _or_none(duration), "DURATION|none", "dead-letter messages that have waited this long"),
+        ("--max-length", _or_none(positive), "N|none", "how many messages may wait in each partition"),
+        ("--max-bytes", _or_none(byte_size), "SIZE|none", "how large their values may be together"),
+        ("--rate", _or_none(str), "N/s|N/m|N/h|none", "the most deliveries to all workers together"),
+        ("--max-running", _or_none(whole), "N|none", "the most jobs that all workers together hold; 0 pauses"),
+    ):
+        group.add_argument(flag, type=kind, metavar=metavar, help=what)
+    group.add_argument(
+        "--overflow",
+        choices=("reject", "drop-head"),
+        help="at a limit: fail the send (default), or dead-letter the oldest",
+    )
+    group.add_argument(
+        "--coalesce",
+        action=argparse.BooleanOptionalAction,
+        help="if ordered by key: an ack also settles the key's messages that arrived before that delivery",
+    )
+
+
+def _or_none(parse: Callable[[str], object]) -> Callable[[str], object]:
+    return lambda text: None if text.lower() == "none" else parse(text)
+
+
+def _backoff(text: str) -> tuple[str, str]:
+    first, _, longest = text.partition(",")
+    return first, longest or first
+
+
+def _settings(arguments: argparse.Namespace) -> dict[str, Any]:
+    return {name: value for name, value in vars(arguments).items() if name in QueueChanges.__annotations__}
+
+
+def _create(client: Client, arguments: argparse.Namespace) -> None:
+    if arguments.start.offset is not None:
+        raise UsageError("a queue cannot start at an offset", "use --start start, end or @TIME")
+    flags = {name: getattr(arguments, name) for name in ("priorities", "ordered_by", "topic")}
+    flags |= {"tags": arguments.tag, "follow_retention": arguments.follow_retention or None}
+    info = client.queues.create(
+        arguments.name,
+        **{name: value for name, value in flags.items() if value is not None},
+        start=arguments.start.word or arguments.start.time,
+        partitions=arguments.partitions,
+        replicas=arguments.replicas,
+        configs=pairs("--config", arguments.config),
+        if_not_exists=arguments.if_not_exists,
+        timeout=arguments.timeout,
+        **_settings(arguments),
+    )
+    dead = f"go to {info.dead_letters}" if info.dead_letters else "are dropped"
+    report(arguments, asdict(info), f"queue {info.name} reads topic {info.topic}; dead letters {dead}")
+
+
+def _alter(client: Client, arguments: argparse.Namespace) -> None:
+    if not (settings := _settings(arguments) | ({} if arguments.tag is None else {"tags": arguments.tag})):
+        raise UsageError("no setting to alter was given", "see quorumlog queue alter --help")
+    info = client.queues.alter(stored_name(client, arguments), timeout=arguments.timeout, **settings)
+    report(arguments, asdict(info), f"altered queue {arguments.name}")
+
+
+def _topic_cell(queue: dict[str, Any]) -> str | None:
+    if queue["lease"] is None:  # only work queues have one
+        return "(transient)" if queue["topic"] is None else "(stream)"
+    return str(queue["topic"]) if queue["name"] == queue["amqp_name"] else None
+
+
+def _print_counts(queues: list[dict[str, Any]]) -> None:
+    columns = ["ready", "leased", "delayed", "dead", "workers"]
+    columns += ["missed"] if any(one["follow_retention"] for one in queues) else []
+    columns += ["limited_by"] if any(one["limited_by"] for one in queues) else []
+    hosts = ["vhost"] if any(one["vhost"] != "/" for one in queues) else []
+    rows = [
+        (
+            one["amqp_name"],
+            _topic_cell(one),
+            *(one[name] for name in columns),
+            one["oldest_age"] or None,
+            *(one[name] for name in hosts),
+        )
+        for one in queues
+    ]
+    print_table(("queue", "topic", *(name.replace("_", " ") for name in columns), "oldest (s)", *hosts), rows)
+    for one in queues:
+        for problem in one["problems"]:
+            print(printable(f"problem: {one['amqp_name']} {problem}"))
+
+
+def _list(client: Client, arguments: argparse.Namespace) -> None:
+    settings = {info.name: asdict(info) for info in client.queues.list(timeout=arguments.timeout)}
+    for name in client._session.call(delayed_exchanges(client._session.client.amqp, settings), None):
+        settings.pop(name, None)
+    try:
+        active = {unique_name(one): one for one in client.activity.queues(timeout=arguments.timeout)}
+    except QuorumlogError as error:
+        if error.code != "UNSUPPORTED_VERSION":
+            raise
+        active = {}  # nodes of release 0.2
+    queues = [description_fields(one, {}) | name_fields(one) for one in active.values() if not is_work_queue(one)]
+    for name, info in settings.items():
+        found, dead = active.get(name), active.get(info["dead_letters"])
+        if found and found.complete and not found.problem and (dead is None or dead.complete):
+            queues.append(description_fields(found, active) | info | name_fields(found))
+        else:
+            with suppress(UnknownQueue):  # deleted meanwhile
+                queues.append(
+                    asdict(client.queues.describe(name, timeout=arguments.timeout)) | name_fields(found, name)
+                )
+    queues = [one for one in queues if arguments.vhost in (None, one["vhost"])]
+    if arguments.output == "json":
+        print_json(sorted(queues, key=itemgetter("name")))
+    else:
+        _print_counts(sorted(queues, key=itemgetter("vhost", "amqp_name")))
+
+
+def _describe(client: Client, arguments: argparse.Namespace) -> None:
+    queue = look_up(client, arguments.name, arguments, anywhere=True)
+    if queue is not None and not is_work_queue(queue):
+        found = description_fields(queue, {})
+    else:
+        found = asdict(client.queues.describe(stored_as(queue, arguments.name), timeout=arguments.timeout))
+    found |= name_fields(queue, arguments.name)
+    found["retry_seconds"] = retry_seconds(found["max_attempts"], found["backoff"]) if found["max_attempts"] else None
+    if arguments.output == "json":
+        print_json(found)
+        return
+    _print_counts([found])
+    consumers: list[ConsumerInfo] = []
+    if queue is not None and queue.consumers:
+        with suppress(QuorumlogError):  # the rest is worth showing without them
+            consumers = client.activity.consumers(queue.name, vhost=queue.vhost, timeout=arguments.timeout)
+    names = (*QueueChanges.__annotations__, "priorities", "ordered_by", "partitions")
+    rows = {name.replace("_", "-"): _setting(found[name]) for name in names if queue is None or is_work_queue(queue)}
+    if owner := found["owner"]:
+        rows["owner"] = _setting(labels_of(client, [owner], arguments.timeout)[owner])
+    if "max-attempts" in rows:
+        rows["retries-last"] = "no retries" if found["max_attempts"] == 1 else _roughly(found["retry_seconds"])
+        is_declared_by_amqp = queue is not None and queue.amqp is not None
+        is_mqtt_share = found["topic"] == MQTT_MESSAGES and found["name"].startswith(MQTT_SHARE_PREFIX)
+        if is_declared_by_amqp or is_mqtt_share or any(one.protocol == "amqp" for one in consumers):
+            rows["note"] = "AMQP and MQTT consumers have no lease, and retry at once, without the backoff"
+    if found["follow_retention"]:
+        rows |= {"follow-retention": "yes", "group": _setting(found["group"])}
+    if queue is not None and queue.amqp is not None:
+        if (exchange := queue.amqp.arguments.get("x-dead-letter-exchange")) is not None:
+            rows["dead-letters"] = f"exchange {exchange!r}"
+        rows |= {"stored-as": _setting(queue.stored_as), "policy": _setting(queue.amqp.policy)}
+        rows |= {name: str(value) for name, value in queue.amqp.arguments.items()}
+    print()
+    print_table(("setting", "value"), list(rows.items()))
+    if found["totals"]:
+        print()
+        print_table(("since creation", "messages"), list(found["totals"].items()))
+    _print_workers(consumers)
+
+
+def _print_workers(consumers: list[ConsumerInfo]) -> None:
+    held = Counter[tuple[str, str, int | None]]()
+    for one in consumers:  # a worker is one for each partition
+        held[one.client, one.host or one.address, one.pid] += one.held
+    if held:
+        print()
+        print_table(("worker", "host", "pid", "held"), [(*worker, count) for worker, count in held.items()])
+
+
+def _roughly(seconds: float | None) -> str:
+    if seconds is None:
+        return "forever"
+    unit, length = ("s", 1) if seconds < 600 else ("m", 60) if seconds < 36_000 else ("h", 3600)
+    return f"about {seconds / length:.{1 if 0 < seconds < 10 else 0}f}{unit}"
+
+
+def _setting(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, tuple):
+        return ",".join(map(_setting, value))
+    return f"{value:.12g}s" if isinstance(value, float) else "none" if value is None else str(value)
+
+
+def _delete(client: Client, arguments: argparse.Namespace) -> None:
+    try:
+        if (queue := look_up(client, arguments.name, arguments)) is not None and not is_work_queue(queue):
+            client.amqp.delete_queue(queue.name, vhost=queue.vhost, timeout=arguments.timeout)
+        else:
+            client.queues.delete(stored_as(queue, arguments.name), timeout=arguments.timeout)
+    except UnknownQueue:
+        if not arguments.if_exists:
+            raise
+        report(arguments, {"deleted": False}, f"queue {arguments.name} does not exist")
+    else:
+        report(arguments, {"deleted": True}, f"deleted queue {arguments.name}")

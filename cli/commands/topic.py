@@ -1,0 +1,281 @@
+"""`quorumlog topic`."""
+
+import argparse
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from quorumlog.cli.arguments import add_common, open_client, pair, pairs, position, positive_32, whole_32
+from quorumlog.cli.commands.group import resolve_offsets
+from quorumlog.cli.errors import CommandFailed, UsageError
+from quorumlog.cli.output import note, plain, print_json, print_table
+from quorumlog.core.existing import compare_topic
+from quorumlog.core.refusals import needing
+from quorumlog.descriptions import ClusterStatus, TopicDescription
+from quorumlog.errors import QuorumlogError, TopicExists, UnknownTopic
+from quorumlog.proto.findings.replication import two_replicas_finding
+from quorumlog.sync import Client
+from quorumlog.tools.forms.descriptions import topic_json
+from quorumlog.util.clock import monotonic
+
+CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
+
+
+def topic(parser: argparse.ArgumentParser) -> None:
+    """Create, list, describe, alter and delete topics."""
+    verbs = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
+
+    create = verbs.add_parser("create", help="create a topic, and wait until its partitions have leaders")
+    create.add_argument("name", help="topic name")
+    create.add_argument("-p", "--partitions", type=positive_32, help="number of partitions (default 1)")
+    create.add_argument(
+        "-r",
+        "--replicas",
+        type=positive_32,
+        help="replication factor (default 3, or the number of nodes if that is lower)",
+    )
+    create.add_argument("-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help=CONFIG_HELP)
+    create.add_argument("--if-not-exists", action="store_true", help="succeed if the topic already exists")
+    create.add_argument("-d", "--dry-run", action="store_true", help="validate without creating the topic")
+    create.set_defaults(run=run_create)
+
+    listing = verbs.add_parser("list", help="list all topics")
+    listing.set_defaults(run=run_list)
+
+    describe = verbs.add_parser("describe", help="show the partitions, leaders and configs of a topic")
+    describe.add_argument("name", help="topic name")
+    describe.set_defaults(run=run_describe)
+
+    alter = verbs.add_parser("alter", help="change the configs of a topic, or add partitions")
+    alter.add_argument("name", help="topic name")
+    alter.add_argument(
+        "-p",
+        "--partitions",
+        type=positive_32,
+        metavar="TOTAL",
+        help="raise the number of partitions to this; most keys then map to another partition",
+    )
+    alter.add_argument("-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help=CONFIG_HELP)
+    alter.add_argument("--reset", action="append", default=[], metavar="KEY", help="restore a config's default")
+    alter.add_argument("-d", "--dry-run", action="store_true", help="validate without changing the topic")
+    alter.set_defaults(run=run_alter)
+
+    delete = verbs.add_parser("delete", help="permanently delete a topic and its records")
+    delete.add_argument("name", help="topic name")
+    delete.add_argument("--if-exists", action="store_true", help="succeed if the topic does not exist")
+    delete.set_defaults(run=run_delete)
+
+    trim = verbs.add_parser("delete-records", help="permanently delete the oldest records of a topic")
+    trim.add_argument("topic", metavar="name", help="topic name")
+    trim.add_argument(
+        "--before", type=position, required=True, metavar="end|OFFSET|@TIME", help="the first record to keep"
+    )
+    trim.add_argument("-p", "--partition", type=whole_32, action="append", help="only this partition; repeatable")
+    trim.add_argument("-d", "--dry-run", action="store_true", help="show the new start offsets without deleting")
+    trim.set_defaults(run=run_delete_records)
+
+    for verb in (create, listing, describe, alter, delete, trim):
+        add_common(verb)
+
+
+def run_create(arguments: argparse.Namespace) -> int:
+    """Create a topic."""
+    configs = pairs("-c", arguments.config)
+    with open_client(arguments) as client:
+        began = monotonic()
+        try:
+            created = client.topics.create(
+                arguments.name,
+                partitions=arguments.partitions,
+                replicas=arguments.replicas,
+                configs=configs,
+                validate_only=arguments.dry_run,
+                timeout=arguments.timeout,
+            )
+        except TopicExists:
+            if not arguments.if_not_exists:
+                raise
+            found = client.topics.describe(arguments.name, timeout=arguments.timeout)
+            compare_topic(found, arguments.partitions, arguments.replicas, configs)
+            return _changed(arguments, found, "already exists, and is unchanged")
+    # A dry run is not waited for.
+    time_is_over = monotonic() - began >= arguments.timeout and not arguments.dry_run
+    if time_is_over and (leaderless := sum(part.leader is None for part in created.partitions)):
+        raise CommandFailed(
+            f"topic {created.name} was created, but there is no leader for {leaderless} of its "
+            f"{len(created.partitions)} partitions",
+            "run quorumlog doctor; if nodes are permanently lost, delete the topic, drain them and create it again",
+        )
+    if _replicas(created) == 2:
+        warning = two_replicas_finding([created.name])
+        note(f"warning: {warning.message}; with three nodes or more, {warning.fix}")
+    return _changed(arguments, created, "would be created" if arguments.dry_run else "created")
+
+
+def run_list(arguments: argparse.Namespace) -> int:
+    """List topics."""
+    with open_client(arguments) as client:
+        topics = client.topics.list(timeout=arguments.timeout)
+    if arguments.output == "json":
+        print_json([topic_json(one) for one in topics])
+    else:
+        print_table(
+            ("topic", "partitions", "replicas", "without leader", "configs"),
+            [
+                (
+                    one.name,
+                    len(one.partitions),
+                    _replicas(one),
+                    sum(part.leader is None for part in one.partitions),
+                    plain(one.configs),
+                )
+                for one in topics
+            ],
+        )
+    return 0
+
+
+def run_describe(arguments: argparse.Namespace) -> int:
+    """Describe a topic."""
+    with open_client(arguments) as client:
+        described = client.topics.describe(arguments.name, timeout=arguments.timeout)
+        compacted = "compact" in described.configs.get("cleanup.policy", "")
+        compaction = _compaction(described.name, client.cluster.status(timeout=arguments.timeout)) if compacted else []
+    if arguments.output == "json":
+        print_json(topic_json(described) | ({"compaction": compaction} if compacted else {}))
+        return 0
+    print(f"topic {described.name}, id {described.topic_id.hex()}\n")
+    print_table(
+        ("partition", "leader", "leader address", "leader epoch", "replicas"),
+        [
+            (part.partition, part.leader, part.leader_address, part.leader_epoch, ",".join(map(str, part.replicas)))
+            for part in described.partitions
+        ],
+    )
+    if compaction:
+        print()
+        print_table([key.replace("_", " ") for key in compaction[0]], [list(row.values()) for row in compaction])
+    print()
+    print_table(
+        ("config", "value", "default", "meaning"),
+        [
+            (entry.name, entry.value, "yes" if entry.is_default else "no", entry.help)
+            for entry in described.config_entries
+        ],
+    )
+    return 0
+
+
+def _compaction(name: str, status: ClusterStatus) -> list[dict[str, Any]]:
+    """A row for each partition whose leader has answered."""
+    leaders = [one for node in status.nodes for one in node.replicas if one.topic == name and one.role == "leader"]
+    return [
+        {
+            "partition": one.partition,
+            "compacted_offset": told.offset,
+            "end_offset": one.high_watermark,
+            "compacted_bytes": told.size_bytes,
+            "log_bytes": one.size_bytes,
+            "passes": told.passes,
+            "state": told.problem or ("idle" if told.progress is None else f"compacting, {told.progress:.0%}"),
+        }
+        for one in sorted(leaders, key=lambda one: one.partition)
+        if (told := one.compaction) is not None
+    ]
+
+
+def run_alter(arguments: argparse.Namespace) -> int:
+    """Change configurations."""
+    configs = pairs("-c", arguments.config)
+    if not configs and not arguments.reset and not arguments.partitions:
+        raise UsageError("nothing to change", "give -c KEY=VALUE, --reset KEY or --partitions TOTAL")
+    with open_client(arguments) as client:
+        name, timeout = arguments.name, arguments.timeout
+        alter = partial(client.topics.alter, name, set=configs, reset=arguments.reset, timeout=timeout)
+        grow = partial(client.topics.add_partitions, name, total=arguments.partitions, timeout=timeout)
+        endangered = _ordered_backlogs(client, name, arguments.partitions, timeout) if arguments.partitions else []
+        if not arguments.partitions:
+            altered = alter(validate_only=arguments.dry_run)
+        elif not configs and not arguments.reset:
+            altered = grow(validate_only=arguments.dry_run)
+        else:
+            grow(validate_only=True)  # so that a bad count leaves the configs unchanged
+            new_configs = alter(validate_only=arguments.dry_run).configs
+            altered = replace(grow(validate_only=arguments.dry_run), configs=new_configs)
+    for reader in endangered:
+        note(f"warning: {reader}, which new messages of the same key may overtake once partitions are added")
+    return _changed(arguments, altered, "would be changed" if arguments.dry_run else "changed")
+
+
+def _ordered_backlogs(client: Client, topic: str, total: int, timeout: float) -> list[str]:
+    """Describe each group or queue that keeps the order of keys, and has a backlog in fewer partitions than `total`."""
+    try:
+        queues = client.queues.list(timeout=timeout)
+    except QuorumlogError:
+        return []  # the change itself reports why, if it fails too
+    found = []
+    for queue in queues:
+        if queue.topic != topic or not queue.ordered_by:
+            continue
+        reader = f"group {queue.group}" if queue.group else f"queue {queue.name}"
+        try:
+            counts = client.queues.describe(queue.name, timeout=timeout)
+        except QuorumlogError:
+            found.append(f"{reader} may have unsettled messages")
+            continue
+        backlog = counts.ready + counts.leased + counts.delayed
+        if backlog and counts.partitions < total:
+            found.append(f"{reader} has {backlog:,} unsettled messages")
+    return found
+
+
+def run_delete(arguments: argparse.Namespace) -> int:
+    """Delete a topic."""
+    with open_client(arguments) as client:
+        deleted = True
+        try:
+            client.topics.delete(arguments.name, timeout=arguments.timeout)
+        except UnknownTopic:
+            if not arguments.if_exists:
+                raise
+            deleted = False
+    if arguments.output == "json":
+        print_json({"topic": arguments.name, "deleted": deleted})
+    else:
+        print(f"topic {arguments.name} {'deleted' if deleted else 'does not exist'}")
+    return 0
+
+
+def run_delete_records(arguments: argparse.Namespace) -> int:
+    """Move the log start offsets forward."""
+    with open_client(arguments) as client:
+        with needing("delete"):
+            before = resolve_offsets(client, arguments, arguments.before)
+        topics = client.topics.list(timeout=arguments.timeout)  # `describe` needs one more permission
+        if any(one.name == arguments.topic and one.configs.get("cleanup.policy") == "compact" for one in topics):
+            note(f"warning: topic {arguments.topic} is compacted: keys without a later record lose their current value")
+        starts = client.topics.delete_records(
+            arguments.topic, before=before, validate_only=arguments.dry_run, timeout=arguments.timeout
+        )
+    if arguments.output == "json":
+        partitions = [{"partition": partition, "log_start_offset": start} for partition, start in starts.items()]
+        print_json({"topic": arguments.topic, "partitions": partitions, "dry_run": arguments.dry_run})
+    else:
+        column = "would start at" if arguments.dry_run else "starts at"
+        print_table(("topic", "partition", column), [(arguments.topic, *entry) for entry in starts.items()])
+    return 0
+
+
+def _changed(arguments: argparse.Namespace, changed: TopicDescription, what: str) -> int:
+    if arguments.output == "json":
+        print_json(topic_json(changed))
+    else:
+        configs = f", {plain(changed.configs)}" if changed.configs else ""
+        print(
+            f"topic {changed.name} {what}: {len(changed.partitions)} partitions, {_replicas(changed)} replicas{configs}"
+        )
+    return 0
+
+
+def _replicas(one: TopicDescription) -> int:
+    return min((len(part.replicas) for part in one.partitions), default=0)

@@ -1,0 +1,102 @@
+"""The commands of `quorumlog user` for RabbitMQ's tags and permissions."""
+
+import argparse
+from collections.abc import Callable
+
+from quorumlog.aio.security import alter_security, describe_security, user_names
+from quorumlog.cli.arguments import ClientCommand
+from quorumlog.cli.errors import CommandFailed
+from quorumlog.cli.output import note, print_json, print_table
+from quorumlog.common.oidc.names import is_sign_on_name
+from quorumlog.common.text import printable
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.amqp.grants import RIGHTS, Grant, as_dict, by_key
+from quorumlog.sync import Client
+from quorumlog.tools.definitions.changes import clear_permission, set_permission, set_tags
+
+
+def add_commands(add: Callable[[str, str, ClientCommand], argparse.ArgumentParser]) -> None:
+    """`add` makes one subcommand."""
+    listing = add("permissions", "list RabbitMQ's tags and permissions; for ACLs see `acl list`", _list)
+    listing.add_argument("name", nargs="?", help="only those of this user")
+    tags = add("set-tags", "replace a user's RabbitMQ tags", _set_tags)
+    grant = add("set-permissions", "replace a user's RabbitMQ permission in a virtual host", _set_permission)
+    clear = add("clear-permissions", "remove a user's permission and allowing ACLs in a virtual host", _clear)
+    for one in tags, grant, clear:
+        one.add_argument("name", help="a user, oidc:NAME or oidc-group:NAME")
+    tags.add_argument("tags", nargs="*", help="such as monitoring or administrator; none removes all")
+    for right in RIGHTS:
+        grant.add_argument(right, help=f"a regular expression for the names that it may {right}; '' for none")
+    for one in grant, clear:
+        one.add_argument("--vhost", default="/", metavar="NAME", help="the virtual host (default: /)")
+
+
+def grants_of(client: Client, arguments: argparse.Namespace, user: str | None) -> list[Grant]:
+    """Return the grants of one user, or of all users."""
+    return [one for key, one in sorted(by_key(state_of(client, arguments).grants).items()) if user in (None, key.user)]
+
+
+def state_of(client: Client, arguments: argparse.Namespace) -> pb.SecuritySettings:
+    return client._session.call(describe_security(client._session.client._cluster, arguments.timeout), None)
+
+
+def _state_with_user(client: Client, arguments: argparse.Namespace) -> pb.SecuritySettings:
+    state = state_of(client, arguments)
+    if arguments.name not in user_names(state) and not is_sign_on_name(arguments.name):
+        raise CommandFailed(f"user {arguments.name!r} does not exist", "see quorumlog user list")
+    return state
+
+
+def _list(client: Client, arguments: argparse.Namespace) -> None:
+    rows = list(map(as_dict, grants_of(client, arguments, arguments.name)))
+    if arguments.output == "json":
+        print_json(rows)
+        return
+    columns = "user", "tags", "vhost", "exchange", *RIGHTS
+    print_table([one.upper() for one in columns], [[_cell(row.get(one)) for one in columns] for row in rows])
+
+
+def _cell(value: object) -> str | None:
+    if isinstance(value, list):
+        return ",".join(value) or None
+    return None if value is None else str(value) or "''"
+
+
+def _change(
+    client: Client, arguments: argparse.Namespace, make: Callable[[pb.SecuritySettings], pb.AlterSecurityRequest]
+) -> None:
+    session, before = client._session, _state_with_user(client, arguments)
+    request = make(before)
+    response = session.call(alter_security(session.client._cluster, request, arguments.timeout), None)
+    if arguments.output == "json":
+        print_json({"name": arguments.name, "changed": response.changed})
+    else:
+        print(printable(f"changed user {arguments.name}" if response.changed else "nothing had to change"))
+    for acl in request.remove_acls:
+        if acl in before.acls:
+            note(f"removed the ACL for {acl.operation} on {acl.resource_type} {acl.name + '*' * acl.prefixed!r}")
+    for warning in response.warnings:
+        note(f"warning: {warning}")
+    if not before.enabled:
+        note("permissions are off, so this has no effect yet: see quorumlog acl enable")
+
+
+def _set_tags(client: Client, arguments: argparse.Namespace) -> None:
+    tags = pb.UserTags(user=arguments.name, tags=[tag for one in arguments.tags for tag in one.split(",") if tag])
+    _change(client, arguments, lambda state: set_tags(state, tags))
+
+
+def _set_permission(client: Client, arguments: argparse.Namespace) -> None:
+    patterns = {right: getattr(arguments, right) for right in RIGHTS}
+    permission = pb.VhostPermission(user=arguments.name, vhost=arguments.vhost, **patterns)
+    _change(client, arguments, lambda state: set_permission(state, permission))
+
+
+def _clear(client: Client, arguments: argparse.Namespace) -> None:
+    def clear(state: pb.SecuritySettings) -> pb.AlterSecurityRequest:
+        if not (request := clear_permission(state, arguments.name, arguments.vhost)).ByteSize():
+            message = f"user {arguments.name!r} has no permission in vhost {arguments.vhost!r}, so nothing was removed"
+            raise CommandFailed(message, "see quorumlog user permissions")
+        return request
+
+    _change(client, arguments, clear)

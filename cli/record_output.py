@@ -1,0 +1,98 @@
+"""Where `quorumlog consume` writes: standard output, or a Parquet file."""
+
+import argparse
+import secrets
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from quorumlog.cli.errors import CommandFailed, UsageError
+from quorumlog.cli.formats import formatter, record_json
+from quorumlog.cli.output import note
+from quorumlog.cli.streams import reason
+from quorumlog.records import Record
+from quorumlog.schemas.reading import Reader
+from quorumlog.tools.forms.text import counted
+from quorumlog.util.arrow import TableBuilder, parquet_writer
+from quorumlog.util.schema_frames import schema_id_of
+
+Write = Callable[[list[Record]], None]
+
+
+def printer(arguments: argparse.Namespace, reader: Reader) -> Write:
+    """Return the function that writes records to standard output."""
+    escape = sys.stdout.isatty() and not arguments.raw
+    render = record_json if arguments.output == "json" else formatter(arguments.format, escape=escape)
+    suggest = escape and reader.registry is None
+
+    def write(records: list[Record]) -> None:
+        nonlocal suggest
+        if suggest and records and (schema_id := schema_id_of(records[0].value)):
+            note(f"a value starts with schema id {schema_id}; decode it with --schema-registry URL")
+            suggest = False
+        lines: list[bytes] = []
+        try:
+            lines += map(render, _decoded(reader, records) if reader.registry else records)
+        finally:  # also the records before one that cannot be decoded
+            sys.stdout.buffer.write(b"".join(lines))
+            sys.stdout.buffer.flush()  # before the next poll lets the group commit these records
+
+    return write
+
+
+def _decoded(reader: Reader, records: list[Record]) -> Iterator[Record]:
+    reader.look_for_numbers(records)
+    for record in records:
+        try:
+            key = reader.key(record.key, record.topic)
+            yield record._replace(key=key, value=record.value and reader.text(record.value))
+        except ValueError as error:
+            raise CommandFailed(
+                f"cannot decode the value of {record.topic}[{record.partition}] at offset {record.offset}: {error}",
+                f"check --schema-registry, or start after it with -p {record.partition} -o {record.offset + 1}",
+            ) from error
+
+
+@contextmanager
+def parquet_file(path: Path, columns: str | bool, reader: Reader, topics: list[str]) -> Iterator[Write]:
+    """Write beside `path` and rename, so that a failed export leaves an existing file as it was."""
+    try:
+        if path == Path("-") or (path.exists() and not path.is_file()):
+            raise UsageError(f"--parquet {path} is not a regular file", "give a file name, such as orders.parquet")
+        target = path.resolve()
+        temporary = target.with_name(f".{target.name}.{secrets.token_hex(4)}")
+        try:
+            with _writer(temporary, target, columns, reader, ",".join(sorted(topics))) as write:
+                yield write
+            temporary.replace(target)
+        finally:
+            temporary.unlink(missing_ok=True)
+    except OSError as error:
+        raise CommandFailed(
+            f"cannot write {path}: {reason(error)}", "choose a writable folder with free space"
+        ) from error
+
+
+@contextmanager
+def _writer(path: Path, target: Path, columns: str | bool, reader: Reader, topics: str) -> Iterator[Write]:
+    if columns is False:
+        with parquet_writer(path) as write:
+            yield lambda records: write(list(_decoded(reader, records)) if reader.registry else records)
+        return
+    TableBuilder()  # reports a missing pyarrow
+    from quorumlog.schemas.columns import ColumnWriter, earlier_export, parse_columns
+
+    is_listed = columns is not True
+    if columns is True and (earlier := earlier_export(target, topics)):
+        note(f"using the columns of {earlier}; for others, export to another folder or list them after --columns")
+        columns = str(earlier)
+    writer = ColumnWriter(reader, None if columns is True else parse_columns(columns), topics, is_listed=is_listed)
+    with writer.open(path) as write_both:
+        yield lambda records: write_both(records, list(_decoded(reader, records)))
+    if not writer.has_fields:
+        note("no fields were found, so this file lacks the columns of later ones; delete it if it has no records")
+    for name in sorted(writer.widened):
+        note(f"the times in {name!r} need a wider type than usual, which earlier files may lack")
+    if writer.without_fields:
+        note(f"no fields could be read from {counted(writer.without_fields, 'value')}; see the column value")

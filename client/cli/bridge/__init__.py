@@ -1,1 +1,0 @@
-"""`quorumlog bridge`: the arguments, ports and signals of the bridges in `quorumlog.bridges`."""

@@ -1,0 +1,28 @@
+"""`manage.py quorumlog_adopt`."""
+
+import argparse
+
+from django.db import connections
+from quorumlog.aio.sql.drivers import database_of, run_blocking
+from quorumlog.aio.sql.publisher import adopt
+from quorumlog.aio.sql.store import ensure_identity
+from quorumlog.cli.arguments import add_bootstrap
+from quorumlog.django.backend import Backend
+from quorumlog.django.management.base import BackendCommand, connected
+
+
+class Command(BackendCommand):
+    """`quorumlog outbox adopt`, with the name and database of the settings."""
+
+    help = "Give the backend's name to this database. Jobs of the one that had it become dead letters."
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
+        super().add_arguments(parser)
+        add_bootstrap(parser)
+
+    def run(self, backends: list[Backend], arguments: argparse.Namespace) -> None:
+        with connected(arguments) as client:
+            for name, alias in {backend.name: backend.database for backend in backends}.items():
+                identity = run_blocking(ensure_identity(database_of(connections[alias]), name))
+                client._session.call(adopt(client._client, name, identity))
+                self.stdout.write(f"the name {name} now belongs to {identity.location}")

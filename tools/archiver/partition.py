@@ -1,0 +1,225 @@
+"""Archives one partition, by adding files to its chain: the sequence of files in which each begins where one ends.
+
+A file is named after the offset at which the previous one ends, or 0 if it is the first: its `name_offset`.
+After a restore, a promotion or a recovery, a partition goes on in a new chain, which may continue an older one.
+To *trim* is to delete archived records from the cluster.
+
+Invariants:
+
+- `position` is the chain's end as last seen; another archiver may have gone further. Nothing is trimmed beyond it.
+- A file begins at `position`, and holds what consecutive fetches returned from there.
+- Records count as lost only if the cluster lacks them, and the store, asked afterwards, lacks them too. In the other
+  order, another archiver could store and trim them between the two questions.
+"""
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import Final
+
+from quorumlog.archive.chain import Chain
+from quorumlog.archive.footer import Footer
+from quorumlog.archive.history import History
+from quorumlog.archive.lives import Stage
+from quorumlog.archive.store import Store
+from quorumlog.archive.writing import FileBuilder
+from quorumlog.errors import ArchiveDamaged, Diverged, OffsetOutOfRange
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import CONTROL
+from quorumlog.records import Offset
+from quorumlog.tools.archiver import stops
+from quorumlog.tools.archiver.backlog import Backlog
+from quorumlog.tools.archiver.source import Log, Source
+from quorumlog.tools.archiver.trimming import first_offset_after
+from quorumlog.util.threads import in_thread
+
+SMALL_FILE_BYTES: Final = 4 << 20
+"""Several files may be built at once up to this size. A larger one needs a lock, which bounds the memory."""
+
+
+class PartitionArchiver:
+    """Extends the chain of one log. Call `find_end` first. Methods raise QuorumlogError, and may be called again.
+
+    `stages` are the chains that hold the log's records, newest first, each with the offset at which it takes over.
+    The first is the one to extend. The older ones are only checked, before their records are trimmed.
+    """
+
+    def __init__(self, source: Source, store: Store, log: Log, stages: Iterable[Stage]) -> None:
+        stage, *older_stages = stages
+        self.log = log
+        self.chain = Chain(store, stage.chain, log.partition)
+        self._history = History(store, [stage, *older_stages], log.partition)
+        self._source = source
+        self.location = store.location
+        self._continues_older_chain = stage.start > 0
+        """If so, the first file must begin where the older chain is left. Otherwise it begins wherever the log does."""
+        self.newest: Footer | None = None
+        """The footer of the chain's newest file, as last seen; None if it had none."""
+        self.position = Offset(stage.start)
+        """Where the next file begins."""
+        self.backlog = Backlog(stage.start)
+        """Estimates the size and age of the records after `position`, from batches that are fetched as samples."""
+        self.log_start = 0
+        """The first offset that the cluster had when last seen."""
+        self.log_end: int | None = None
+        """Where the log's committed records ended when last seen, before any open transaction. None until then."""
+
+    @property
+    def lag(self) -> int:
+        """How many offsets wait for a file."""
+        return max(0, (self.log_end or 0) - self.position.offset)
+
+    @property
+    def has_unsampled_offsets(self) -> bool:
+        """Whether the log has grown beyond what `backlog` has counted."""
+        return self.backlog.sampled_end < (self.log_end or 0)
+
+    @property
+    def newest_path(self) -> str:
+        """The path of the newest file in the store; empty if there is none."""
+        return "" if self.newest is None else self.chain.path(self.newest.name_offset)
+
+    async def find_end(self) -> bool:
+        """Ask the store where the chain ends. Return whether it has grown, as through another archiver."""
+        known = None if self.newest is None else self.newest.name_offset
+        file = await in_thread(partial(self.chain.newest, known))
+        if file is None or file.footer == self.newest:
+            return False
+        self._advance(file.footer)
+        return True
+
+    def _advance(self, newest: Footer) -> None:
+        self.newest = newest
+        self._move_to(Offset(newest.end, newest.leader_epoch))
+
+    def _move_to(self, position: Offset) -> None:
+        self.position = position
+        self.backlog = Backlog(position.offset, record_bytes=self.backlog.record_bytes)
+
+    def note_bounds(self, fetched: pb.FetchedPartition) -> None:
+        """Take note of where the log begins and ends."""
+        self.log_start = fetched.log_start_offset
+        self.log_end = fetched.last_stable_offset
+
+    def note_sample(self, fetched: pb.FetchedPartition) -> None:
+        """Update the estimate of the waiting bytes from a fetch at the first offset that `backlog` has not counted."""
+        if fetched.batches:
+            batch = fetched.batches[0]
+            record_bytes = None if batch.flags & CONTROL else len(batch.payload) / max(1, batch.count)
+            self.backlog.add_sample(fetched.last_stable_offset, batch.append_time_ms, record_bytes)
+
+    async def reposition(self, refusal: OffsetOutOfRange | Diverged) -> None:
+        """Find out why the log lacks `position`, and move on if nothing is lost. Otherwise raise ArchivingStopped."""
+        has_grown = await self.find_end()
+        if has_grown:  # another archiver has stored the records that the log lacks, or some of them
+            return
+        if isinstance(refusal, Diverged):
+            raise stops.diverged(self.location, self.log, refusal.end_offset)
+        # If `position` is not before the log's start, it is beyond its end: the log has lost archived records.
+        if refusal.log_start_offset <= self.position.offset:
+            raise stops.diverged(self.location, self.log, refusal.log_end_offset)
+        # The log starts after `position`. That leaves a hole if earlier records are archived.
+        has_earlier_files = self.newest is not None or self._continues_older_chain
+        if has_earlier_files:
+            raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
+        self._move_to(Offset(refusal.log_start_offset))  # a first file begins with what the log still has
+
+    async def begin_if_emptied(self, refusal: OffsetOutOfRange | Diverged) -> None:
+        """After `reposition`: begin the chain with an empty file, if the cluster has deleted all of the log's records.
+
+        The log may stay empty. That file shows readers that no files of it have been lost.
+        """
+        is_emptied = isinstance(refusal, OffsetOutOfRange) and refusal.log_start_offset == refusal.log_end_offset
+        if is_emptied and self.newest is None:
+            empty = FileBuilder(self.chain.id, self.log.partition, previous=None, start=self.position.offset)
+            await in_thread(lambda: self.chain.append(empty.build()))
+            await self.find_end()
+
+    async def write_file(self, size_bytes: int, large_file_lock: asyncio.Lock) -> Footer | None:
+        """Store the waiting records, up to about `size_bytes`. None if none wait, or another archiver was first."""
+        has_grown = await self.find_end()
+        if has_grown:
+            return None
+        builder = FileBuilder(self.chain.id, self.log.partition, previous=self.newest, start=self.position.offset)
+        async with AsyncExitStack() as stack:
+            await self._fill(builder, min(size_bytes, SMALL_FILE_BYTES))
+            may_grow_large = SMALL_FILE_BYTES <= builder.size_bytes < size_bytes
+            if may_grow_large:
+                await stack.enter_async_context(large_file_lock)  # held until the file is stored
+                await self._fill(builder, size_bytes)
+            if builder.end == self.position.offset:
+                return None
+            await self._note_last_append_time(builder)
+            await self._source.check_unchanged(self.log)
+            file = await asyncio.to_thread(builder.build)
+            del builder  # frees the batches before the upload
+            is_newest = await in_thread(partial(self.chain.append, file))
+        if not is_newest:  # another archiver was faster
+            await self.find_end()
+            return None
+        self._advance(file.footer)
+        return file.footer
+
+    async def _fill(self, builder: FileBuilder, size_bytes: int) -> None:
+        """Fetch batches into the builder, until it has `size_bytes` or reaches `log_end`."""
+        while builder.size_bytes < size_bytes and builder.end < (self.log_end or 0):
+            # The epoch of the preceding record lets the leader notice a recovery. An empty builder has none yet.
+            preceding_epoch = builder.leader_epoch or self.position.leader_epoch
+            position = Offset(builder.end, preceding_epoch)
+            try:
+                fetched = await self._source.read(self.log, position)
+            except OffsetOutOfRange:
+                return  # what was read is worth storing, and the next look at the log's bounds finds the cause
+            except Diverged as error:
+                raise stops.diverged(self.location, self.log, error.end_offset) from None
+            if not fetched.batches:
+                return
+            for batch in fetched.batches:
+                builder.add(batch)
+                if builder.size_bytes >= size_bytes:
+                    return
+
+    async def _note_last_append_time(self, builder: FileBuilder) -> None:
+        """Give the builder the append time of its last record, which takes one more fetch.
+
+        Reads merge small batches, and report only the first one's time. With that, records would be deleted too early.
+        """
+        try:
+            last = await self._source.batch_at(self.log, Offset(builder.end - 1))
+        except OffsetOutOfRange:
+            return
+        if last is not None:
+            builder.append_time_ms = max(builder.append_time_ms, last.append_time_ms)
+
+    async def trimmable_end(self, appended_before_ms: int | None) -> int:
+        """The offset before which records are archived, and were appended before that time (None: at any time)."""
+        if self.newest is None:
+            return self.log_start
+        if appended_before_ms is None or self.newest.append_time_ms <= appended_before_ms:
+            return self.newest.end
+        return await first_offset_after(
+            self._source, self.log, range(self.log_start, self.newest.end), appended_before_ms
+        )
+
+    async def trim(self, before_offset: int) -> None:
+        """Delete records from the cluster, up to at most `trimmable_end`."""
+        if before_offset > self.log_start:
+            assert self.newest is not None, "only archived records may be trimmed"
+            await self.find_end()  # raises if the newest file is gone
+            if self.log_start < self.newest.start:  # some of the records are in older files, or older chains
+                in_cluster = await self._source.offsets(self.log)  # `log_start` may still lie before a gap
+                await in_thread(partial(self._check_files, range(in_cluster.start, before_offset)))
+            await in_thread(self.chain.make_durable)  # another archiver may not have synced its file yet
+            self.log_start = await self._source.trim(self.log, before_offset, archived_end=self.position)
+
+    def _check_files(self, offsets: range) -> None:
+        """Raise ArchiveDamaged if these offsets were never stored, or their file is missing or damaged. Blocks."""
+        try:
+            self._history.check_files(offsets)
+        except ArchiveDamaged as error:
+            hint = (
+                "if a file is missing or damaged, put it back from a copy; otherwise save these records, which the "
+                "cluster still has, and then delete them with quorumlog topic delete-records"
+            )
+            raise ArchiveDamaged(error.message, hint=hint) from None

@@ -1,0 +1,248 @@
+"""`archive run`. Each round looks at the topics and their logs, writes the files that are due, and tidies up.
+
+Tidying up is trimming (deleting archived records from the cluster) and expiring (deleting old files).
+A chain is the sequence of files of one partition. A `Duty` holds the latest error and the next due time of one kind
+of recurring work. `with duty.attempt()` records a block's QuorumlogError there, instead of raising it.
+While a run `is_finishing`, it stores what waits, however little, and then returns.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from quorumlog.aio.queueing.queue_calls import list_queues
+from quorumlog.archive.store import Store, check_conditional_writes
+from quorumlog.descriptions import TopicDescription
+from quorumlog.errors import QuorumlogError, WrongCluster
+from quorumlog.proto.findings.archives import FINISHED, RUNNING
+from quorumlog.records import Offset
+from quorumlog.tools.archiver import stops
+from quorumlog.tools.archiver.backlog import FileLimits
+from quorumlog.tools.archiver.copier import Copier, Totals
+from quorumlog.tools.archiver.duty import Duty, Failure, FailureLog, for_a_round
+from quorumlog.tools.archiver.permissions import check_may_report, check_sees_all_readers
+from quorumlog.tools.archiver.progress import ArchiveGroup
+from quorumlog.tools.archiver.source import Log, Source
+from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, chain_id_of, check_not_compacted, decided_lives
+from quorumlog.tools.archiver.upkeep import Expirer, Trimmer
+from quorumlog.util.threads import in_thread
+from quorumlog.util.timeouts import within
+
+PAUSE_SECONDS: Final = 2.0
+"""Between two rounds, if the first had nothing to do."""
+PAUSE_SECONDS_MIN: Final = 0.1
+"""Even a run that is finishing pauses this long, so that it does not spin while it waits to retry."""
+
+
+class Options(NamedTuple):
+    """The arguments of `archive run`. `group` is the consumer group to which progress is committed.
+
+    Archived records stay in the cluster for `local_ms`, and files in the store for `keep_ms`. With None, the archiver
+    deletes nothing there.
+    """
+
+    topics: Sequence[str]
+    group: str
+    limits: FileLimits
+    local_ms: int | None = None
+    keep_ms: int | None = None
+    until_idle: bool = False
+
+
+class ArchiveRun:
+    """One archiver. It keeps no state of its own: the files say how far each partition is.
+
+    `note` takes messages for the user.
+    """
+
+    def __init__(
+        self, source: Source, store: Store, options: Options, totals: Totals, note: Callable[[str], None]
+    ) -> None:
+        self._source = source
+        self._store = store
+        self._options = options
+        self._note = note
+        self._topics = [TopicWork(name) for name in dict.fromkeys(options.topics)]
+        self._group = ArchiveGroup(source, options.group)
+        self._copier = Copier(source, store, self._group, options.limits, totals)
+        self._trimmer = None if options.local_ms is None else Trimmer(source, options.group, options.local_ms, note)
+        self._expirer = None if options.keep_ms is None else Expirer(store, options.keep_ms)
+        self._describing = Duty()
+        """Asking the cluster for the topics' descriptions. Nothing is archived while that fails."""
+        self._committing = Duty()
+        """Reporting the progress to the consumer group, by which nodes know that the archiver works."""
+        self._failure_log = FailureLog(note)
+        self._told_behind: set[str] = set()
+        """The topics of which the user was last told that they fall behind."""
+
+    async def check(self) -> None:
+        """Raise QuorumlogError if a topic can never be archived, a permission is missing, or the store is unfit."""
+        for topic in (await self._source.topics(self._options.topics)).values():
+            if isinstance(topic, QuorumlogError):
+                raise topic
+            await self._check_archivable(topic)
+        await check_may_report(self._source, self._group.name)
+        if self._trimmer is not None:
+            await check_sees_all_readers(self._source)
+        await in_thread(partial(check_conditional_writes, self._store))
+
+    async def run(self, terminated: asyncio.Event) -> list[Failure]:
+        """Archive until all partitions have stopped, and return what has failed.
+
+        With `until_idle`, or once `terminated` is set, store the records that wait, however few, and return.
+        """
+        while True:
+            is_finishing = self._options.until_idle or terminated.is_set()
+            has_grown = await self._round(is_finishing)
+            all_need_operator = all(topic.has_stopped for topic in self._topics)
+            if all_need_operator or (is_finishing and self._is_finished()):
+                if self._options.until_idle and self._describing.error is None:
+                    await self._commit(FINISHED)
+                return self._failures()
+            self._failure_log.update(self._failures())
+            if not has_grown:
+                await self._pause(terminated, is_finishing)
+
+    async def _pause(self, terminated: asyncio.Event, is_finishing: bool) -> None:
+        await asyncio.sleep(PAUSE_SECONDS_MIN)
+        if not is_finishing:
+            file_age_seconds = min(self._copier.limits_of(topic).age_ms for topic in self._topics) / 1000
+            with suppress(TimeoutError):
+                async with within(min(PAUSE_SECONDS, file_age_seconds / 2)):
+                    await terminated.wait()
+
+    def _duties(self) -> Iterator[tuple[str, Duty]]:
+        """Yield each duty, with what its failure means for the user."""
+        yield "nothing is archived", self._describing
+        yield f"the progress is not committed to group {self._group.name}", self._committing
+        for topic in self._topics:
+            yield from topic.duties()
+
+    def _failures(self) -> list[Failure]:
+        return [Failure(effect, duty.error) for effect, duty in self._duties() if duty.error is not None]
+
+    def _is_finished(self) -> bool:
+        """Whether all work is done, or has kept failing for the request timeout, so that the run may give up on it."""
+        patience = self._source.timeout
+        if self._describing.has_failed_for(patience):
+            return True
+        may_recover = any(duty.error is not None and not duty.has_failed_for(patience) for _, duty in self._duties())
+        if may_recover:
+            return False
+        # Any error that is left will not be waited for.
+        is_copying = any(not work.is_finished and work.copying.error is None for work in self._partitions())
+        if is_copying:
+            return False
+        upkeep = [work.trimming for work in self._open_partitions() if self._trimmer]
+        upkeep += [work.expiring for work in self._open_partitions() if self._expirer]
+        return not any(duty.is_requested for duty in upkeep)  # a requested duty still waits for an attempt
+
+    def _partitions(self) -> list[PartitionWork]:
+        return [work for topic in self._topics for work in topic.partitions.values()]
+
+    def _open_partitions(self) -> list[PartitionWork]:
+        """The partitions for which the end of the chain has been found."""
+        return [work for work in self._partitions() if work.archiver is not None]
+
+    async def _round(self, is_finishing: bool) -> bool:
+        """Return whether a chain has grown, so that more may be waiting."""
+        await self._follow_topics()
+        if self._describing.error is not None:
+            return False
+        before = self._positions()
+        for topic in self._topics:
+            await self._copier.open_chains(topic)
+        await self._copier.look_at_logs(self._topics, is_finishing)
+        await self._commit()
+        await self._copier.write_files(self._topics)
+        for work in self._partitions():
+            if work.copying.needs_operator:
+                # The operator's decision may start another chain, so look the chain up again.
+                work.archiver = None
+        self._tell_of_pace()
+        await self._tidy_up()
+        await self._commit()
+        return bool(self._positions() - before)
+
+    def _tell_of_pace(self) -> None:
+        behind = {topic.name for topic in self._topics if topic.is_behind}
+        for name in sorted(behind - self._told_behind):
+            self._note(f"warning: the archive of {name} falls behind: records arrive faster than they are stored")
+        for name in sorted(self._told_behind - behind):
+            self._note(f"the archive of {name} no longer falls behind")
+        self._told_behind = behind
+
+    async def _follow_topics(self) -> None:
+        """Notice added partitions, changed configs, and topics that were deleted or created again."""
+        with self._describing.attempt():
+            described = await self._source.topics(self._options.topics)
+            for topic in self._topics:
+                if topic.checking.is_due:
+                    with topic.checking.attempt():
+                        await self._follow(topic, described[topic.name])
+                if topic.checking.error is not None:
+                    topic.refuse(described[topic.name])  # nothing of it is archived until a check succeeds
+        if isinstance(self._describing.error, WrongCluster):  # another cluster answers at the address: end the run
+            raise self._describing.error
+
+    async def _follow(self, topic: TopicWork, described: TopicDescription | QuorumlogError) -> None:
+        """Go on with a topic's latest description. Raises QuorumlogError if the topic cannot be archived."""
+        if isinstance(described, QuorumlogError):
+            raise described
+        known = topic.description
+        # The source returns the same object while the cluster's metadata is unchanged.
+        if described is known:
+            return
+        check_not_compacted(described)
+        if known is None or chain_id_of(known) != chain_id_of(described):  # it is new, or needs another chain
+            await self._prepare_new_topic(described)
+        elif self._trimmer and _has_retention(described) and not _has_retention(known):
+            self._note(
+                f"warning: topic {topic.name!r} has a retention again, which may delete records before they are "
+                "archived; restart the archiver to turn it off"
+            )
+        topic.accept(described)
+
+    async def _check_archivable(self, topic: TopicDescription) -> None:
+        """Raise QuorumlogError if the topic is compacted, or belongs to a queue."""
+        check_not_compacted(topic)
+        for queue in await list_queues(self._source.cluster, name="", deadline=self._source.deadline()):  # all queues
+            if queue.owns_topic and queue.topic_id == topic.topic_id:
+                raise stops.owned_by_queue(topic.name, queue.name)
+
+    async def _prepare_new_topic(self, topic: TopicDescription) -> None:
+        """Check a topic that is new to this run, and turn its retention off if the archiver is to trim it."""
+        await self._check_archivable(topic)
+        await decided_lives(self._store, chain_id_of(topic))  # raises if the operator must act first
+        if not topic.created_at_ms:
+            self._note(f"warning: nodes before 0.7 do not tell whether topic {topic.name!r} was restored; upgrade them")
+        if self._trimmer and _has_retention(topic):
+            await self._source.turn_retention_off(topic)
+            self._note(
+                f"{topic.name}: set retention.ms and retention.bytes to -1; now only the archiver deletes records"
+            )
+
+    def _positions(self) -> set[tuple[Log, Offset]]:
+        return {(archiver.log, archiver.position) for topic in self._topics for archiver in topic.archivers()}
+
+    async def _commit(self, healthy_state: str = RUNNING) -> None:
+        """Report each partition's progress. Those without trouble get `healthy_state`."""
+        commits = {log: commit for topic in self._topics for log, commit in topic.commits(healthy_state)}
+        with self._committing.attempt():
+            await self._group.commit(commits)
+
+    async def _tidy_up(self) -> None:
+        if self._trimmer is not None:
+            await self._trimmer.trim([work for work in self._open_partitions() if work.trimming.is_due])
+        if self._expirer is not None:
+            await for_a_round([work for work in self._open_partitions() if work.expiring.is_due], self._expirer.expire)
+            for topic in self._topics:
+                if topic.description is not None and topic.expiring.is_due:
+                    await self._expirer.expire_older_chains(topic)
+
+
+def _has_retention(topic: TopicDescription) -> bool:
+    """Whether the cluster deletes records by itself. An unset `retention.ms` has a default limit; bytes have none."""
+    return topic.configs.get("retention.ms") != "-1" or topic.configs.get("retention.bytes", "-1") != "-1"

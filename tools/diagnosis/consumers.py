@@ -1,0 +1,95 @@
+"""Collects the progress of consumer groups. One request per group is enough, as the log ends are already known."""
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.rpc.channels import Connection
+from quorumlog.errors import QuorumlogError, UnknownGroup
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import TopicPartition
+from quorumlog.tools.diagnosis.partitions import Partition
+
+ASKING_SECONDS: Final = 2.0
+"""The time limit for all groups of one node, so that a coordinator without a majority does not hold up the report."""
+
+
+@dataclass(slots=True)
+class Coordinated:
+    """The coordinators' answers: groups by name, and the partitions of `__groups` whose groups are all included."""
+
+    groups: dict[str, pb.DescribeGroupResponse] = field(default_factory=dict)
+    partitions: set[int] = field(default_factory=set)
+    partition_count: int = 0
+    listed: set[str] = field(default_factory=set)
+    """The names of all listed groups, including those that were not described in time."""
+
+    @property
+    def complete(self) -> bool:
+        """Whether no group can be missing."""
+        return 0 < self.partition_count <= len(self.partitions)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupProgress:
+    """A group's progress. `lags` counts unread records, for each partition with a replica on a reachable node."""
+
+    members: tuple[pb.GroupMember, ...]
+    offsets: Mapping[TopicPartition, int]
+    lags: Mapping[TopicPartition, int]
+
+    @property
+    def lag(self) -> int:
+        """The total lag of all partitions."""
+        return sum(self.lags.values())
+
+
+async def ask_coordinator(cluster: Cluster, address: str, told: Coordinated) -> None:
+    """Add the groups that one node coordinates, as many as it describes in time."""
+    deadline = Deadline(ASKING_SECONDS)
+    with contextlib.suppress(QuorumlogError):
+        listed = await cluster.ask(address, _list, ASKING_SECONDS)
+        told.listed.update(one.group for one in listed.groups)
+        for one in listed.groups:
+            try:
+                seconds = deadline.remaining(ASKING_SECONDS)
+                told.groups[one.group] = await cluster.ask(address, partial(_describe, one.group), seconds)
+            except UnknownGroup:  # deleted just now
+                told.listed.discard(one.group)
+        told.partitions.update(listed.partitions)
+        told.partition_count = max(told.partition_count, listed.partition_count)
+
+
+async def _list(connection: Connection, seconds: float) -> pb.ListGroupsResponse:
+    return await connection.groups.ListGroups(pb.ListGroupsRequest(), timeout=seconds)
+
+
+async def _describe(group: str, connection: Connection, seconds: float) -> pb.DescribeGroupResponse:
+    return await connection.groups.DescribeGroup(pb.DescribeGroupRequest(group=group), timeout=seconds)
+
+
+def progress_of(told: Coordinated, partitions: Iterable[Partition]) -> dict[str, GroupProgress]:
+    """Return each consumer group's progress, by name."""
+    logs: dict[str, list[pb.ReplicaStatus]] = {}
+    for partition in partitions:
+        logs.setdefault(partition.latest.topic, []).append(partition.latest)
+    return {name: _progress(group, logs) for name, group in sorted(told.groups.items())}
+
+
+def _progress(group: pb.DescribeGroupResponse, logs: Mapping[str, list[pb.ReplicaStatus]]) -> GroupProgress:
+    offsets = {TopicPartition(at.partition.topic, at.partition.partition): at.offset for at in group.offsets}
+    topics = {place.topic for place in offsets} | {topic for member in group.members for topic in member.topics}
+    topics |= {one.partition.topic for one in group.backlogs}
+    lags = {}
+    for log in (log for topic in sorted(topics) for log in logs.get(topic, ())):
+        place = TopicPartition(log.topic, log.partition)
+        # Records that retention has deleted do not count as lag.
+        end = log.high_watermark - log.hidden_offsets
+        lags[place] = max(0, end - max(offsets.get(place, 0), log.log_start_offset))
+    for one in group.backlogs:
+        if one.offset >= 0:
+            lags[TopicPartition(one.partition.topic, one.partition.partition)] = one.unsettled
+    return GroupProgress(tuple(group.members), offsets, lags)

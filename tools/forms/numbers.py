@@ -1,0 +1,36 @@
+"""Parses the numbers that users write. Each function raises ValueError with a message for them."""
+
+from quorumlog.aio.quotas import Amount
+from quorumlog.common.units import parse_duration, parse_size
+from quorumlog.proto.quotas import UNLIMITED
+
+
+def parse_whole(text: str, least: int, end: int | None = None) -> int:
+    """Return a whole number from `least` up to, but not including, `end`."""
+    try:
+        value = int(text)
+    except ValueError:
+        value = least - 1
+    if value < least:
+        raise ValueError(f"{text!r} is not a whole number of at least {least}")
+    if end is not None and value >= end:
+        raise ValueError(f"{text!r} is not a whole number below {end}")
+    return value
+
+
+def parse_positive_duration(text: str) -> float:
+    """Return a duration above 0, in seconds: `90`, `250ms`, `1h30m`."""
+    if not (seconds := parse_duration(text)):
+        raise ValueError(f"{text!r} is not a duration above 0")
+    return seconds
+
+
+def parse_amount(name: str, text: str) -> Amount:
+    """Return the value of the rate or limit `name`."""
+    if text.strip().lower() == "unlimited":
+        return "unlimited"
+    amount = text.removesuffix("/s")
+    number = parse_size(amount) if name.endswith("bytes") else parse_whole(amount, 1)
+    if not 0 < number < UNLIMITED:
+        raise ValueError(f"{text!r} is out of range: give 1 or more, or 'unlimited'")
+    return number

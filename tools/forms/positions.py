@@ -1,0 +1,89 @@
+"""Positions in a log as users write them, and the offsets to which they reset a consumer group."""
+
+import contextlib
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Literal
+
+from quorumlog.core.consumer.positions import Where
+from quorumlog.errors import OffsetOutOfRange, UnknownPartition
+from quorumlog.tools.forms.numbers import parse_positive_duration, parse_whole
+from quorumlog.util.clock import wall_seconds
+
+_DATE = re.compile(r"(\d{8}|\d{4}-\d\d-\d\d|\d{4}-?W\d\d(-?\d)?)([Tt _].+)?")
+# As Unix times these digits would all fall in 1970, which is never what was meant.
+_YEAR_OR_MONTH = re.compile(r"(19|20)\d\d(\.?\d\d)?")
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """A position in a log as the user wrote it: exactly one of the three is given. `time` is seconds since 1970-01-01
+    UTC."""
+
+    word: Literal["earliest", "latest"] | None = None
+    offset: int | None = None
+    time: float | None = None
+
+
+def parse_position(text: str) -> Position:
+    """Return the position that `start`, `end`, an offset or `@TIME` names; TIME is Unix time, ISO 8601, `now`, or
+    a time ago such as `-1h`. Raises ValueError."""
+    if text in ("start", "earliest", "beginning"):
+        return Position(word="earliest")
+    if text in ("end", "latest"):
+        return Position(word="latest")
+    if text.startswith("@"):
+        return Position(time=parse_time(text[1:]))
+    if text.isdecimal():
+        return Position(offset=parse_whole(text, 0, 1 << 63))
+    raise ValueError(f"{text!r} is not start, end, an offset or @TIME")
+
+
+def parse_time(text: str) -> float:
+    """Return the Unix time that the TIME of a position names. Raises ValueError."""
+    if text == "now":
+        return wall_seconds()
+    if text.startswith("-"):
+        return max(0.0, wall_seconds() - parse_positive_duration(text[1:]))
+    with contextlib.suppress(ValueError, OverflowError):
+        if _DATE.fullmatch(text):
+            return datetime.fromisoformat(text).timestamp()
+        if not _YEAR_OR_MONTH.fullmatch(text) and 0 <= float(text) < 1e11:
+            return float(text)
+    raise ValueError(
+        f"'@{text}' is not a time: write @-1h, @2026-01-31, @2026-01-31T12:00:00Z, "
+        "or Unix time in seconds (not milliseconds)"
+    )
+
+
+def lookup_for(to: Position) -> Where:
+    """Return what to look up for a position. For an offset that is the start of the log, to check its range."""
+    return to.word or (to.time if to.time is not None else "earliest")
+
+
+def choose_offsets(
+    topic: str, to: Position, partitions: Sequence[int], known: Mapping[int, int], ends: Mapping[int, int]
+) -> dict[int, int]:
+    """Check a position and return its offsets in `partitions`, or in all. `known` are those at `lookup_for(to)`."""
+    unknown = [number for number in partitions if number not in known]
+    if unknown:
+        raise UnknownPartition(
+            f"topic {topic} has no partition {unknown[0]}, only 0 to {len(known) - 1}",
+            hint=f"see quorumlog topic describe {topic}",
+            code="UNKNOWN_PARTITION",
+        )
+    chosen = sorted(set(partitions or known))
+    if to.offset is None:
+        return {number: known[number] for number in chosen}
+    for number in chosen:
+        if not known[number] <= to.offset <= ends[number]:
+            raise OffsetOutOfRange(
+                f"offset {to.offset} is out of range: {topic}[{number}] starts at {known[number]} "
+                f"and ends at {ends[number]}; nothing was changed",
+                log_start_offset=known[number],
+                log_end_offset=ends[number],
+                hint="use --to start, --to end or an offset in that range; -p selects partitions",
+            )
+    return dict.fromkeys(chosen, to.offset)

@@ -1,0 +1,137 @@
+"""Gives the target the source's topics, partitions and configs. It never deletes a topic."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from quorumlog.aio.admin import Topics
+from quorumlog.errors import QuorumlogError
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto import mirror_pb2 as mp
+from quorumlog.proto.internal_pb2 import TopicMirror
+from quorumlog.proto.mirrors.configs import COPIED
+from quorumlog.tools.mirror.configs import translate
+from quorumlog.tools.mirror.source import (
+    Source,
+    SourceReplaced,
+    SourceTopic,
+    SourceUnavailable,
+    recreated,
+)
+from quorumlog.tools.mirror.target import Target
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """What to copy. `configs` replace the source's; 0 `replicas` is the cluster's default."""
+
+    topics: Callable[[str], bool]
+    groups: Callable[[str], bool]
+    replicas: int
+    configs: Mapping[str, str]
+
+
+@dataclass(slots=True)
+class Survey:
+    """The result of comparing both clusters, by topic. `there` has the source topics that are to be copied."""
+
+    there: dict[str, SourceTopic] = field(default_factory=dict)
+    problems: dict[str, QuorumlogError] = field(default_factory=dict)
+    configs_not_copied: dict[str, list[str]] = field(default_factory=dict)
+    created: list[str] = field(default_factory=list)
+
+
+class TopicCopier:
+    """A topic that the mirror has is followed until its promotion, whatever the options select."""
+
+    def __init__(self, source: Source, target: Target, options: Options) -> None:
+        self.takes_details = False
+        """Whether the target is upgraded to release 0.4."""
+        self.feature_level = 0
+        """Of the target; 0 if its nodes are older than release 0.7, and do not tell it."""
+        self._source = source
+        self._target = target
+        self._options = options
+        self._altered: dict[bytes, tuple[dict[str, str], dict[str, str]]] = {}
+        """What was last asked for, and found. The cluster may store a value in another spelling."""
+
+    async def survey(self, here: Mapping[str, mp.MirroredTopic]) -> Survey:
+        """Compare the two clusters. Raises SourceReplaced."""
+        source, there = self._source, await self._source.topics()
+        survey = Survey({name: there[name] for name in sorted(there.keys() - here) if self._options.topics(name)})
+        for name, topic in here.items():
+            if topic.mirror.promoted:
+                continue
+            if topic.mirror.source_cluster_id != source.cluster_id:
+                raise SourceReplaced(source.address, source.cluster_id, topic.mirror.source_cluster_id)
+            if name not in there:
+                hint = "check the source's ACLs; if it was deleted, delete it here too, or promote it with --force"
+                survey.problems[name] = SourceUnavailable("the source does not list the topic", hint=hint)
+            elif topic.mirror.source_topic_id not in (b"", there[name].topic_id):
+                survey.problems[name] = recreated()
+            else:
+                survey.there[name] = there[name]
+        return survey
+
+    async def copy(self, here: Mapping[str, mp.MirroredTopic], *, dry_run: bool = False) -> Survey:
+        """Copy topics, partitions and configs. A topic that fails does not hold up the others."""
+        survey = await self.survey(here)
+        for name, described in (await self._source.configs(survey.there) if survey.there else {}).items():
+            if isinstance(described, QuorumlogError):
+                survey.problems[name] = described
+                continue
+            configs, survey.configs_not_copied[name] = translate(described, self.feature_level)
+            configs.update(self._options.configs)
+            try:
+                if name not in here:
+                    await self._create(name, survey.there[name], configs, dry_run)
+                    survey.created.append(name)
+                elif not dry_run:
+                    await self._alter(here[name], len(survey.there[name].leaders), configs)
+            except QuorumlogError as error:
+                survey.problems[name] = error
+        return survey
+
+    async def _create(self, name: str, topic: SourceTopic, configs: Mapping[str, str], dry_run: bool) -> None:
+        source, partitions, replicas = self._source, len(topic.leaders), self._options.replicas
+        create = mp.CreateMirroredTopic(
+            topic=pb.CreateTopicRequest(
+                name=name, partitions=partitions, replicas=replicas, configs=configs, validate_only=dry_run
+            ),
+            mirror=TopicMirror(
+                name=self._target.name,
+                source=source.address,
+                source_cluster_id=source.cluster_id,
+                source_topic_id=topic.topic_id,
+            ),
+        )
+        if self.takes_details:
+            create.mirror.report.details.SetInParent()
+            create.mirror.report.details.overrides.extend(sorted(self._options.configs))
+        await self._target.change(mp.ChangeMirrorRequest(create=create))
+
+    async def _alter(self, topic: mp.MirroredTopic, partitions: int, configs: dict[str, str]) -> None:
+        found = dict(topic.configs)
+        configs |= {name: found[name] for name in topic.mirror.own_configs if name in found}
+        if partitions > len(topic.group_ids):
+            await self._add_partitions(topic, partitions)
+        reset = [name for name in COPIED if name in found and name not in configs]
+        if (reset or configs.items() - found.items()) and self._altered.get(topic.topic_id) != (configs, found):
+            await self._set_configs(topic, configs, reset)
+            # If this has changed nothing, the next round finds the same, and need not ask again.
+            self._altered[topic.topic_id] = configs, found
+        elif self._altered.get(topic.topic_id) != (configs, found):
+            self._altered.pop(topic.topic_id, None)
+
+    async def _add_partitions(self, topic: mp.MirroredTopic, total: int) -> None:
+        if self.takes_details:
+            request = pb.AddPartitionsRequest(name=topic.name, topic_id=topic.topic_id, total=total)
+            await self._target.change(mp.ChangeMirrorRequest(add_partitions=request))
+        else:
+            await Topics(self._target.cluster).add_partitions(topic.name, total=total, timeout=self._target.timeout)
+
+    async def _set_configs(self, topic: mp.MirroredTopic, configs: dict[str, str], reset: list[str]) -> None:
+        if self.takes_details:
+            request = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, set=configs, reset=reset)
+            await self._target.change(mp.ChangeMirrorRequest(alter=request))
+        else:
+            await Topics(self._target.cluster).alter(topic.name, set=configs, reset=reset, timeout=self._target.timeout)
