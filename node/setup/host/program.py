@@ -15,12 +15,12 @@ NAME: Final = "quorumlog-host"
 MANIFEST: Final = "bundle.json"
 SOFTWARE: Final = "software"
 """The folder in a bundle that has wheels and systemd units."""
-_PACKAGES: Final = ("quorumlog", "quorumlog/proto", "quorumlog/node", "quorumlog/node/setup")
+_PACKAGES: Final = ("quorumlog", "quorumlog/common", "quorumlog/node", "quorumlog/node/setup")
 """These get an empty __init__.py, because the real ones may import what a new host lacks."""
 _SHARED_MODULES: Final = (
     ("quorumlog.node", "clock.py"),
-    ("quorumlog.proto", "text.py"),
-    ("quorumlog.proto", "units.py"),
+    ("quorumlog.common", "text.py"),
+    ("quorumlog.common", "units.py"),
 )
 """The package and file name of each module from elsewhere that the installer imports."""
 _THIS_PACKAGE: Final = "quorumlog.node.setup.host"
