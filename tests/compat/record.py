@@ -1,6 +1,6 @@
-"""Fills recorded/ by running a release: `python -m tests.compat.record VERSION data|setup|sql|surface`.
+"""Fills recorded/ by running a release: `python -m tests.compat.record VERSION data|setup|sql|names`.
 
-Record the data once. Record the surface after it, and again whenever surface.py learns to list more.
+Record the data once. Record the names again whenever surface.py learns to list more.
 `sql` needs Django, PostgreSQL, and MariaDB with mariadb-dump.
 """
 
@@ -13,6 +13,7 @@ import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
+from tests.compat.documented import NAMES, SURFACE_DATA, documented, manual_of
 from tests.compat.nodes import RECORDED, listen, start_on_recorded_data
 from tests.compat.release import Release
 from tests.compat.sample_data import CLI_LOGIN, USER
@@ -78,11 +79,13 @@ def record_setup(release, _):
     pack(write_set_up_folder(release), release.version)
 
 
-def record_surface(release, cluster):
+def record_names(release, cluster):
     (node,) = cluster.processes
-    start_on_recorded_data(node, release.version)
+    start_on_recorded_data(node, SURFACE_DATA)
+    release.run("quorumlog", "cluster", "upgrade", "-b", cluster.bootstrap)
     surface = release.run("tests.compat.surface", json.dumps(node.addresses))
-    (RECORDED / f"surface-{release.version}.txt").write_text(surface)
+    lines = documented(surface.splitlines(), manual_of(release.facts.commit))
+    NAMES.write_text("".join(f"{line}\n" for line in lines))
 
 
 def main(version, what):
@@ -91,7 +94,7 @@ def main(version, what):
         cluster = Cluster(nodes=1, program=release.node, folder=Path(folder), bare=True)
         os.environ.update(CLI_LOGIN)
         try:
-            recorders = {"data": record_data, "setup": record_setup, "sql": record_sql, "surface": record_surface}
+            recorders = {"data": record_data, "setup": record_setup, "sql": record_sql, "names": record_names}
             recorders[what](release, cluster)
         finally:
             cluster.clean_up()

@@ -53,7 +53,16 @@ RELEASES = {
         ("log", "kafka", "amqp", "queue", "messaging", "mqtt"),
         has_backups=True,
     ),
+    "0.7": Facts(
+        "476ec45a5a663c0d19fda6cafe84df5b7f8aab94",
+        13,
+        ("http", "kafka", "amqp", "console", "management", "mqtt"),
+        ("log", "kafka", "amqp", "queue", "messaging", "mqtt"),
+        has_backups=True,
+    ),
 }
+*_, PREVIOUS = RELEASES
+"""The latest release. A rolling upgrade starts from it, and programs that follow its manual keep working."""
 HERE = Path(__file__).parent
 LAUNCHER = """import os, runpy, sys
 os.environ["PYTHONPATH"] = sys.path[0]  # for child processes

@@ -1,6 +1,7 @@
 """Lists what programs can depend on, in any version: `python -m tests.compat.surface ADDRESSES`.
 
 Each line is `owner: fact fact ...`. A node must run on the recorded data, at ADDRESSES (JSON, by listener).
+documented.py picks from these lines what a release's manual shows.
 """
 
 import argparse
@@ -12,7 +13,6 @@ import importlib.util
 import inspect
 import itertools
 import json
-import pkgutil
 import re
 import sys
 from importlib.metadata import entry_points
@@ -20,36 +20,20 @@ from pathlib import Path
 from unittest import mock
 
 import quorumlog
-import quorumlog.proto
+from quorumlog.aio.telemetry import otel_instruments
 from quorumlog.cli import program
 from quorumlog.node.commands import NodeConfig
 from quorumlog.node.metadata.configs import CONFIGS
+from quorumlog.node.setup.host import main as host
 from quorumlog.node.telemetry.metrics import Metric
+from quorumlog.node.web import app
+from quorumlog.node.web.rabbitmq.routes import ROUTES
 from tests.compat.responses import responses
 from tests.compat.sample_data import LOGIN
 
-MODULES = (
-    "",
-    ".aio",
-    ".sync",
-    ".errors",
-    ".records",
-    ".futures",
-    ".descriptions",
-    ".waiting",
-    ".raft",
-    ".codecs",
-    ".testing",
-    ".sql",
-    ".aio.sql",
-    ".celery",
-    ".celery.backend",
-)
-PROTO_MODULES = [f".proto.{one.name}" for one in pkgutil.iter_modules(quorumlog.proto.__path__)]
-PROGRAMS = [
-    *(f"quorumlog{package}.__main__" for package in ("", ".node", ".demo", ".chaos.sim", ".chaos.outages")),
-    *(f"quorumlog.chaos.{module}" for module in ("long", "sim.search", "sim.stories")),
-]
+MODULES = ("", ".aio", ".sync", ".codecs", ".testing", ".sql", ".aio.sql", ".celery")
+PROTOBUF_APIS = ("client", "messaging", "activity", "backup", "mirror", "mqtt_admin")
+PROGRAMS = ("quorumlog", "quorumlog.chaos.sim")
 MADE_BY_THE_CLIENT = {"Consumer", "Producer", "Connecting", "SendFuture", "BulkFuture", "BatchCompletion"}
 MADE_BY_THE_CLIENT |= {
     "Checker",
@@ -62,8 +46,6 @@ MADE_BY_THE_CLIENT |= {
     "Transactions",
     "Worker",
 }
-# Only undocumented methods name these: the parts of the client pass them to each other.
-INTERNAL_CLASSES = {"Chunk", "Deadline", "Trigger"}
 ADMIN_OBJECTS = (
     "topics",
     "groups",
@@ -80,24 +62,6 @@ ADMIN_OBJECTS = (
     "mqtt",
 )
 PROTOCOLS = {f"__{name}__" for name in ("enter", "exit", "aenter", "aexit", "iter", "aiter", "next", "anext", "await")}
-
-
-def existing(*suffixes):
-    """Import those modules of quorumlog that this version has."""
-    for name in (f"quorumlog{suffix}" for suffix in suffixes):
-        try:
-            yield importlib.import_module(name)
-        except ModuleNotFoundError as error:
-            if not name.startswith(error.name):
-                raise
-
-
-def signature(path, value):
-    """The parameters, and the import paths of their classes, as `help` shows them."""
-    yield f"{path}()", parameters(value)
-    for module, name in re.findall(r"(quorumlog[a-z0-9_.]*)\.([A-Z]\w*)", str(inspect.signature(value))):
-        if name not in INTERNAL_CLASSES:
-            yield f"from {module} import", [name]
 
 
 def parameters(function):
@@ -126,11 +90,11 @@ def members(path, cls):
     yield path, names + bases
     for name in names:
         if name not in PROTOCOLS and inspect.isroutine(method := getattr(cls, name)) and callable(method):
-            yield from signature(f"{path}.{name}", method)
+            yield f"{path}.{name}()", parameters(method)
 
 
 def python_names():
-    for module in existing(*MODULES, *(name for name in PROTO_MODULES if "_pb2" not in name)):
+    for module in (importlib.import_module(f"quorumlog{suffix}") for suffix in MODULES):
         names = getattr(module, "__all__", None) or [
             name
             for name, value in vars(module).items()
@@ -142,12 +106,12 @@ def python_names():
             if module is not quorumlog and getattr(quorumlog, name, None) is value:
                 continue
             if inspect.isfunction(value):
-                yield from signature(path, value)
+                yield f"{path}()", parameters(value)
             elif inspect.isclass(value) and is_ours(value):
                 yield from members(path, value)
                 has_constructor = is_ours(value.__init__) or hasattr(value, "_fields")
                 if has_constructor and name not in MADE_BY_THE_CLIENT and not issubclass(value, enum.Enum):
-                    yield from signature(path, value)
+                    yield f"{path}()", parameters(value)
 
 
 def admin_objects(bootstrap):
@@ -166,6 +130,8 @@ def admin_objects(bootstrap):
 def flags(path, parser):
     facts, position = [], 0
     for action in parser._actions:
+        if action.help is argparse.SUPPRESS:
+            continue
         if isinstance(action, argparse._SubParsersAction):
             facts += action.choices
             for name, command in action.choices.items():
@@ -186,9 +152,8 @@ def commands():
         parser = argparse.ArgumentParser()
         point.load()(parser)
         yield from flags(f"$ quorumlog {name}", parser)
-    for host in existing(".node.setup.host.main"):
-        yield from flags("$ quorumlog-host", host._parser())
-        yield from flags("$ HOST.pyz", host._bundle_parser(Path("HOST.pyz")))
+    yield from flags("$ quorumlog-host", host._parser())
+    yield from flags("$ HOST.pyz", host._bundle_parser(Path("HOST.pyz")))
 
 
 def field_of(field):
@@ -205,7 +170,7 @@ def protobuf_types(scope, messages):
 
 
 def protobuf():
-    for module in existing(*(name for name in PROTO_MODULES if name.endswith("_pb2"))):
+    for module in (importlib.import_module(f"quorumlog.proto.{name}_pb2") for name in PROTOBUF_APIS):
         file = module.DESCRIPTOR
         yield module.__name__, [*file.message_types_by_name, *file.enum_types_by_name]
         yield from protobuf_types(file, file.message_types_by_name.values())
@@ -222,29 +187,26 @@ def metrics():
     for one in Metric:
         yield f"metric {one.title}", [f"kind={one.kind}", f"unit={one.unit}", *one.labels]
     meter = mock.Mock()
-    (instruments,) = existing(".aio.telemetry.otel_instruments", ".telemetry.otel_instruments")
-    instruments.Counts(meter)
+    otel_instruments.Counts(meter)
     for method, arguments, _ in meter.method_calls:
         yield f"metric {arguments[0]}", [f"kind={method.rpartition('_')[2]}"]
 
 
 def programs():
-    yield "python -m", [name for name in PROGRAMS if importlib.util.find_spec(name)]
+    yield "python -m", [name for name in PROGRAMS if importlib.util.find_spec(f"{name}.__main__")]
     for point in entry_points(group="pytest11"):
         if point.module.startswith("quorumlog."):
             yield f"pytest -p {point.name}", [name for name in vars(point.load()) if name.startswith("quorumlog_")]
 
 
 def console_routes():
-    for app in existing(".node.web.app", ".node.listeners.http.console.app"):
-        for one in (*app.API, *app.PAGES):
-            yield f"route {one.method} {re.sub('{.*?}', '*', one.path)}", one.parameters.split()
+    for one in app.API:
+        yield f"route {one.method} {re.sub('{.*?}', '*', one.path)}", one.parameters.split()
 
 
 def management_routes():
-    for module in existing(".node.web.rabbitmq.routes"):
-        for paths, methods in module.ROUTES.items():
-            yield from ((f"management route {path}", methods) for path in paths.split())
+    for paths, methods in ROUTES.items():
+        yield from ((f"management route {path}", methods) for path in paths.split())
 
 
 def surface(addresses):

@@ -1,0 +1,38 @@
+"""This version offers every name that the previous release's manual shows. See documented.py."""
+
+import pytest
+
+from tests.compat import sample_data
+from tests.compat.documented import NAMES, SURFACE_DATA
+from tests.compat.nodes import start_on_recorded_data
+from tests.compat.surface import surface
+
+LINES = NAMES.read_text().splitlines()
+IMPORTS = [line for line in LINES if line.startswith(("from ", "import "))]
+
+
+@pytest.mark.slow
+def test_every_import_of_the_manual_works_unchanged():
+    assert "from quorumlog.testing import LocalCluster" in IMPORTS
+    for statement in IMPORTS:
+        exec(statement, {})
+
+
+@pytest.mark.slow
+def test_the_documented_names_are_still_offered(make_cluster, monkeypatch):
+    for name, value in sample_data.CLI_LOGIN.items():
+        monkeypatch.setenv(name, value)
+    (node,) = make_cluster(nodes=1).processes
+    start_on_recorded_data(node, SURFACE_DATA)
+    current = surface(node.addresses)
+    broken = []
+    for line in LINES[len(IMPORTS) :]:
+        owner, _, facts = line.partition(":")
+        if owner not in current:
+            broken.append(f"{owner} is gone")
+            continue
+        before = set(facts.split())
+        now = set(current[owner])
+        broken += [f"{owner} has lost {fact}" for fact in sorted(before - now) if not fact.endswith("!")]
+        broken += [f"{owner} now requires {fact[:-1]}" for fact in sorted(now - before) if fact.endswith("!")]
+    assert not broken, "\n".join(broken)
