@@ -12,8 +12,6 @@ INTERNAL_PREFIX: Final = "__"
 """Queue names cannot have this prefix. Users' topics can, from feature level 9."""
 MQTT_MESSAGES: Final = "mqtt"
 MQTT_RETAINED: Final = "mqtt.retained"
-MQTT_SHARE_PREFIX: Final = "mqtt.share."
-"""How the name of a shared subscription's queue begins."""
 MQTT_MARK: Final = "mqtt.enable"
 """The topic config that tells MQTT's two topics from others that only have their names."""
 _INTERNAL_TOPICS: Final = ("__cluster", "__groups", "__transactions")

@@ -72,7 +72,7 @@ class RunWithOptions(Run):
             yield messaging_load.MessagingLoad(world, metadata, self.swarm.replicas)
             self.field.topics[messaging_load.TOPIC] = messaging_load.PARTITIONS
         if options.mqtt:
-            yield MqttLoad(world, metadata, self.swarm.replicas, options.level)
+            yield MqttLoad(world, metadata, self.swarm.replicas)
             self.field.topics.update(dict.fromkeys(NEW_CONFIGS, 1))
         if options.kafka:
             yield ClassicLoad(self.load, metadata)

@@ -37,7 +37,8 @@ from quorumlog.cli.queue_names import add_vhost, look_up
 from quorumlog.common.text import printable
 from quorumlog.core.queues.settings import QueueChanges
 from quorumlog.errors import QuorumlogError, UnknownQueue
-from quorumlog.proto.names import MQTT_MESSAGES, MQTT_SHARE_PREFIX
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.queues.backoff import retry_seconds
 from quorumlog.sync import Client
 
@@ -231,7 +232,8 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
     if "max-attempts" in rows:
         rows["retries-last"] = "no retries" if found["max_attempts"] == 1 else _roughly(found["retry_seconds"])
         is_declared_by_amqp = queue is not None and queue.amqp is not None
-        is_mqtt_share = found["topic"] == MQTT_MESSAGES and found["name"].startswith(MQTT_SHARE_PREFIX)
+        policy = pb.QueuePolicy(follows_retention=found["follow_retention"])
+        is_mqtt_share = is_share_queue(pb.Queue(name=found["name"], topic=found["topic"], policy=policy))
         if is_declared_by_amqp or is_mqtt_share or any(one.protocol == "amqp" for one in consumers):
             rows["note"] = "AMQP and MQTT consumers have no lease, and retry at once, without the backoff"
     if found["follow_retention"]:

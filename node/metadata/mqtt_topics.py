@@ -7,7 +7,6 @@ Each `refuse_` function returns the error that forbids something, or None if it 
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -16,6 +15,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 
 _COMMON: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
@@ -25,8 +25,7 @@ _COMPACTED: Final = {"cleanup.policy": "compact", "max.compaction.lag.ms": str(2
 NEW_CONFIGS: Final = {MQTT_RETAINED: _COMMON | _COMPACTED, MQTT_MESSAGES: _COMMON}
 """By the name of each of the two topics: the configs with which it is created."""
 SHARES_MAX: Final = 1000
-"""The most shared subscriptions in a cluster, from the feature level MQTT_FLEETS on."""
-_SHARE_QUEUE: Final = re.compile(r"mqtt\.share\.[0-9a-f]{16}\.[0-9]+")
+"""The most shared subscriptions in a cluster."""
 
 
 def new_topic(name: str) -> pb.CreateTopicRequest:
@@ -48,11 +47,6 @@ def is_marked(topic: Topic) -> bool:
 def with_default_configs(topic: Topic) -> Mapping[str, str]:
     """A topic's configs. For an `mqtt.retained` from release 0.6, it adds the compaction settings of a new one."""
     return {**_COMPACTED, **topic.configs} if topic.name == MQTT_RETAINED and is_marked(topic) else topic.configs
-
-
-def is_share_queue(queue: pb.Queue) -> bool:
-    """Whether a queue holds the messages of a shared subscription."""
-    return queue.topic == MQTT_MESSAGES and queue.policy.follows_retention and bool(_SHARE_QUEUE.fullmatch(queue.name))
 
 
 def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:

@@ -14,7 +14,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.mqtt_topics import SHARES_MAX, is_share_queue
+from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
@@ -22,6 +22,7 @@ from quorumlog.node.util.mqtt_filters import is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeQueues, CreateTopic
+from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import (
     DEAD_SUFFIX,
     MQTT_MESSAGES,

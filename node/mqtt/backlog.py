@@ -16,7 +16,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 RANGES_MAX: Final = 4096
 """The most ranges of one backlog. Beyond that, the closest are joined, and a reader also scans what lies between."""
 OFFSETS_MAX: Final = 1000
-"""Below the feature level MQTT_FLEETS: the most offsets of one backlog. Beyond that, all become one range."""
+"""For replaying steps of level 12: the most offsets of one backlog. Beyond that, all become one range."""
 
 
 class OffsetRanges:
@@ -107,18 +107,8 @@ class OffsetRanges:
         outside = max(0, start - self.starts[first]) + max(0, self.ends[stop - 1] - end)
         return sum(self.ends[first:stop]) - sum(self.starts[first:stop]) - outside
 
-    def as_offsets(self, key: bytes) -> mq.Matches:
-        """Encode a non-empty set for the session `key` as single offsets, for feature levels below MQTT_FLEETS.
-
-        If they are too many, only the first and the last are given, and `dense` says that any between them may match.
-        """
-        if self.count(0, self.ends[-1]) > OFFSETS_MAX:
-            return mq.Matches(key=key, offsets=(self.starts[0], self.ends[-1] - 1), dense=True)
-        ranges = map(range, self.starts, self.ends)
-        return mq.Matches(key=key, offsets=[offset for one in ranges for offset in one])
-
     def as_ranges(self, key: bytes) -> mq.Matches:
-        """Encode the set for the session `key` as ranges, which needs the feature level MQTT_FLEETS."""
+        """Encode the set for the session `key`."""
         return mq.Matches(key=key, offsets=self.starts, ends=self.ends)
 
 
@@ -142,7 +132,7 @@ class SessionBacklog:
         self.ranges = ranges or OffsetRanges()
         self.has_ends = False
         """Whether `ranges` is stored with its ends. Until `add_ranges` sets this, each range is a single offset, as
-        nodes of release 0.6 expect.
+        level 12 stored them.
         """
 
     @classmethod
@@ -161,7 +151,7 @@ class SessionBacklog:
     def add_offsets(self, offsets: Sequence[int], *, dense: bool) -> None:
         """Add ascending offsets, some of which may be known already. If `dense`, any offset between them may match too.
 
-        This is for feature levels below MQTT_FLEETS. It may move the cursor up to the first offset, so the caller must
+        This only replays stored steps of level 12. It may move the cursor up to the first offset, so the caller must
         have added all earlier matches.
         """
         known = self.ranges

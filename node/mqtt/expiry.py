@@ -10,7 +10,7 @@ from quorumlog.node.mqtt.session import NEVER, StoredSession
 from quorumlog.node.mqtt.wire import V5
 
 PROTOCOL_UNKNOWN: Final = 0
-"""`StoredSession.protocol` of a session whose client last connected below the feature level MQTT_FLEETS."""
+"""`StoredSession.protocol` of a stored session whose client last connected at level 12."""
 
 
 class ExpiryLimits(NamedTuple):

@@ -2,7 +2,7 @@
 
 A persistent session stores this state as a `Progress`, so that the client's next connection, on any node, resends the
 same messages with the same packet ids. Its *cursor* is the log offset below which the client needs no message any more.
-Feature level 12 is that of release 0.6, which stores less. See "Unacknowledged messages" in docs/design/mqtt.md.
+See "Unacknowledged messages" in docs/design/mqtt.md.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ FLIGHT_BYTES: Final = 300
 """About the memory of one unacknowledged message. Its payload is not kept."""
 RETAINED_TOPICS_BYTES_MAX: Final = 64 << 10
 """A session stores the topics of unacknowledged retained messages. Once they take this much, no more are sent."""
-LISTED_MAX: Final = 1000
-"""Below feature level 13: about the most acknowledged offsets that a session lists after an unacknowledged one."""
 PACKET_IDS: Final = 65_535
 """Packet ids run from 1 to this number."""
 NOT_IN_LOG: Final = -1
@@ -73,7 +71,6 @@ class Flights:
     """
 
     __slots__ = (
-        "_acked_offsets",
         "_done_earlier",
         "_inherited_ids",
         "_last_id",
@@ -85,8 +82,8 @@ class Flights:
         "releasing",
     )
 
-    def __init__(self, window: int, stored: mq.Progress, *, is_level_12: bool = False) -> None:
-        """Continue from a session's `stored` progress. With `is_level_12`, store only what release 0.6 can read."""
+    def __init__(self, window: int, stored: mq.Progress) -> None:
+        """Continue from a session's `stored` progress."""
         self._window = min(window, WINDOW_MAX)
         """How many messages may be in `_unacked` and `releasing` together."""
         self.is_narrowed = False
@@ -103,11 +100,9 @@ class Flights:
         """The packet ids in `inherited`, by offset."""
         self.releasing = dict.fromkeys(stored.releasing)
         """The packet ids of messages with QoS 2, between PUBREC and PUBCOMP."""
-        self._done_earlier = RangeSet.of(stored.done)
+        self._done_earlier = RangeSet.of(stored.done)  # only progress that was stored at level 12 has `done`
         """The offsets above the stored cursor that earlier connections have finished with."""
         self._done_earlier.update(zip(stored.done_bounds[::2], stored.done_bounds[1::2], strict=True))
-        self._acked_offsets = set(stored.done) if is_level_12 else None
-        """At feature level 12: the acknowledged offsets, for `Progress.done`. None at later levels."""
         self._last_id = 0
         """The last packet id given to a message without an offset. The search for a free id continues after it."""
 
@@ -121,11 +116,6 @@ class Flights:
     def size_bytes(self) -> int:
         """The estimated memory of the messages in flight."""
         return FLIGHT_BYTES * (len(self._unacked) + len(self.releasing)) + self._topics_bytes
-
-    @property
-    def is_overfull(self) -> bool:
-        """At feature level 12: whether more messages were acknowledged out of order than a session may list."""
-        return self._acked_offsets is not None and len(self._acked_offsets) > LISTED_MAX + self._window
 
     def is_done(self, offset: int) -> bool:
         """Whether an earlier connection has finished with the message."""
@@ -159,9 +149,6 @@ class Flights:
         packet_id = usual_id(delivery.offset)
         if not self.is_in_use(packet_id):
             return packet_id
-        is_level_12 = self._acked_offsets is not None
-        if delivery.qos == 2 and is_level_12:
-            return 0  # wait for the usual id, because a node of release 0.6 would resend the message under that
         # Choose an id far away. A near one would be the usual id of one of the next messages.
         return self._free_id_after(packet_id + PACKET_IDS // 2)
 
@@ -201,8 +188,6 @@ class Flights:
         flight = self._unacked.get(packet_id)
         if flight is None:
             return False
-        if self._acked_offsets is not None and flight.offset != NOT_IN_LOG:
-            self._note_acked(self._acked_offsets, flight)
         del self._unacked[packet_id]
         if flight.retained is not None:
             self._topics_bytes -= len(flight.retained.topic)
@@ -211,14 +196,6 @@ class Flights:
         if flight.on_done is not None:
             flight.on_done()
         return True
-
-    def _note_acked(self, acked: set[int], flight: Flight) -> None:
-        """List an acknowledged offset. In a full list, one with QoS 1 is left out, and is resent after a reconnect."""
-        # If this was the oldest unacknowledged message, a full list can be shortened.
-        if len(acked) >= LISTED_MAX and flight.offset == next(self._unacked_offsets()):
-            acked -= {one for one in acked if one < flight.offset}  # the cursor has passed these
-        if len(acked) < LISTED_MAX or flight.qos == 2:
-            acked.add(flight.offset)
 
     def _unacked_offsets(self) -> Iterator[int]:
         """The log offsets of the messages in `_unacked`, ascending."""
@@ -261,10 +238,6 @@ class Flights:
         flights = self._unacked | self.inherited
         # `sending` has every packet id of QoS 2. `displaced`, below, has those of QoS 1 that are not the usual id.
         progress.sending.update({packet_id: one.offset for packet_id, one in flights.items() if one.qos == 2})
-        if self._acked_offsets is not None:  # feature level 12 lists single offsets, instead of all that follows
-            self._acked_offsets = {one for one in self._acked_offsets if one >= cursor}
-            progress.done.extend(sorted(self._acked_offsets))
-            return progress
         for packet_id, flight in flights.items():
             if flight.retained is not None:
                 progress.retained.append(flight.retained)

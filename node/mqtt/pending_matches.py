@@ -52,11 +52,10 @@ class PendingMatches:
         if len(ranges.starts) > RANGES_MAX:
             ranges.coarsen(RANGES_MAX, log_start=0)  # with 0, no gap counts as deleted, so the smallest are closed
 
-    def backlog_of(self, state: StoredSessions, session: StoredSession, *, as_ranges: bool) -> SessionBacklog:
+    def backlog_of(self, state: StoredSessions, session: StoredSession) -> SessionBacklog:
         """A session's whole backlog: its own, those of its filters, and the pending matches.
 
         A filter counts only from its `since`, the offset at which the session subscribed.
-        Without `as_ranges`, the result has the form for feature levels below MQTT_FLEETS.
         """
         backlog = session.backlog.copy()
         owed = OffsetRanges()
@@ -68,19 +67,15 @@ class PendingMatches:
             for ranges in stored, pending:
                 if ranges is not None:
                     owed.update(ranges.tail(max(backlog.cursor, subscription.since)))
-        if as_ranges:
-            # This union of several backlogs is never stored, so it may keep more ranges than each of them.
-            backlog.add_ranges(owed, 2 * RANGES_MAX, log_start=0)
-        elif owed:
-            matches = owed.as_offsets(session.key)
-            backlog.add_offsets(matches.offsets[:], dense=matches.dense)
+        # This union of several backlogs is never stored, so it may keep more ranges than each of them.
+        backlog.add_ranges(owed, 2 * RANGES_MAX, log_start=0)
         return backlog
 
-    def changes(self, state: StoredSessions, *, as_ranges: bool) -> Iterator[mq.Matches | None]:
+    def changes(self, state: StoredSessions) -> Iterator[mq.Matches | None]:
         """Yield the matches that a checkpoint must store, each for a filter or for a session.
 
         It also yields None after each session that it has looked at, so that the caller can let the event loop run. The
-        state may change between items. `as_ranges` is as in `backlog_of`.
+        state may change between items.
         """
         by_session: dict[StoredSession, OffsetRanges] = {}
         free_backlogs = FILTER_BACKLOGS_MAX - len(state.filter_backlogs)
@@ -90,7 +85,7 @@ class PendingMatches:
             is_stored = name in state.filter_backlogs
             sessions_min = 2 if free_backlogs > 0 else MANY_SESSIONS
             # Store the matches once under the filter if possible, and otherwise in each of its sessions.
-            if as_ranges and (is_stored or len(owners) >= sessions_min):
+            if is_stored or len(owners) >= sessions_min:
                 if not is_stored:
                     free_backlogs -= 1
                 yield mq.Matches(filter=name, offsets=ranges.starts, ends=ranges.ends)
@@ -105,7 +100,7 @@ class PendingMatches:
         for session, owed in by_session.items():
             if state.by_key.get(session.key) is session:  # it may have ended during a pause
                 owed.coarsen(RANGES_MAX, log_start=0)
-                yield owed.as_ranges(session.key) if as_ranges else owed.as_offsets(session.key)
+                yield owed.as_ranges(session.key)
 
 
 def finished_matches(state: StoredSessions, matched: int) -> Iterator[mq.Matches | None]:

@@ -34,7 +34,7 @@ from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, FilterIndex
 from quorumlog.proto import mqtt_pb2 as mq
 
 ALL_OFFSETS_MAX: Final = 2_000_000
-"""Below the feature level MQTT_FLEETS: with more offsets in all backlogs, one that grows becomes a single range."""
+"""For replaying steps of level 12: with more offsets in all backlogs, one that grows becomes a single range."""
 ALL_RANGES_MAX: Final = 1_000_000
 """With more ranges than this in all backlogs together, a backlog that grows is cut to FEW_RANGES."""
 FEW_RANGES: Final = 16
@@ -112,7 +112,7 @@ class StoredSessions:
         self.matched = stored.matched
         """Below this offset of the log, the leader has logged the matches and copied the retained messages."""
         self.has_fleets_level = stored.fleets
-        """Whether the rules of the feature level MQTT_FLEETS apply. The first step of that level sets it for good."""
+        """False while stored steps of level 12 are replayed, whose rules differ. Any later step sets it for good."""
         self.filter_backlogs = {one.filter: OffsetRanges(one.offsets[:], one.ends[:]) for one in stored.filter_backlogs}
         """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
@@ -226,7 +226,7 @@ class StoredSessions:
         if matches.ends:
             backlog.add_ranges(OffsetRanges(matches.offsets[:], matches.ends[:]), self._ranges_max, log_start)
         else:
-            # Below MQTT_FLEETS, matches are single offsets. With `dense`, the backlog becomes one range instead.
+            # A stored step of level 12 has single offsets. With `dense`, the backlog becomes one range instead.
             backlog.add_offsets(matches.offsets[:], dense=matches.dense or self._range_count > ALL_OFFSETS_MAX)
         self._range_count += len(backlog.ranges)
 
@@ -248,7 +248,7 @@ class StoredSessions:
         if hub is None or hub.lost or step.sequence != hub.sequence + 1:
             return
         # Note each message with QoS 2 in its publisher's session, which can then recognize a resend. `receivers` has
-        # the publishers' connections. A hub below the feature level MQTT_EXACT_RESUME sends no checksums.
+        # the publishers' connections. A stored step of level 12 has no checksums.
         for connection, packet_id, checksum in zip_longest(step.receivers, step.received, step.checksums, fillvalue=0):
             if (session := self.session_of(hub, connection)) is not None:
                 self._note_received(session, packet_id, checksum)
@@ -371,7 +371,7 @@ class StoredSessions:
     def _may_begin_shares(self, user: bytes, count: int) -> bool:
         """Whether a user may begin `count` more shared subscriptions."""
         own = count + sum(one.user == user for one in self.shares.values())
-        if not self.has_fleets_level:
+        if not self.has_fleets_level:  # a stored step of level 12 is replayed
             return not user or own <= SHARED_SUBSCRIPTIONS_PER_USER
         # Clients without a login need not leave a reserve while no other user has a session. They then count as
         # holding 0, so that only the total limits them.

@@ -14,7 +14,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 
 SESSIONS_MAX: Final = 100_000
 
-# The older rules, which apply below the feature level MQTT_FLEETS.
+# The rules of level 12. They only serve to replay its stored steps.
 OPEN_PERCENT: Final = 90
 """Any user may fill a limit up to here."""
 SMALL_PERCENT: Final = 1
@@ -104,7 +104,7 @@ class Usage:
         return leaves_reserve(total=total_bytes, own=own_bytes, limit=self.size_bytes_max)
 
     def has_room_before_fleets(self, key: bytes, size_bytes: int, count: int) -> bool:
-        """`has_room` below the feature level MQTT_FLEETS, where replicas must decide like those of 0.6."""
+        """`has_room` for replaying a stored step of level 12, which must be decided as it was then."""
         user = user_of(key)
         own_count = (self._counts.get(user, 0) + count) if user else 0
         own_bytes = (self._sizes.get(user, 0) + size_bytes) if user else 0

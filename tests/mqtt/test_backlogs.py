@@ -73,7 +73,9 @@ class History:
     def checkpoint(self):
         """Store the pending matches. The keeper may die half way: the next one starts from a snapshot, and lags."""
         trims = list(filter(None, finished_matches(self.state, self.position)))
-        changes = trims + list(filter(None, self.pending.changes(self.state, as_ranges=self.has_level_13)))
+        changes = trims + list(filter(None, self.pending.changes(self.state)))
+        if not self.has_level_13:
+            changes = list(self.as_level_12_stored(changes))
         if self.rng.random() < 0.6:
             self.apply(matches=changes, matched=self.position)
         else:
@@ -83,11 +85,23 @@ class History:
             self.position = self.state.matched
         self.pending = PendingMatches()
 
+    def as_level_12_stored(self, changes):
+        """The matches as an old log has them: for each session, and as single offsets."""
+        for session in self.state.by_key.values():
+            offsets = set()
+            for one in changes:
+                matched = offsets_in(OffsetRanges(one.offsets, one.ends))
+                if one.key == session.key:
+                    offsets.update(matched)
+                elif one.filter in session.filters:
+                    offsets.update(offset for offset in matched if offset >= session.filters[one.filter].since)
+            if offsets:
+                yield mq.Matches(key=session.key, offsets=sorted(offsets))
+
     def read_by(self, session):
         """The offsets that the session's client would read if it returned now."""
-        backlog = self.pending.backlog_of(self.state, session, as_ranges=self.has_level_13)
+        backlog = self.pending.backlog_of(self.state, session)
         sent = session.stored(backlog)
-        assert self.has_level_13 or not sent.ends
         backlog = SessionBacklog.of(sent)
         read = set()
         offset = backlog.cursor
@@ -98,7 +112,7 @@ class History:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_session_reads_all_that_it_is_owed_whenever_keepers_die_or_the_level_rises(seed, monkeypatch):
+def test_a_session_reads_all_that_it_is_owed_whenever_keepers_die_also_in_an_old_log(seed, monkeypatch):
     monkeypatch.setattr(pending_matches, "FILTER_BACKLOGS_MAX", 2)
     for module in sessions, pending_matches:
         monkeypatch.setattr(module, "RANGES_MAX", 8)
@@ -106,7 +120,7 @@ def test_a_session_reads_all_that_it_is_owed_whenever_keepers_die_or_the_level_r
     history = History(rng)
     cursors = dict.fromkeys(CONNECTIONS, 0)
     for turn in range(40):
-        history.has_level_13 = turn >= seed  # each seed raises the feature level at another turn
+        history.has_level_13 = turn >= seed  # the log of each seed leaves level 12 at another turn
         number = rng.randint(1, 4)
         change = mq.ChangeFilters(added=[{"name": rng.choice(FILTERS), "options": 1}], removed=rng.sample(FILTERS, 2))
         cursors[number] = rng.randint(cursors[number], len(history.log))

@@ -1,7 +1,7 @@
 """Packet ids and stored progress, under random acknowledgements and reconnects; and the order of retained topics.
 
 `Flights` tracks the unacknowledged messages of one connection. Its `Progress` is what the session stores of them for
-the next connection. Feature level 12 is that of release 0.6, which stores less. A `Trie` holds values by MQTT topic.
+the next connection. A `Trie` holds values by MQTT topic.
 """
 
 from random import Random
@@ -51,28 +51,18 @@ def test_exactly_the_unacknowledged_messages_come_again_with_their_ids(seed, mon
 
 def test_a_packet_id_that_the_client_may_still_hold_is_released_before_it_is_used_again():
     # An earlier connection has sent a retained message with the id 5, which is also the id for offset 4.
-    flights = Flights(window=10, stored=mq.Progress(sending={5: NOT_IN_LOG}), is_level_12=True)
-    assert not flights.choose_id(delivery(offset=4, qos=2))
+    flights = Flights(window=10, stored=mq.Progress(sending={5: NOT_IN_LOG}))
+    assert flights.choose_id(delivery(offset=4, qos=2)) != 5
     # NOT_IN_LOG is below every offset. The result has the ids that need a PUBREL.
     assert flights.give_up_below(4) == [5]
     del flights.releasing[5]  # PUBCOMP
     assert flights.choose_id(delivery(offset=4, qos=2)) == 5
 
 
-@pytest.mark.parametrize("qos", [1, 2])
-def test_level_12_stores_only_what_its_release_reads_and_never_stalls(qos):
-    flights = Flights(window=10, stored=mq.Progress(), is_level_12=True)
-    for offset in range(1100):
-        packet_id = flights.choose_id(delivery(offset, qos))
-        flights.begin(packet_id, delivery(offset, qos))
-        assert packet_id
-        if offset > 0:  # the first stays unacknowledged, so the others have to be listed
-            flights.on_ack(packet_id, failed=False)
-            flights.releasing.clear()
-    progress = flights.progress(1100)
-    assert {field.name for field, _ in progress.ListFields()} <= {"done", "sending"}
-    # With QoS 1, the list ends at LISTED_MAX and the rest would be resent. With QoS 2, none may be left out.
-    assert (len(progress.done), flights.is_overfull) == ((1000, False) if qos == 1 else (1099, True))
+def test_progress_that_level_12_has_stored_is_resumed():
+    flights = Flights(window=10, stored=mq.Progress(done=[4, 5, 7], sending={7: 6}))
+    assert [offset for offset in range(3, 9) if not flights.is_done(offset)] == [3, 6, 8]
+    assert flights.choose_id(delivery(offset=6, qos=2)) == 7
 
 
 @pytest.mark.parametrize("pattern", [b"#", b"a/#", b"+/b", b"+/+/#", b"a/b", b"$s/+"])

@@ -10,7 +10,7 @@ from quorumlog.node.api.mqtt.admin import MqttAdminApi
 from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.broker.mqtt import retained_admin, session_admin, session_review, subscriber
 from quorumlog.node.broker.mqtt.reading import read_to_end
-from quorumlog.node.mqtt.expiry import ExpiryLimits
+from quorumlog.node.mqtt.expiry import PROTOCOL_UNKNOWN, ExpiryLimits
 from quorumlog.node.mqtt.packets import PUBACK
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.telemetry.metrics import Metric, Sample
@@ -175,11 +175,13 @@ def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
 
 
 def test_lowered_limits_end_the_stored_sessions_whose_protocol_is_known(fleet):
-    # Only from feature level 13 on does a session store its protocol version.
-    for level, name in (12, "old"), (13, "new"):
-        fleet.nodes[0].broker.catalogue.feature_level = level
+    for name in "old", "new":
         fleet.client(0, version=4).resume(f"{name}-v3").disconnect()
         fleet.client(0).resume(f"{name}-v5").disconnect()
+    for node in fleet.nodes:  # a session that was stored at level 12 has no protocol version
+        stored = node.broker.multi.replicas[fleet.replica.group_id].partition.mqtt.by_key
+        for key in b"\0old-v3", b"\0old-v5":
+            stored[key].protocol = PROTOCOL_UNKNOWN
     fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=5, v5=15)
     # In the order new-v3, new-v5, old-v3, old-v5.
     assert [one.expiry_seconds for one in sessions(fleet)] == [5, 15, 7 * 24 * 3600, 3600]
@@ -199,29 +201,6 @@ def test_a_client_of_mqtt_5_is_told_the_cap_and_cannot_pass_it_when_it_leaves(fl
     device.disconnect(disconnect_body(session_expiry_seconds=NEVER_EXPIRES))
     fleet.world.run(0.5)
     assert [one.expiry_seconds for one in sessions(fleet)] == [60]
-
-
-def test_below_level_13_sessions_and_retained_messages_are_stored_as_0_6_reads_them(fleet):
-    for node in fleet.nodes:
-        node.broker.catalogue.feature_level = 12
-        node.broker.multi.replicas[fleet.replica.group_id].partition.mqtt.has_fleets_level = False
-    for name in "one", "two":
-        fleet.client(0, user="ann").resume(name).subscribe("a").disconnect()
-    fleet.client(1, user="ann").connect().publish("a", b"x", b"y", retain=True)
-    fleet.world.run(6)
-    stored = fleet.replica.partition.mqtt.stored()
-    # The fields that level 13, MQTT_FLEETS, has added are all unset.
-    assert not stored.fleets
-    assert not stored.filter_backlogs
-    assert not any(one.stored().ends or one.protocol for one in fleet.replica.partition.mqtt.by_key.values())
-    assert retained_topics(fleet, user="") == ["a"]
-    refused = fleet.call(MqttAdminApi(fleet.nodes[0].api).list_sessions, ma.ListSessionsRequest())
-    assert refused.error.code == pb.UNSUPPORTED_VERSION
-    for node in fleet.nodes:
-        node.broker.catalogue.feature_level = 13
-    fleet.produce(pb.Record(key=b"a", value=b"z"))
-    fleet.world.run(6)
-    assert fleet.client(2, user="ann").resume("one").take_payloads() == [b"x", b"y", b"z"]
 
 
 def test_sessions_on_one_filter_share_a_backlog_and_read_only_what_matches(fleet, monkeypatch):

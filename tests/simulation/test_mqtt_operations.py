@@ -1,4 +1,4 @@
-"""MQTT on nodes that are short of memory, too old, or closed to strangers, under virtual time."""
+"""MQTT on nodes that are short of memory or closed to strangers, under virtual time."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -6,9 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
-from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
-from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.listeners.mqtt.connection import mqtt_connections
 from quorumlog.node.mqtt.packets import PUBACK
 from quorumlog.node.mqtt.wire import Reason
@@ -79,23 +77,6 @@ def test_with_login_required_a_token_works_until_it_expires(fleet):
     fleet.world.run(4)
     node.enter(node.api.tokens.tick)
     assert device.ended() == Reason.NOT_AUTHORIZED
-
-
-def test_below_level_12_nothing_of_mqtt_is_stored(fleet):
-    for node in fleet.nodes:
-        node.broker.catalogue.feature_level = 11
-    api = fleet.keeper.api
-    client = fleet.client(0)
-    assert client.try_connect("") == Reason.SERVER_UNAVAILABLE
-    assert "cluster upgrade" in client.close_reason
-    acl = pb.Acl(principal="*", operation="read", resource_type="mqtt-topic", name="#")
-    requests = {
-        SecurityApi(api).alter: pb.AlterSecurityRequest(add_acls=[acl]),
-        api.create_topic: pb.CreateTopicRequest(name="t", configs={"mqtt.enable": "true"}),
-        QueuesApi(api).change_queue: pb.CreateQueueRequest(name="q", topic="mqtt", policy={"tags": ["ql-key:a"]}),
-    }
-    for method, request in requests.items():
-        assert fleet.call(method, request).error.code == pb.UNSUPPORTED_VERSION
 
 
 def test_only_nodes_that_serve_mqtt_report_it():

@@ -6,13 +6,11 @@ import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.api.mqtt import delivering
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mqtt import flights
 from quorumlog.node.mqtt.filter_memory import FREE_FILTERS
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto import mqtt_pb2 as mq
 from tests.simulation.mqtt_client import MqttClient, publish_packet
 from tests.simulation.mqtt_scene import subscribe_all, subscribe_packet
 from tests.simulation.scenes import others
@@ -208,18 +206,12 @@ def test_a_rebooted_device_may_use_a_packet_id_for_another_message(fleet):
     assert [(one.topic, one.payload) for one in reader.last_taken] == [(b"a", b"1"), (b"a", b"2"), (b"b", b"2")]
 
 
-def test_level_12_stores_nothing_new_and_its_packet_ids_stay_repeats(fleet, monkeypatch):
-    for node in fleet.nodes:
-        monkeypatch.setattr(node.broker.catalogue, "feature_level", FeatureLevel.RELEASE_0_6)
+def test_a_packet_id_that_was_stored_without_a_checksum_marks_a_repeat(fleet):
     reader = fleet.client(0).connect().subscribe("a", 2)
-    reader.publish("state", b"x", retain=True)
-    fleet.client(1, acks=False).resume("till").subscribe("state").take_payloads()
     send_without_pubrel(fleet, 1, b"a", b"first")
-    stored = fleet.replica.partition.mqtt.by_key[b"\0till"].stored()
-    assert stored.checksums == []
-    assert stored.filters[0].walk == 0  # no note that retained messages are being sent
-    assert mq.Progress.FromString(stored.progress) == mq.Progress()
-    monkeypatch.undo()  # raises the feature level
+    fleet.world.run(0.5)
+    for node in fleet.nodes:  # as level 12 stored it
+        node.broker.multi.replicas[fleet.replica.group_id].partition.mqtt.by_key[b"\0till"].received[1] = 0
     send_without_pubrel(fleet, 2, b"a", b"first")
     assert reader.take_payloads() == [b"first"]
 

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 from quorumlog.aio.client import Client
 from quorumlog.errors import QuorumlogError, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
-from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, MQTT_SHARE_PREFIX, serves_mqtt
+from quorumlog.proto.mqtt_shares import is_share_queue
+from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 from quorumlog.records import Record
 from quorumlog.tools.backup.remote import Partition, Remote, partitions_of
 from quorumlog.tools.backup.store import BackupError
@@ -40,14 +40,6 @@ class Keeping(NamedTuple):
     def name_for(self, topic: str) -> str:
         """The name of the copy of `mqtt` or `mqtt.retained`."""
         return self.name + topic.removeprefix(MQTT_MESSAGES)
-
-
-def is_share_queue(queue: pb.Queue) -> bool:
-    """Whether a queue serves an MQTT shared subscription.
-
-    Such a queue lasts only as long as its subscribers' sessions, and sessions are not backed up.
-    """
-    return queue.topic == MQTT_MESSAGES and queue.policy.follows_retention and queue.name.startswith(MQTT_SHARE_PREFIX)
 
 
 def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals: Container[bytes]) -> list[TopicState]:

@@ -18,9 +18,9 @@ from quorumlog.proto.amqp.declared import queue_arguments
 from quorumlog.proto.amqp_fields import encode_table, split_table
 from quorumlog.proto.backup_pb2 import Contents
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
+from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import DEAD_SUFFIX, NameInvalid, check_queue_name, stored_name
 from quorumlog.tools.backup.folder import Backup
-from quorumlog.tools.backup.mqtt import is_share_queue
 from quorumlog.tools.backup.store import BackupError
 
 FEATURE_LEVEL = 9

@@ -12,11 +12,10 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.mqtt.reading import ask_leader
 from quorumlog.node.broker.mqtt.retained_admin import clear_retained, list_retained
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_use
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.mqtt_filters import is_filter
-from quorumlog.node.util.tasks import Refused, check, uninterrupted
+from quorumlog.node.util.tasks import Refused, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
 from quorumlog.proto.errors import make_error
@@ -108,7 +107,6 @@ class MqttAdminApi:
 async def _topic_with_sessions(broker: Broker) -> Topic | None:
     """The topic `mqtt`; None if it holds no sessions, as before the first client or in a mirror. Raises Refused."""
     await broker.context.metadata.current()
-    check(broker.catalogue.require(FeatureLevel.MQTT_FLEETS, "listing or ending MQTT sessions"))
     topic = broker.catalogue.topics.get(MQTT_MESSAGES)
     if topic is None:
         return None

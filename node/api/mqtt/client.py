@@ -9,7 +9,6 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.mqtt.access import TopicAccess, count_refusal
 from quorumlog.node.broker.mqtt.hub import Hub
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mqtt.packets import Encoder
 from quorumlog.node.mqtt.usage import user_of
 from quorumlog.node.mqtt.wire import MqttError
@@ -36,20 +35,13 @@ class MqttClientState:
     """Asks the listener to serve this connection soon. It only schedules that, and runs nothing at once."""
     output: list[bytes] = field(default_factory=list)
     """Encoded packets that the listener has yet to write."""
-    resumes_exactly: bool = False
-    """Whether its session is persistent, and may store what needs the feature level MQTT_EXACT_RESUME."""
     error: MqttError | None = None
     """Why the connection must end; None while it may go on."""
 
     @property
-    def has_fleets_level(self) -> bool:
-        """Whether the cluster may store what needs the feature level MQTT_FLEETS."""
-        return self.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
-
-    @property
     def owner(self) -> bytes:
-        """The user whose limit its retained messages count against. Empty without a login, or below MQTT_FLEETS."""
-        return user_of(self.key) if self.has_fleets_level else b""
+        """The user whose limit its retained messages count against. Empty without a login."""
+        return user_of(self.key)
 
     def end(self, error: MqttError) -> None:
         """Have the listener close the connection. Only the first error is kept."""

@@ -21,7 +21,7 @@ from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
 from quorumlog.node.mqtt.flights import Flights, MqttDelivery
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Ack
 from quorumlog.node.mqtt.walks import WALK_BYTES
-from quorumlog.node.mqtt.wire import V5, MqttError, Reason, protocol_error, unknown_packet_id
+from quorumlog.node.mqtt.wire import V5, protocol_error, unknown_packet_id
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.names import MQTT_MESSAGES
@@ -49,9 +49,7 @@ class Deliverer:
     """
 
     def __init__(self, client: MqttClientState, window: int, progress: mq.Progress) -> None:
-        # At feature level 12, the progress must be stored in the older form that release 0.6 can read.
-        is_level_12 = client.is_persistent and not client.resumes_exactly
-        self.flights = Flights(window, progress, is_level_12=is_level_12)
+        self.flights = Flights(window, progress)
         """The messages that are sent, and not yet fully acknowledged."""
         self.subscriber = Subscriber(client.hub, client.key, self.flights, client.wake)
         """Supplies the messages for its unshared subscriptions. `owed_bytes` is the memory of those that wait."""
@@ -204,9 +202,6 @@ class Deliverer:
         elif self.flights.on_ack(packet_id, failed=failed) and (packet_id in self.flights.releasing):
             # `on_ack` handles PUBACK and PUBREC. Only a successful PUBREC leaves the id in `releasing`.
             self._send_after_save(self._client.encoder.ack(PUBREL, packet_id))
-            if self.flights.is_overfull:  # only at feature level 12, which lists the acks that came out of order
-                text = "the client has left a message unacknowledged, and its session cannot remember more later ones"
-                raise MqttError(Reason.QUOTA_EXCEEDED, f"{text}: correct the client, or run quorumlog cluster upgrade")
         self._note_progress()
 
     def _note_progress(self) -> None:

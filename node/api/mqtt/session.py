@@ -25,7 +25,6 @@ from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.filter_memory import FREE_FILTERS, FilterRoom
 from quorumlog.node.mqtt.messages import to_record
@@ -70,7 +69,6 @@ def _capped_expiry(expiry_seconds: int, config: NodeConfig) -> int:
 async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wake: Callable[[], None]) -> MqttSession:
     """Admit a client that has logged in. The caller must `close` the result. Raises MqttError."""
     try:
-        api.require_level(context, OPERATION, FeatureLevel.MQTT, "MQTT")
         broker = api.admit(context, OPERATION)
     except RequestRejected as rejected:
         raise from_error(rejected.error) from None
@@ -177,10 +175,9 @@ class MqttSession:
 
         # Prepare the claim, and the limits that CONNACK will announce.
         claim = mq.Claim(key=client.key, clean=connect.clean, expiry_seconds=self._expiry_seconds)
-        if client.has_fleets_level:  # below the feature level MQTT_FLEETS, these fields cannot be stored
-            claim.protocol = V5 if connect.version == V5 else V311
-            claim.user_deleted_ms = self._user_deleted_ms()
-            self._claimed_deleted_ms = claim.user_deleted_ms
+        claim.protocol = V5 if connect.version == V5 else V311
+        claim.user_deleted_ms = self._user_deleted_ms()
+        self._claimed_deleted_ms = claim.user_deleted_ms
         self._is_bridge = connect.is_bridge
         self._share_window = share_window_of(connect)
         limits = {
@@ -250,11 +247,6 @@ class MqttSession:
         progress = mq.Progress.FromString(stored.progress)
         filters = [Filter.of(one) for one in stored.filters]
         self._last_walk_number = max([progress.walk, *(one.walk_number for one in filters)])
-        # This node's metadata may be behind. So the feature level also counts as reached if the stored session has
-        # fields that are written only at that level.
-        has_level = client.hub.context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME
-        has_level |= bool(self._last_walk_number or progress.done_bounds or progress.displaced)
-        client.resumes_exactly = client.is_persistent and has_level
         self.deliverer = Deliverer(client, window, progress)
         self.publisher = MqttPublisher(client, received_in(stored), self.deliverer.save_release)
         self.publisher.marks_own = self._is_bridge
@@ -361,7 +353,7 @@ class MqttSession:
                 options = (options & ~QOS_MASK) | 1
             return Filter(name, options, subscription_id, since=0)
         # Number the walk, so that the session can store how far it has come, and a later connection can continue it.
-        if self.client.resumes_exactly and options & QOS_MASK and self._wants_retained(name, options):
+        if self.client.is_persistent and options & QOS_MASK and self._wants_retained(name, options):
             self._last_walk_number += 1
             return Filter(name, options, subscription_id, since=0, walk_number=self._last_walk_number)
         return Filter(name, options, subscription_id, since=0)

@@ -147,11 +147,6 @@ class Keeper:
     def is_active(self) -> bool:
         return self.leader.active and not self._is_closed
 
-    @property
-    def has_fleets_level(self) -> bool:
-        """Whether the cluster has reached the feature level MQTT_FLEETS, which can list and end sessions."""
-        return self.matcher.has_fleets_level
-
     def start(self) -> None:
         self.context.tasks.spawn(self.matcher.run(lambda: self.is_active))
 
@@ -282,7 +277,7 @@ class Keeper:
         """Append a step, and its records if there are any, so that both count or neither."""
         step.now_ms = self.context.clock.wall_ms()
         step.size_bytes_max = self._size_bytes_max
-        step.fleets = self.has_fleets_level
+        step.fleets = True  # tells it from the stored steps of release 0.6, which are replayed by their own rules
         if not self.is_active:
             done(not_the_keeper())
         elif records:
@@ -354,7 +349,7 @@ class Keeper:
             raise
 
     async def end_sessions(self, endings: list[mq.Ending]) -> None:
-        """End up to SESSIONS_PER_STEP sessions. It needs `has_fleets_level`. Raises Refused."""
+        """End up to SESSIONS_PER_STEP sessions. Raises Refused."""
         await self._commit_evicting(mq.Step(endings=endings))
 
     async def _commit_evicting(self, step: mq.Step) -> None:

@@ -53,8 +53,7 @@ def limit_uses(hub: Hub | None, keeper: Keeper | None) -> Iterator[LimitUse]:
     if keeper is not None:
         state = keeper.state
         yield LimitUse("sessions", state.usage.count, state.usage.fullness, state.usage.largest_users)
-        if keeper.has_fleets_level:  # SHARES_MAX applies only from the feature level MQTT_FLEETS
-            yield LimitUse("shares", len(state.shares), len(state.shares) / SHARES_MAX, state.largest_sharers)
+        yield LimitUse("shares", len(state.shares), len(state.shares) / SHARES_MAX, state.largest_sharers)
 
 
 def user_name(user: bytes) -> str:

@@ -15,7 +15,6 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.mqtt.reading import batches_of, is_trimmed, read
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mirror.mqtt import retained_offset
 from quorumlog.node.mqtt.backlog import SessionBacklog
@@ -95,17 +94,9 @@ class Matcher:
         """The offset below which `mqtt.retained` has all retained messages."""
         return max(self._state().matched, self._source_copied_offset, self._replica.log_start_offset)
 
-    @property
-    def has_fleets_level(self) -> bool:
-        """Whether the feature level has MQTT_FLEETS, from which backlogs are stored as ranges.
-
-        The sessions' state may show that before this node's metadata.
-        """
-        return self._state().has_fleets_level or self._context.catalogue.feature_level >= FeatureLevel.MQTT_FLEETS
-
     def backlog_of(self, session: StoredSession) -> SessionBacklog:
         """A session's stored backlog plus the matches since the last checkpoint. It is complete below `position`."""
-        return self._pending.backlog_of(self._state(), session, as_ranges=self.has_fleets_level)
+        return self._pending.backlog_of(self._state(), session)
 
     def count_owed(self, session: StoredSession) -> int:
         """An upper bound for a session's undelivered messages below `position` that the log still has."""
@@ -190,7 +181,7 @@ class Matcher:
         if clock.now() >= self._trimmed_at + TRIM_SECONDS:
             step = await self._store(finished_matches(self._state(), self.position), step)
             self._trimmed_at = clock.now()
-        step = await self._store(self._pending.changes(self._state(), as_ranges=self.has_fleets_level), step)
+        step = await self._store(self._pending.changes(self._state()), step)
         step.matched = self.position
         await self._commit(step)
         self._pending = PendingMatches()

@@ -314,7 +314,7 @@ class MqttService(Service):
         cancel_fetch = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
 
     def _serve_operator(self, session: RelaySession, request: Request) -> None:
-        """List or end sessions for an operator. That needs the feature level MQTT_FLEETS."""
+        """List or end sessions for an operator."""
 
         async def answer(keeper: Keeper) -> None:
             try:
@@ -326,7 +326,7 @@ class MqttService(Service):
                 response = failure(refused.error)
             self._reply(session, request.id, response)
 
-        if (keeper := self.keeper) is not None and keeper.is_active and keeper.has_fleets_level:
+        if (keeper := self.keeper) is not None and keeper.is_active:
             keeper.part.run(self._context.tasks.spawn, answer(keeper))
         else:
             self._reply(session, request.id, failure(not_the_keeper()))

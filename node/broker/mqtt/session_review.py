@@ -33,14 +33,11 @@ class SessionReview:
         """The version of users and ACLs at the start of the last review. A newer one may have deleted a user."""
 
     def tick(self, now: float) -> None:
-        """Begin a review if one is due, or if users have changed and none is running.
-
-        Reviews begin only once the cluster has the feature level MQTT_FLEETS.
-        """
+        """Begin a review if one is due, or if users have changed and none is running."""
         is_running = self._review_at == inf
         users_changed = self._security_version != self._security.version
         is_due = users_changed or now >= self._review_at
-        if is_due and not is_running and self._keeper.has_fleets_level:
+        if is_due and not is_running:
             self._review_at = inf
             self._security_version = self._security.version
             self._keeper.context.tasks.spawn(self._review())

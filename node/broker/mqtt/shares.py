@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from hashlib import sha256
 from math import inf
 from typing import Final
 
@@ -23,7 +22,6 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.metadata.mqtt_topics import is_share_queue
 from quorumlog.node.mqtt.flights import NOT_IN_LOG, MqttDelivery
 from quorumlog.node.mqtt.messages import MqttMessage
 from quorumlog.node.mqtt.packets import QOS_MASK, RETAIN_AS_PUBLISHED
@@ -33,7 +31,8 @@ from quorumlog.node.util.mqtt_filters import is_topic, shared_filter
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.names import MQTT_MESSAGES, MQTT_SHARE_PREFIX
+from quorumlog.proto.mqtt_shares import is_share_queue, share_queue_name
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.queue_headers import KEY_TAG
 
 CREATE_RETRY_SECONDS: Final = 0.5
@@ -46,20 +45,12 @@ BATCH_ACK_SECONDS: Final = 0.25
 BATCH_GROWTH: Final = 4
 
 
-def queue_name(name: bytes, since: int) -> str:
-    """The queue of the shared subscription `name` that began at the offset `since`.
-
-    The offset tells it from an earlier subscription of that name, whose queue may not be deleted yet.
-    """
-    return f"{MQTT_SHARE_PREFIX}{sha256(name).hexdigest()[:16]}.{since}"
-
-
 class SharedSubscriber:
     """One connection's membership in a shared subscription."""
 
     def __init__(self, subscription: Filter, window: Window, clock: Clock) -> None:
         self.subscription = subscription
-        self.queue_name = queue_name(subscription.name, subscription.since)
+        self.queue_name = share_queue_name(subscription.name, subscription.since)
         self._window = window
         """The numbered deliveries that this member has not acknowledged yet, and the limit on how many."""
         self._clock = clock
@@ -140,7 +131,7 @@ class SharedSubscriptions:
         The stored session must have the subscription already, or the queue would be deleted as unused. Raises
         MqttError.
         """
-        name = queue_name(subscription.name, subscription.since)
+        name = share_queue_name(subscription.name, subscription.since)
         locator = self._subscriptions.locator
         error = await self._ensure_queue(name, subscription)
         queue = locator.routes.queue(DEFAULT_VHOST, name)
@@ -203,7 +194,7 @@ class SharedSubscriptions:
         share_queues = [one for one in queues if is_share_queue(one)]
         if not share_queues:
             return []
-        used = {queue_name(name, share.since) for name, share in keeper.state.shares.items()}
+        used = {share_queue_name(name, share.since) for name, share in keeper.state.shares.items()}
         return [one for one in share_queues if one.name not in used]
 
     async def delete_unused(self, keeper: Keeper) -> None:

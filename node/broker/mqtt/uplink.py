@@ -19,7 +19,6 @@ from quorumlog.node.broker.mqtt.reading import ask_leader
 from quorumlog.node.broker.produce.exemptions import size_limit
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES, BATCH_RECORDS
 from quorumlog.node.containment import Owner
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.wire import MqttError, Reason
 from quorumlog.node.util.tasks import Refused
@@ -184,8 +183,7 @@ class Uplink:
         step_request.records.extend([one.record for one in self._writes])
         step_request.senders.extend([one.connection for one in self._writes])
         step_request.packet_ids.extend([one.packet_id for one in self._writes])
-        if self._context.catalogue.feature_level >= FeatureLevel.MQTT_EXACT_RESUME:
-            step_request.checksums.extend([one.checksum for one in self._writes if one.packet_id])
+        step_request.checksums.extend([one.checksum for one in self._writes if one.packet_id])
         return request
 
     def _take_writes(self) -> None:

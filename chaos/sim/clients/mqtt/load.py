@@ -24,7 +24,6 @@ from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
 from quorumlog.chaos.sim.cluster.tcp import Disconnected, Socket
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
 from quorumlog.node.mqtt.packets import CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK
 
@@ -79,7 +78,7 @@ class MqttLoad(Workload):
     Meters reboot in the middle of an exchange, and a reader leaves some messages unacknowledged.
     """
 
-    def __init__(self, world: World, metadata: CommittedMetadata, replicas: int, level: int) -> None:
+    def __init__(self, world: World, metadata: CommittedMetadata, replicas: int) -> None:
         super().__init__(world, metadata)
         for name, configs in NEW_CONFIGS.items():
             create_topic(world, name, partitions=1, configs=configs, replicas=replicas)
@@ -91,13 +90,7 @@ class MqttLoad(Workload):
             self.spawn_reader(partial(self._read, reader))
         for meter in self._meters.values():
             self.spawn(self._run_meter(meter))
-        self._resumes_exactly = level >= FeatureLevel.MQTT_EXACT_RESUME
-        """Whether the cluster's first feature level lets sessions resume exactly.
-
-        They then tell a reused packet id from a repeat, and remember which retained messages they have sent.
-        """
-        if self._resumes_exactly:
-            self.spawn(self._read_settings())
+        self.spawn(self._read_settings())
         self.spawn(self._finish())
         self.spawn_writer(self._intrude)
 
@@ -171,7 +164,7 @@ class MqttLoad(Workload):
         if expected == PUBREC:
             meter.in_flight[packet_id] = None
             # A reboot forgets all publishes in flight, so allow it only when each of them has got its PUBREC.
-            if self._resumes_exactly and set(meter.in_flight.values()) == {None} and self.misbehaves(0.3):
+            if set(meter.in_flight.values()) == {None} and self.misbehaves(0.3):
                 meter.in_flight.clear()  # it reboots before PUBREL, and uses the ids again
                 self.world.count("mqtt_reboots")
                 raise Disconnected

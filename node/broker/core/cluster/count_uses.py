@@ -11,11 +11,11 @@ from quorumlog.node.amqp import policies
 from quorumlog.node.broker.core.cluster.counts import all_counts
 from quorumlog.node.metadata import queues, quotas
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.mqtt_topics import is_share_queue
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.scheduling import requests as timer_requests
 from quorumlog.node.scheduling.state import PartitionTimers
 from quorumlog.node.security import decisions, token_users
+from quorumlog.proto.mqtt_shares import is_share_queue
 
 _DELETE_OR_RAISE: Final = "see quorumlog limit list; delete what is unused, or raise the limit with quorumlog limit set"
 _FIXES_WITHOUT_DELETING: Final = {
