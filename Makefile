@@ -275,7 +275,7 @@ release: setup ## check, build and try the last commit; TAG=vX.Y.Z also requires
 COMPILE := uv pip compile --quiet --generate-hashes --python-version 3.11 --no-header --no-annotate
 EXTRAS = $(addprefix --extra ,$(filter-out dev,$(shell sed -n '/^.project.optional/,/^.dependency-groups/s/ = .$$//p' pyproject.toml)))
 lock: ## update the lock files (needs uv); UPGRADE=--upgrade also moves to the newest versions
-	$(COMPILE) $(UPGRADE) --extra dev --extra node --extra fast --output-file $(LOCK) pyproject.toml
+	$(COMPILE) $(UPGRADE) --extra dev --extra node --output-file $(LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) --extra node --group demo --output-file $(DEMO_LOCK) pyproject.toml
 	$(COMPILE) --constraint $(LOCK) $(addprefix --extra ,node otel top console mirror s3 arrow schemas zmq) --group image-build \
 		--output-file requirements/image.lock pyproject.toml

@@ -32,9 +32,9 @@ def test_no_test_module_imports_from_another():
     assert not found, "move what they share into a module of helpers"
 
 
-def test_the_plain_client_needs_the_wire_alone() -> None:
+def test_the_plain_client_needs_only_a_few_small_packages() -> None:
     names = {re.split("[><=]", dependency)[0] for dependency in PROJECT["project"]["dependencies"]}
-    assert names == {"grpcio", "protobuf"}
+    assert names == {"grpcio", "protobuf", "cramjam", "google-crc32c", "hpack"}
 
 
 @pytest.mark.parametrize("path", [path for path in TRACKED if path.suffix == ".lock"], ids=str)
