@@ -11,7 +11,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS, produce_limits
 from quorumlog.node.broker.core.resources.recoding import inflated
 from quorumlog.node.broker.fetch.partition_reader import epoch_end
-from quorumlog.node.broker.produce.handler import PRESSURE_MAX
+from quorumlog.node.broker.produce.stages import PRESSURE_MAX
 from quorumlog.node.metadata.configs import effective, is_compacted
 from quorumlog.node.replica.leader_epochs import epoch_at, kafka_epoch, term_of
 from quorumlog.node.util.conversions import Conversions

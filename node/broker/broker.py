@@ -20,7 +20,7 @@ from quorumlog.node.broker.core.peers.outbox import Lane, Outbox, Packet
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.resources.disk_delay import DiskDelay
 from quorumlog.node.broker.leadership.change_log import LeaderChangeLog
-from quorumlog.node.broker.produce.handler import PRESSURE_MAX
+from quorumlog.node.broker.produce.stages import PRESSURE_MAX
 from quorumlog.node.broker.repair.quarantine import Quarantine
 from quorumlog.node.broker.repair.rollback_detection import Statement
 from quorumlog.node.clock import Clock, ClusterClock

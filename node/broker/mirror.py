@@ -14,6 +14,7 @@ from quorumlog.node.broker.cleanup.expiry import ExpirySearch
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.outcomes import Redirect, RefuseIfLeader, WriteOutcome
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.resources.batch_limits import COPY_BYTES_MAX, produce_limits
 from quorumlog.node.broker.core.service import Service
@@ -22,7 +23,8 @@ from quorumlog.node.broker.produce.append import Appender, Prepared
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.mirror.decisions import decide, progress_with
+from quorumlog.node.metadata.topics import Topic
+from quorumlog.node.mirror.decisions import decide, progress_with, refuse_write
 from quorumlog.node.mirror.entries import adopt, gap_entry
 from quorumlog.node.mirror.findings import mirror_findings
 from quorumlog.node.replica.records import extent_of
@@ -69,6 +71,7 @@ class MirrorHandler(Service):
         self._limits = produce_limits(context.config)._replace(size_bytes_max=COPY_BYTES_MAX)
         self._proposed: dict[LeaderTerm, MirrorProgress] = {}
         """The last progress proposed in each log, which may not be applied yet."""
+        context.registry.write_guards.append(_guard_mirror)
 
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
@@ -294,3 +297,10 @@ def _refuse_disorder(source: mp.SourceRange) -> pb.Error | None:
         if batch.base_offset < end or (end := batch.base_offset + batch.last_offset_delta + 1) > source.end_offset:
             return make_error(pb.BATCH_INVALID, f"the batch at offset {batch.base_offset} is out of order")
     return None
+
+
+def _guard_mirror(topic: Topic, leader: LeaderTerm, _exemptions: int) -> WriteOutcome | None:
+    if topic.mirror is None or (refusal := refuse_write(topic, leader.replica)) is None:
+        return None
+    # A new leader may not have applied the promotion yet.
+    return RefuseIfLeader(refusal) if leader.replica.ready_to_decide else Redirect()

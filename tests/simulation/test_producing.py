@@ -12,7 +12,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.producer.batch import PendingBatch
 from quorumlog.core.producer.partition_sender import SILENCE_SECONDS_MAX, PartitionSender
 from quorumlog.errors import Fatal, Outcome, Retriable
-from quorumlog.node.broker.produce.handler import _Options
+from quorumlog.node.broker.produce.batch_write import WriteOptions
 from quorumlog.node.replica.producers import PRODUCER_TTL_MS, PRODUCER_TTL_MS_MIN, TIME_STEP_MS_MAX
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.leadership import deposed_leader
@@ -258,4 +258,4 @@ def test_only_batches_that_were_opened_and_have_no_headers_are_said_to_carry_no_
     request.batches.add(topic="t", batch=batch([b"plain"]))
     request.batches.add(topic="t", rows=pb.Rows(records=[pb.Record(value=b"a", headers=[pb.Header(name="h")])]))
     request.batches.add(topic="t", partition=9, batch=batch([b"refused unopened"]))
-    assert broker.parts.producing._produce(request, _Options(), lambda _: None) == [1, 2]
+    assert broker.parts.producing._produce(request, WriteOptions(), lambda _: None) == [1, 2]

@@ -12,7 +12,7 @@ from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.core.cluster.producer_ids import ProducerIds
 from quorumlog.node.broker.core.peers.leader_calls import LeaderCalls
 from quorumlog.node.broker.produce import internal_producer, linger, receipt_expiry
-from quorumlog.node.broker.produce.handler import ProduceHandler
+from quorumlog.node.broker.produce.stages import WriteStages
 from quorumlog.node.replica import receipts, snapshots
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -275,7 +275,7 @@ def test_an_election_is_waited_out_and_a_node_that_is_cut_off_sends_its_client_a
 
 def test_a_timeout_names_its_cause(monkeypatch):
     world, _ = with_topic()
-    monkeypatch.setattr(ProduceHandler, "_disk_full", lambda *_: make_error(pb.STORAGE_FULL, "the disk is full"))
+    monkeypatch.setattr(WriteStages, "refuse_for_disk", lambda *_: make_error(pb.STORAGE_FULL, "the disk is full"))
     error = published(world, world.nodes[1], request_of(b"a"), seconds=1)
     assert error.retriable
     assert "the disk is full" in error.message

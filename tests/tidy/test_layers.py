@@ -19,7 +19,8 @@ LAYERS = {
     "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
     " < consuming groups lookup queues scheduling < transactions amqp backup mqtt share_groups"
     " < mirror < health < components < broker",
-    "node/broker/core": "resources < peers < leader < supervisor < service registry < cluster < context < leader_rpc",
+    "node/broker/core": "resources < peers < leader outcomes < supervisor < service registry"
+    " < cluster < context < leader_rpc",
     "client": "errors records descriptions < util < waiting futures codecs s3 < core < archive"
     " < aio schemas < sync < sql __main__",
     "tools": "backup < archiver bridges definitions forms mirror < diagnosis",

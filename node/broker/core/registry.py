@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-from quorumlog.node.broker.core.leader import Done
+from quorumlog.node.broker.core.leader import Done, LeaderTerm
+from quorumlog.node.broker.core.outcomes import WriteOutcome
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.containment import Owner
 from quorumlog.node.metadata.changes import Decision
+from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.replica.machine import LogMachine
 from quorumlog.node.util.tasks import Callback
@@ -18,6 +20,8 @@ from quorumlog.proto.peer_pb2 import AdminRequest, ForwardedPermit
 
 AdminReply = Callable[[bytes | None], None]
 """The callback that answers an admin request. Pass the encoded response, or None to have the request sent again."""
+WriteGuard = Callable[[Topic, LeaderTerm, int], WriteOutcome | None]
+"""Gets a led partition of a topic, and the write's `Exempt` flags."""
 BatchStore = Callable[[Found, Any, pb.RecordBatch, Done, Receipt | None], pb.Error | None]
 BeforeDeletion = Callable[[Sequence[pb.Queue]], Awaitable[pb.Error | None]]
 
@@ -37,6 +41,8 @@ class Registry:
 
         Such commands are queued with the other metadata changes.
         """
+        self.write_guards: list[WriteGuard] = []
+        """Checks that may close a topic to a write, whatever its batch holds. Each costs every batch a call."""
         self.produce_checks: list[Callable[[Found, pb.RecordBatch], pb.Error | None]] = []
         """Checks that may refuse a batch just before it is appended."""
         self.batch_stores: dict[str, BatchStore] = {}

@@ -21,7 +21,7 @@ from quorumlog.node.broker.health.copy_findings import copy_findings
 from quorumlog.node.broker.health.failures import failure_findings
 from quorumlog.node.broker.health.placement_findings import placement_findings
 from quorumlog.node.broker.health.reclaimable import reclaimable_findings
-from quorumlog.node.broker.produce.handler import PRESSURE_MAX
+from quorumlog.node.broker.produce.stages import PRESSURE_MAX
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.replica import Replica

@@ -34,6 +34,7 @@ from quorumlog.node.broker.mqtt.session_admin import end_sessions, list_sessions
 from quorumlog.node.broker.mqtt.session_review import SessionReview
 from quorumlog.node.broker.mqtt.shares import SharedSubscriptions
 from quorumlog.node.broker.mqtt.uplink import explain
+from quorumlog.node.broker.mqtt.write_guard import guard_mqtt_topics
 from quorumlog.node.broker.produce.exemptions import size_limit
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
@@ -96,6 +97,7 @@ class MqttService(Service):
         servers = context.relay.servers
         servers.update(mqtt_step=self._serve_step, mqtt_read=self._serve_read, mqtt_lookup=self._serve_lookup)
         servers.update(mqtt_list_sessions=self._serve_operator, mqtt_end_sessions=self._serve_operator)
+        context.registry.write_guards.append(guard_mqtt_topics)
         context.registry.produce_checks.append(_refuse_transaction)
 
     async def open_hub(self) -> Hub:
