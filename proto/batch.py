@@ -249,8 +249,7 @@ def check_batch(
     """Validate a batch. Return its header and whether any record has headers, or raise BatchInvalid.
 
     Codes: UNSUPPORTED_VERSION (format, flag, compression), BATCH_INVALID (unknown fields, counts or timestamps that
-    disagree, an empty batch, no CRC), RECORD_TOO_LARGE, BATCH_CORRUPT (wrong CRC), COMPRESSION_BOMB. Raises
-    CodecUnavailable where the library of a codec is missing.
+    disagree, an empty batch, no CRC), RECORD_TOO_LARGE, BATCH_CORRUPT (wrong CRC), COMPRESSION_BOMB.
     """
     header, columns = _checked(batch, limits, flags_allowed)
     if limits.keys_required and (not columns.keys or any(columns.null_keys)):

@@ -1,11 +1,11 @@
 """Compression of batch payloads. A producer does it, or the leader of a topic with `compression.type`.
 
-| codec  | framing                                   | needs   |
-|--------|-------------------------------------------|---------|
-| GZIP   | one gzip member                           | nothing |
-| SNAPPY | one raw block                             | cramjam |
-| LZ4    | LZ4 frame                                 | cramjam |
-| ZSTD   | one Zstandard frame, window at most 8 MiB | cramjam |
+| codec  | framing                                   |
+|--------|-------------------------------------------|
+| GZIP   | one gzip member                           |
+| SNAPPY | one raw block                             |
+| LZ4    | LZ4 frame                                 |
+| ZSTD   | one Zstandard frame, window at most 8 MiB |
 
 `inflate` is bounded before it starts: a few kilobytes may ask for gigabytes (a decompression bomb), so the output
 buffer is never larger than the bound, and a Zstandard frame whose window alone would need more memory is refused
@@ -13,9 +13,9 @@ unopened.
 """
 
 import zlib
-from functools import cache
-from importlib.util import find_spec
 from typing import Any, Final
+
+import cramjam
 
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.invalid import BatchInvalid
@@ -35,39 +35,6 @@ _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 _ZSTD_WINDOW_BYTES_MAX: Final = 8 << 20  # what RFC 8878, 3.1.1.1.2, asks every decoder to support
 _FIRST_GUESS_RATIO: Final = 8
 _FIRST_GUESS_BYTES_MIN: Final = 4096
-_NEEDS_CRAMJAM: Final = frozenset((pb.SNAPPY, pb.LZ4, pb.ZSTD))
-
-INSTALL_HINT: Final = "needs: pip install '.[fast]' in a clone of quorumlog"
-
-
-class CodecUnavailable(RuntimeError):
-    """The library for a codec is not installed here; `hint` says how to install it."""
-
-    def __init__(self, name: str) -> None:
-        self.hint = INSTALL_HINT
-        super().__init__(f"compression {name.lower()} is not available: cramjam is not installed ({INSTALL_HINT})")
-
-
-def _cramjam(codec: int) -> Any:
-    try:
-        import cramjam
-    except ImportError:
-        raise CodecUnavailable(pb.Compression.Name(pb.Compression.ValueType(codec))) from None
-    return cramjam
-
-
-@cache
-def has_all_codecs() -> bool:
-    """Whether the compression library is installed."""
-    return find_spec("cramjam") is not None
-
-
-def require_codec(codec: int) -> None:
-    """Raise CodecUnavailable unless `codec` can be used here, BatchInvalid where there is no such codec."""
-    if codec not in pb.Compression.values():
-        raise _unknown(codec)
-    if codec in _NEEDS_CRAMJAM:
-        _cramjam(codec)
 
 
 def _unknown(codec: int) -> BatchInvalid:
@@ -78,18 +45,18 @@ def _unknown(codec: int) -> BatchInvalid:
 def deflate(codec: int, data: bytes, *, fast: bool = False) -> bytes:
     """Return `data` compressed with `codec`. `fast` lowers the level of gzip, by far the slowest.
 
-    Raises CodecUnavailable where its library is missing, BatchInvalid where there is no such codec.
+    Raises BatchInvalid where there is no such codec.
     """
     if codec == pb.NONE:
         return data
     if codec == pb.GZIP:
         return zlib.compress(data, zlib.Z_BEST_SPEED if fast else _GZIP_LEVEL, _GZIP_WINDOW_BITS)
     if codec == pb.SNAPPY:
-        return bytes(_cramjam(codec).snappy.compress_raw(data))
+        return bytes(cramjam.snappy.compress_raw(data))
     if codec == pb.LZ4:
         return _deflate_lz4(data)
     if codec == pb.ZSTD:
-        return bytes(_cramjam(codec).zstd.compress(data, level=_ZSTD_LEVEL))
+        return bytes(cramjam.zstd.compress(data, level=_ZSTD_LEVEL))
     raise _unknown(codec)
 
 
@@ -98,10 +65,10 @@ def _deflate_lz4(data: bytes) -> bytes:
 
     Java's client refuses linked blocks, and sarama 1.38 miscomputes the block checksums that cramjam always adds.
     """
-    compress_block, parts = _cramjam(pb.LZ4).lz4.compress_block, [LZ4_HEADER]
+    parts = [LZ4_HEADER]
     for start in range(0, len(data), _LZ4_BLOCK_BYTES):
         plain = data[start : start + _LZ4_BLOCK_BYTES]
-        packed = bytes(compress_block(plain, store_size=False))
+        packed = bytes(cramjam.lz4.compress_block(plain, store_size=False))
         flag, block = (0, packed) if len(packed) < len(plain) else (_LZ4_UNCOMPRESSED, plain)
         parts += (flag | len(block)).to_bytes(4, "little"), block
     return b"".join((*parts, _LZ4_END))
@@ -111,7 +78,7 @@ def inflate(codec: int, data: bytes, size_bytes_max: int, ratio_max: float) -> b
     """Return what `data` was before `deflate`: at most `size_bytes_max` bytes and `ratio_max` times `len(data)`.
 
     Raises BatchInvalid (COMPRESSION_BOMB over a bound, BATCH_INVALID for damaged data, UNSUPPORTED_VERSION for a codec
-    that is not known), CodecUnavailable where the library is missing.
+    that is not known).
     """
     bound = min(size_bytes_max, int(len(data) * ratio_max))
     if codec == pb.NONE:
@@ -123,11 +90,10 @@ def inflate(codec: int, data: bytes, size_bytes_max: int, ratio_max: float) -> b
     if codec == pb.SNAPPY:
         return _inflate_snappy(data, bound)
     if codec == pb.LZ4:
-        return _inflate_growing(codec, _cramjam(codec).lz4.decompress_into, data, bound)
+        return _inflate_growing(codec, cramjam.lz4.decompress_into, data, bound)
     if codec == pb.ZSTD:
-        decompress_into = _cramjam(codec).zstd.decompress_into
         _check_zstd_frame(data, bound)
-        return _inflate_growing(codec, decompress_into, data, bound)
+        return _inflate_growing(codec, cramjam.zstd.decompress_into, data, bound)
     raise _unknown(codec)
 
 
@@ -160,7 +126,6 @@ def _inflate_gzip(data: bytes, bound: int) -> bytes:
 
 
 def _inflate_snappy(data: bytes, bound: int) -> bytes:
-    cramjam = _cramjam(pb.SNAPPY)
     try:
         size_bytes = cramjam.snappy.decompress_raw_len(data)
         if size_bytes > bound:
@@ -176,7 +141,6 @@ def _inflate_growing(codec: int, decompress_into: Any, data: bytes, bound: int) 
     """Inflate a format that does not tell its size: into a likely buffer first, then into larger ones up to `bound`."""
     if not data:
         raise _damaged(codec, "it is empty")
-    cramjam = _cramjam(codec)
     capacity = min(bound, max(_FIRST_GUESS_BYTES_MIN, len(data) * _FIRST_GUESS_RATIO))
     while True:
         out = bytearray(capacity)

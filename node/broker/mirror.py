@@ -35,7 +35,6 @@ from quorumlog.node.util.tasks import Callback, Refused, gather, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.batch import header_of
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ControlRecord, LogStart, MirrorProgress
 from quorumlog.proto.invalid import BatchInvalid
@@ -257,7 +256,7 @@ class MirrorHandler(Service):
                 return
             try:
                 batch, size_bytes = adopt(given, self._limits, end, replica.tail.time_ms, clock.wall_ms())
-            except (BatchInvalid, CodecUnavailable) as error:
+            except BatchInvalid as error:
                 yield make_error(
                     pb.BATCH_INVALID,
                     f"the batch at offset {given.base_offset} cannot be copied: {error}",

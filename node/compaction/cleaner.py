@@ -68,7 +68,7 @@ class Cleaner:
     def steps(self, storage: Storage) -> Iterator[Segment | None]:
         """Yield the new segments, and None between steps.
 
-        Raises StorageCorrupt, BatchInvalid, CodecUnavailable, and OSError for the scratch file.
+        Raises StorageCorrupt, BatchInvalid, and OSError for the scratch file.
         """
         if not (yield from self._map_keys(storage)):
             yield from self._find_superseded(storage)

@@ -107,7 +107,7 @@ def _decode(row: bytes, removed: RemovedBelow) -> Row | None:
 
 
 def read_large(storage: Storage, plan: ReadPlan, row: pb.Record, limits: BatchLimits) -> pb.Record | None:
-    """Return the record of a row, if the log has it. Raises StorageCorrupt, BatchInvalid, CodecUnavailable."""
+    """Return the record of a row, if the log has it. Raises StorageCorrupt, BatchInvalid."""
     if not plan.segments:  # compaction has not moved it
         plan = replace(plan, first_index=row.leader_epoch, last_index=row.leader_epoch)
     for entry in read_records(storage, plan):
@@ -148,7 +148,7 @@ class Step:
         return b""
 
     def add(self, entries: Iterable[Entry], aborted: AbortedRanges, limits: BatchLimits, merged_end: int = 0) -> None:
-        """Index the next records. Raises BatchInvalid or CodecUnavailable, and keeps those before that batch.
+        """Index the next records. Raises BatchInvalid, and keeps those before that batch.
 
         The batches below `merged_end` come from compaction.
         """

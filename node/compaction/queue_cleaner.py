@@ -47,7 +47,7 @@ class QueueCleaner:
         self._plan = plan
 
     def steps(self, storage: Storage) -> Iterator[Segment | None]:
-        """Yield the new segments, and None between steps. Raises StorageCorrupt, BatchInvalid, CodecUnavailable."""
+        """Yield the new segments, and None between steps. Raises StorageCorrupt, BatchInvalid."""
         yield from self._find_end(storage)
         buffered = []
         for segment in self._copy(storage):

@@ -40,7 +40,7 @@ def adopt(
     """Check a batch, and return its records from offset `end` on, without their producer; and its inflated size.
 
     The payload stays as it is, unless it overlaps `end`, or its timestamp is an append time that this log cannot have.
-    Raises BatchInvalid or CodecUnavailable.
+    Raises BatchInvalid.
     """
     opened = open_payload(batch, limits, flags_allowed=FLAGS_FROM_CLIENTS)
     header = header_of(batch)._replace(

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import BatchLimits, open_headers_apart
-from quorumlog.proto.compression import INFLATED_RATIO_MAX, CodecUnavailable, inflate
+from quorumlog.proto.compression import INFLATED_RATIO_MAX, inflate
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import inflate_records
 from quorumlog.proto.telemetry import trace_carrier
@@ -54,5 +54,5 @@ def _with_headers(
         # Search backwards, as headers end the payload. Even without a match, `rfind` is faster than `in`.
         worth_it = len(payload) <= OPENED_SIZE_BYTES_MAX and payload.rfind(_NAME) >= 0
         return client_pb2.Columns.FromString(payload).headers if worth_it else ()
-    except (BatchInvalid, CodecUnavailable, DecodeError):
+    except (BatchInvalid, DecodeError):
         return ()

@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka.admin import OffsetSpec
 
 import quorumlog
+from quorumlog.core.consumer.fetcher import Fetch
 from tests.compat.release import Release, in_history
 from tests.harness.waiting import until
 from tests.kafka.records import HEADERS, list_offset, read_by_aiokafka, read_by_kafka_python, read_natively
@@ -53,9 +54,14 @@ def test_kafka_clients_read_the_latest_record_of_each_key_at_its_offset(cluster,
     assert list_offset(cluster, compacted, OffsetSpec.max_timestamp()) == (8, 1008)
 
 
-@pytest.mark.parametrize("has_codecs", [True, False])
-def test_a_consumer_starts_and_stops_in_gaps(cluster, compacted, has_codecs, monkeypatch):
-    monkeypatch.setattr("quorumlog.core.consumer.fetcher.has_all_codecs", lambda: has_codecs)
+@pytest.mark.parametrize("kafka_batches", [True, False], ids=["as stored", "converted by the node"])
+def test_a_consumer_starts_and_stops_in_gaps(cluster, compacted, kafka_batches, monkeypatch):
+    def request(*arguments, make=Fetch.request, **options):
+        made = make(*arguments, **options)
+        made.kafka_batches = kafka_batches
+        return made
+
+    monkeypatch.setattr(Fetch, "request", request)
     assert [(one.offset, one.value) for one in read_natively(cluster, compacted)] == LATEST
     for start, stop, expected in ((0, 4, [1]), (3, 8, [6, 7]), (2, 5, [])):
         with cluster.native.consumer(partitions={compacted: {0: start}}, stop=stop) as consumer:

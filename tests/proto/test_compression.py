@@ -7,7 +7,6 @@ import sys
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 import cramjam
 import pytest
@@ -15,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.compression import CodecUnavailable, deflate, inflate, require_codec
+from quorumlog.proto.compression import deflate, inflate
 from quorumlog.proto.invalid import BatchInvalid
 
 CODECS = [pb.NONE, pb.GZIP, pb.SNAPPY, pb.LZ4, pb.ZSTD]
@@ -129,36 +128,11 @@ def test_zstd_of_other_encoders_is_read() -> None:
 
 
 def test_an_unknown_codec_names_the_known_ones() -> None:
-    for call in (lambda: inflate(9, b"x", 1, 1), lambda: deflate(9, b"x"), lambda: require_codec(9)):
+    for call in (lambda: inflate(9, b"x", 1, 1), lambda: deflate(9, b"x")):
         with pytest.raises(BatchInvalid, match="compression 9 is not known") as refused:
             call()
         assert refused.value.code == pb.UNSUPPORTED_VERSION
         assert "4 zstd" in refused.value.hint
-
-
-def test_without_cramjam_gzip_works_and_the_others_say_what_to_install(tmp_path: Path) -> None:
-    program = """
-import sys
-sys.modules["cramjam"] = None
-from quorumlog.proto.compression import *
-from quorumlog.proto.compression import CodecUnavailable
-assert inflate(1, deflate(1, b"abc"), 3, 10) == b"abc"
-for codec in (2, 3, 4):
-    for call in (lambda: deflate(codec, b"x"), lambda: inflate(codec, b"x", 9, 9), lambda: require_codec(codec)):
-        try:
-            call()
-        except CodecUnavailable as error:
-            assert "pip install '.[fast]' in a clone of quorumlog" in str(error) and error.hint
-        else:
-            raise SystemExit(f"codec {codec} worked without its library")
-"""
-    subprocess.run([sys.executable, "-c", program], check=True, cwd=tmp_path, timeout=60)
-
-
-def test_with_cramjam_every_codec_is_available() -> None:
-    for codec in CODECS:
-        require_codec(codec)
-    assert issubclass(CodecUnavailable, RuntimeError)
 
 
 def test_lz4_frames_have_independent_blocks_and_no_block_checksums():

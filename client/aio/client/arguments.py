@@ -9,7 +9,6 @@ from quorumlog.archive.store import Store
 from quorumlog.core.consumer.positions import Partitions, Where, one_of, text
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.compression import CodecUnavailable, require_codec
 from quorumlog.proto.names import NameInvalid, check_group_name
 from quorumlog.records import TopicPartition
 
@@ -24,12 +23,7 @@ def compression_of(name: str | None) -> int:
     if name is None:
         return pb.NONE
     one_of("compression", name, ("gzip", "snappy", "lz4", "zstd"))
-    codec = pb.Compression.Value(name.upper())
-    try:
-        require_codec(codec)
-    except CodecUnavailable as error:
-        raise InvalidRequest(str(error), hint=error.hint) from error
-    return codec
+    return pb.Compression.Value(name.upper())
 
 
 def archive_store(location: str | PathLike[str]) -> Store:

@@ -100,7 +100,7 @@ class Client(ClientBase):
             linger: the longest wait to fill a batch, unless there is a backlog. A lone record is sent at once.
                 Unless it is given, tiny batches also wait up to 50 ms for the answer of a leader that is under load.
             batch_size: the size at which a batch stops waiting.
-            compression: applied to batches of 1 KiB or more. All but gzip need the `fast` extra.
+            compression: applied to batches of 1 KiB or more.
             delivery_timeout: how long a record is retried. None means no limit, except for 12 hours where a later retry
                 could create a duplicate. If given, it also limits how long a first `send` waits for the cluster.
             buffer_memory: the limit on unacknowledged bytes. `send` waits while it is reached.

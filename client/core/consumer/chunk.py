@@ -18,7 +18,6 @@ from quorumlog.errors import BatchCorrupt, Fatal, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import with_plain_headers
 from quorumlog.proto.batch import CONTROL, BatchInvalid, BatchLimits, RecordColumns, offsets_of, open_batch
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import kind_of
 from quorumlog.records import Record, TopicPartition
 
@@ -287,5 +286,3 @@ def read_batch(tp: TopicPartition, batch: pb.RecordBatch) -> tuple[RecordColumns
             hint=error.hint or "read it from another replica; run quorumlog doctor on the node that leads",
             code=kind_of(error.code).name,
         ) from error
-    except CodecUnavailable as error:
-        raise Fatal(f"{tp}: {error}", hint=error.hint) from error

@@ -14,7 +14,6 @@ from quorumlog.core.consumer.turns import Turns
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError, Retriable, TimedOut, from_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.compression import has_all_codecs
 from quorumlog.proto.errors import kind_of
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.util.backoff import full_jitter
@@ -98,7 +97,7 @@ class Fetch(NodeRequest):
             max_wait_ms=0 if in_doubt else round(settings.max_wait * 1000),
             min_bytes=1,
             any_replica=settings.any_replica,
-            kafka_batches=has_all_codecs(),  # if a codec is missing here, the node decompresses Kafka batches
+            kafka_batches=True,
         )
 
     def timeout(self, settings: FetchSettings) -> float:

@@ -38,7 +38,6 @@ from quorumlog.node.storage.log.view import LogView
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import BatchInvalid
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.raft import EntryKind, LogIndex
 
 READ_BYTES: Final = 256 << 10
@@ -96,7 +95,7 @@ class _Pass:
         self.steps = self.steps or self.cleaner.steps(storage)
         try:
             return next(self.steps)
-        except (StopIteration, StorageCorrupt, BatchInvalid, CodecUnavailable, OSError) as end:
+        except (StopIteration, StorageCorrupt, BatchInvalid, OSError) as end:
             return end.with_traceback(None)
 
 

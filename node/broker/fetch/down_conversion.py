@@ -94,7 +94,7 @@ def _encode(batch: pb.RecordBatch, records: RecordColumns, start: int, stop: int
     payload = encode_columns(values[start:stop], keys[start:stop], sparse_headers, timestamps)
     if len(payload) > RECORD_BYTES_MAX:
         message = f"the record at offset {base_offset} has {len(payload)} bytes without compression"
-        raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "read it with a current client that has the extra `fast`")
+        raise BatchInvalid(pb.RECORD_TOO_LARGE, message, "read it with the current Python client, or a Kafka client")
     header = header_for(
         stop - start,
         first_timestamp_ms=timestamps[0],

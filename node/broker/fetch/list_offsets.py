@@ -26,7 +26,6 @@ from quorumlog.node.storage.log.time_search import known_maximum, skip_earlier
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import CONTROL, offsets_of, open_headers_apart
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.raft import LogIndex
@@ -36,7 +35,7 @@ AT_ONCE_MAX: Final = 1024
 
 Done = Callable[[client_pb2.ListedOffset], None]
 
-Searched = tuple[int, int | None] | StorageCorrupt | BatchInvalid | CodecUnavailable
+Searched = tuple[int, int | None] | StorageCorrupt | BatchInvalid
 """The found record's offset and timestamp; or the offset to continue from and None; or the read error."""
 
 
@@ -218,8 +217,8 @@ class ListOffsetsHandler:
         def on_read(result: Searched) -> None:
             if isinstance(result, StorageCorrupt):
                 done(_failed(wanted, why_unread(self._router, found, replica, plan, result)))
-            elif isinstance(result, (BatchInvalid, CodecUnavailable)):
-                # Written by a later release, or compressed with a codec that is not installed here.
+            elif isinstance(result, BatchInvalid):
+                # Written by a later release.
                 unreadable = (
                     f"a batch of topic {found.topic.name!r} partition {wanted.partition} cannot be opened: {result}"
                 )
@@ -255,7 +254,7 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
             for offset, time_ms in zip(offsets_of(batch, OPEN_LIMITS), records.timestamps_ms, strict=True):
                 if time_ms >= timestamp_ms and offset >= plan.offset:
                     return offset, time_ms
-    except (StorageCorrupt, BatchInvalid, CodecUnavailable) as error:
+    except (StorageCorrupt, BatchInvalid) as error:
         return error
     return next_offset, None
 
@@ -275,7 +274,7 @@ def _max_in_slice(storage: Storage, plan: ReadPlan) -> tuple[int, int] | Storage
             next_offset = header.next_offset
             times_ms = [max_timestamp_of(header, entry.data)]
             if plan.offset > header.base_offset:
-                with suppress(BatchInvalid, CodecUnavailable):
+                with suppress(BatchInvalid):
                     deleted = bisect_left(offsets_of(batch := entry_to_wire(entry), OPEN_LIMITS), plan.offset)
                     records, _ = open_headers_apart(batch, OPEN_LIMITS)
                     times_ms = records.timestamps_ms[deleted:]

@@ -24,7 +24,7 @@ from quorumlog.proto.batch import (
     seal,
 )
 from quorumlog.proto.columns import join_columns
-from quorumlog.proto.compression import INFLATED_RATIO_MAX, CodecUnavailable, deflate
+from quorumlog.proto.compression import INFLATED_RATIO_MAX, deflate
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.kafka_records import inflate_records, join_records
 from quorumlog.raft import Entry, EntryKind
@@ -125,7 +125,7 @@ def _runs(entries: Iterable[Entry], merging: int, records_max: int) -> Iterator[
                 try:
                     payload = inflate_records(codec, payload, INFLATED_BYTES_MAX)
                     size_bytes = _PAYLOAD_AT + len(payload)
-                except (BatchInvalid, CodecUnavailable):
+                except BatchInvalid:
                     key = b""
                     oversized = oversized + 1
             elif codec:

@@ -26,7 +26,6 @@ from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.amqp_headers import set_plain_headers
 from quorumlog.proto.batch import CONTROL
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import batch_to_rows
@@ -533,8 +532,6 @@ def _add_rows(
                 set_plain_headers(row)
         except BatchInvalid as invalid:
             error = make_error(invalid.code, where + f"cannot be unpacked: {invalid.message}", hint=invalid.hint)
-        except CodecUnavailable as unavailable:
-            error = make_error(client_pb2.UNSUPPORTED_VERSION, where + f"cannot be unpacked: {unavailable}")
         if rows and (row_bytes := rows[0].ByteSize()) > ROWS_SIZE_BYTES_MAX:
             message = where + f"has a record of {row_bytes} bytes; the limit for a row is {ROWS_SIZE_BYTES_MAX}"
             error = make_error(client_pb2.RECORD_TOO_LARGE, message, hint="fetch it in the format BATCHES")

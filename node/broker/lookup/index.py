@@ -24,7 +24,6 @@ from quorumlog.node.storage.log.reads import read_records
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchInvalid
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import NO_NODE, LogIndex
 
@@ -148,7 +147,7 @@ class KeyIndex:
             step = Step(replica.group_id, replica.descriptor.partition, progress)
             try:
                 step.add(entries, self._partition.transactions.aborted, OPEN_LIMITS)
-            except (BatchInvalid, CodecUnavailable):
+            except BatchInvalid:
                 return  # a job reports it
             step.finish()
             self._store(step)
@@ -246,7 +245,7 @@ class KeyIndex:
                 entries = read_records(self._storage, plan) if cached is None else cached
                 step.add(entries, aborted, OPEN_LIMITS, merged_end)
                 assert not adds or step.progress.offset > progress.offset, "the log has records below its end"
-            except (EntryDamaged, BatchInvalid, CodecUnavailable) as unreadable:
+            except (EntryDamaged, BatchInvalid) as unreadable:
                 error = unreadable
                 if isinstance(error, EntryDamaged):
                     log.note_damage(LogIndex(error.index))

@@ -28,7 +28,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.amqp_headers import set_plain_headers
 from quorumlog.proto.batch import BatchInvalid
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.rows import NO_RECORD, TOO_MANY_HINT, why_too_many
 from quorumlog.raft import EntryKind
@@ -187,7 +186,7 @@ class Lookup:
         def attempt(storage: Storage) -> T | Exception:
             try:
                 return read(storage)
-            except (StorageCorrupt, BatchInvalid, CodecUnavailable) as error:
+            except (StorageCorrupt, BatchInvalid) as error:
                 return error
 
         def on_read(result: T | Exception) -> None:

@@ -89,7 +89,7 @@ class Appender:
         validated: bool,
         any_size: bool = False,
     ) -> Prepared:
-        """Check and stamp a batch, in place. Raises BatchInvalid or CodecUnavailable."""
+        """Check and stamp a batch, in place. Raises BatchInvalid."""
         data = records_of(request)
         limits, config = _settings(self._limits, *topic.configs.items())
         if any_size:

@@ -24,7 +24,6 @@ from quorumlog.node.replica.producers import Judgement, Verdict
 from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import APPEND_TIME, TRANSACTIONAL, BatchHeader
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import Receipt
 from quorumlog.proto.invalid import BatchInvalid
@@ -91,8 +90,6 @@ class WriteStages:
         except BatchInvalid as error:
             where = f"topic {topic.name!r}, partition {request.partition}: "
             return Refuse(make_error(error.code, where + error.message, hint=error.hint or None))
-        except CodecUnavailable as error:
-            return Refuse(make_error(client_pb2.UNSUPPORTED_VERSION, str(error)))
         if refusal is not None:
             return Refuse(refusal)
         write.prepared = prepared
@@ -244,7 +241,7 @@ def _only_tombstones(found: Found, batch: client_pb2.RecordBatch) -> bool:
         return False
     try:
         return not any(row.HasField("value") for row in batch_to_rows(batch, OPEN_LIMITS))
-    except (BatchInvalid, CodecUnavailable):
+    except BatchInvalid:
         return False
 
 

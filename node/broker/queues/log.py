@@ -24,7 +24,6 @@ from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.storage.log.reads import ReadPlan
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import BatchRows
 from quorumlog.raft import Entry, EntryKind
@@ -231,7 +230,7 @@ class ReplicaQueueLog:
                         self._cache.keep_opened(batch)
                 if segment.end < end or segment.end == limit or segment.size_bytes >= size_bytes_max:
                     break
-        except (BatchInvalid, CodecUnavailable) as error:
+        except BatchInvalid as error:
             why = str(error)
         if offset >= segment.end:
             self._fail(offset, why)

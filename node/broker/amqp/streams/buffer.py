@@ -54,7 +54,7 @@ class ReadBuffer:
         self._batches.clear()
 
     def take(self, count: int) -> tuple[list[pb.Record], int]:
-        """Return up to `count` records, and their estimated size. Raises BatchInvalid or CodecUnavailable."""
+        """Return up to `count` records, and their estimated size. Raises BatchInvalid."""
         records: list[pb.Record] = []
         size_bytes = 0
         while len(records) < count and size_bytes < STEP_BYTES and (rows := self._open or self._open_next()):

@@ -26,7 +26,6 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.relay_pb2 import ReadStream, Request, Response
 
@@ -242,7 +241,7 @@ class StreamCursor:
             return
         try:
             records, self._inbox_bytes = self._buffer.take(min(self._wanted, CREDIT_MAX))
-        except (BatchInvalid, CodecUnavailable) as error:
+        except BatchInvalid as error:
             self._fail(str(error))
             return
         self.inbox.extend([(_delivery(record), record) for record in filter(self._options.selects, records)])

@@ -10,7 +10,6 @@ from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.stream_consumers import stream_message
 from quorumlog.node.broker.amqp.streams.buffer import ReadBuffer
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.compression import CodecUnavailable
 from quorumlog.proto.invalid import BatchInvalid
 
 DELIVERIES_MAX: Final = 2048
@@ -52,7 +51,7 @@ class SharedFetch:
         buffer.fill(fetched)
         try:
             records, _ = buffer.take(max(DELIVERIES_MAX // len(self.waiting), 1))
-        except (BatchInvalid, CodecUnavailable):
+        except BatchInvalid:
             return None
         if buffer:
             return None

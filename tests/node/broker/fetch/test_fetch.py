@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog.node.broker.fetch import partition_reader
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.compression import CodecUnavailable
+from quorumlog.proto.compression import inflate
 from tests.node.broker.fetch.readers import fetch
 from tests.node.broker.lone_broker import LoneBroker, batch
 
@@ -56,13 +56,13 @@ def test_a_batch_that_this_node_cannot_open_fails_the_partition_and_not_the_node
     node.create("t")
     answers = fetch(node, pb.FetchPartition(topic="t"), format=pb.ROWS, max_wait_ms=1000)
 
-    def unavailable(*_: object) -> list[pb.Record]:
-        raise CodecUnavailable("ZSTD")
+    def unknown_codec(*_: object) -> object:
+        return inflate(9, b"x", 1, 1)  # a codec of a later release
 
-    monkeypatch.setattr(partition_reader, "batch_to_rows", unavailable)
+    monkeypatch.setattr(partition_reader, "batch_to_rows", unknown_codec)
     node.produce("t", batch([b"x"]))
     assert answers[0].partitions[0].error.code == pb.UNSUPPORTED_VERSION
-    assert "zstd" in answers[0].partitions[0].error.message
+    assert "compression 9" in answers[0].partitions[0].error.message
 
 
 def test_a_budget_of_a_few_bytes_is_no_reason_to_read_nothing(node: LoneBroker) -> None:

@@ -9,7 +9,7 @@ import pytest
 from quorumlog.node.broker.fetch import list_offsets
 from quorumlog.node.storage.log.sparse_index import has_spans, spanned_rows
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.compression import CodecUnavailable
+from quorumlog.proto.compression import inflate
 from tests.node.broker.lone_broker import LoneBroker, batch
 
 BASE_MS = 1_700_000_000_000
@@ -142,10 +142,10 @@ def test_what_is_not_there_is_named(node: LoneBroker, wanted: pb.ListOffsetsPart
 def test_a_batch_that_cannot_be_opened_is_an_error_of_its_partition(
     node: LoneBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def unavailable(*_: object) -> object:
-        raise CodecUnavailable("ZSTD")
+    def unknown_codec(*_: object) -> object:
+        return inflate(9, b"x", 1, 1)  # a codec of a later release
 
-    monkeypatch.setattr(list_offsets, "open_headers_apart", unavailable)
+    monkeypatch.setattr(list_offsets, "open_headers_apart", unknown_codec)
     answer = ask(node, pb.ListOffsetsPartition(topic="t", timestamp_ms=BASE_MS))
     assert answer.error.code == pb.UNSUPPORTED_VERSION
-    assert "zstd" in answer.error.message
+    assert "compression 9" in answer.error.message
