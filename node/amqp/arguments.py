@@ -31,20 +31,17 @@ def in_effect(arguments: Table, policy: Table) -> bytes:
     return encode_table(dict(sorted(known)) | {f"x-{key}": policy[key] for key in LIMIT_KEYS if key in policy})
 
 
-def set_queue_arguments(queue: pb.AmqpQueue, table: bytes, *, store_all: bool) -> None:
-    """Check and set the arguments of a declaration. `store_all` needs feature level 9. Raises AmqpError."""
+def set_queue_arguments(queue: pb.AmqpQueue, table: bytes) -> None:
+    """Check and set the arguments of a declaration. Raises AmqpError."""
     with refusing_invalid():
         known = check_queue_arguments(decode_table(table))
     stored = _stored("queue argument", table, known)
-    if store_all:
-        queue.declared_arguments = encode_table(stored)
-    elif known.pop(STRATEGY, None) == "at-least-once":
-        log_ignored("queue argument", STRATEGY, "it needs feature level 9; run quorumlog cluster upgrade")
+    queue.declared_arguments = encode_table(stored)
     queue.arguments = in_effect(known, {})
     queue.stream = known.get("x-queue-type") == STREAM
 
 
-def set_exchange_arguments(exchange: pb.AmqpExchange, table: bytes, *, store_all: bool) -> None:
+def set_exchange_arguments(exchange: pb.AmqpExchange, table: bytes) -> None:
     """Check and set the arguments of an exchange declaration, like `set_queue_arguments`."""
     with refusing_invalid():
         known = check_exchange_arguments(exchange.type, decode_table(table))
@@ -52,7 +49,7 @@ def set_exchange_arguments(exchange: pb.AmqpExchange, table: bytes, *, store_all
     if ALTERNATE in known:
         exchange.alternate = str(known[ALTERNATE])
         del stored[ALTERNATE]
-    exchange.arguments = encode_table(stored) if store_all else b""
+    exchange.arguments = encode_table(stored)
 
 
 def _stored(kind: str, table: bytes, known: Table) -> Table:

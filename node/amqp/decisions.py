@@ -13,7 +13,6 @@ from quorumlog.node.amqp.vhosts import create_vhost
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, TOPICS_EXCHANGE, Topology
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import refuse_share_deletion
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
@@ -172,8 +171,7 @@ def _add_queue(catalogue: CatalogueState, wanted: pb.AmqpQueue, place: queues.Pl
         name = stored_name(wanted.vhost, wanted.name)
         configs = {"max.message.bytes": str(MESSAGE_BYTES_MAX)}
         request = pb.CreateQueueRequest(name=name, policy=policy_of(wanted), partitions=1, configs=configs)
-        current = catalogue.feature_level >= FeatureLevel.AMQP_EXTENSIONS
-        if current and queue_type(wanted) == "quorum" and not request.policy.max_priority:
+        if queue_type(wanted) == "quorum" and not request.policy.max_priority:
             request.policy.max_priority = 1
             request.policy.quorum_priorities = True
         change.queues.CopyFrom(_accepted(queues.create_queue(catalogue, request, place, wanted)))

@@ -30,7 +30,7 @@ def check_same_queue(wanted: pb.AmqpQueue, current: pb.AmqpQueue) -> None:
     """Raise AmqpError unless a declaration agrees with the one that made the queue."""
     names = _COMPARED[queue_type(current)]
     if current.partly_stored or not all(one.HasField("declared_arguments") for one in (wanted, current)):
-        names &= QUEUE_ARGUMENTS - {STRATEGY}  # below feature level 9 no others were stored
+        names &= QUEUE_ARGUMENTS - {STRATEGY}  # queues declared up to release 0.2 have stored no others
 
     def compared(queue: pb.AmqpQueue) -> Table:
         arguments = {name: value for name, value in queue_arguments(queue).items() if name in names}

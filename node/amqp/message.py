@@ -27,8 +27,8 @@ from quorumlog.proto.queue_headers import DEAD_PREFIX, PRIORITY, TAG, TTL
 KEYS_BYTES_MAX: Final = 16 << 10
 """The limit on the total size of a message's routing keys."""
 BODY_BYTES_MAX: Final = 16 << 20
-OLD_BODY_BYTES_MAX: Final = BODY_BYTES_MAX - (512 << 10)
-"""Below feature level 9 a record must fit 16 MiB with all its headers."""
+LARGE_BODY_BYTES: Final = BODY_BYTES_MAX - (512 << 10)
+"""A larger body may pass the highest `max.message.bytes` once its headers are added."""
 DELAY_MS_MAX: Final = 2**32 - 1
 _TEXT_PROPERTIES: Final = ("content-type", "content-encoding", "message-id", "correlation-id", "reply-to")
 

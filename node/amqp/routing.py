@@ -248,8 +248,8 @@ class Routes:
         return [RouteTarget(one.name, one.topic_id, len(one.partitions)) for one in topics if one and not one.internal]
 
     def _reply_address(self, vhost: str, name: str) -> RouteTarget | None:
-        tag = name.removeprefix(f"{REPLY_TO}.").split(".")[2:]  # a node of release 0.2 adds none
-        if tag and self._catalogue.security.enabled and tag != [vhost_tag(vhost)]:
+        tag = name.removeprefix(f"{REPLY_TO}.").split(".")[2:]
+        if self._catalogue.security.enabled and tag != [vhost_tag(vhost)]:
             return None
         nodes = (node_id for node_id in self._catalogue.nodes if name.startswith(f"{REPLY_TO}.{node_id}."))
         return next((RouteTarget(name, node_id=node_id) for node_id in nodes), None) if name.isascii() else None

@@ -25,7 +25,6 @@ from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.containment import Containment
 from quorumlog.node.metadata.changes import CatalogueChange
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import Need, has_acls, has_patterns, queue_names, refusal, topic_need
 from quorumlog.node.security import devices
 from quorumlog.node.security.grants import WRITE_ANY_KEY, acl_operation
@@ -400,7 +399,7 @@ class Authorizer(Service):
 
     def maker(self, context: RequestContext, *, even_administrator: bool = False) -> str:
         """The principal to store with a route. A fixed route that an administrator sets up for others needs none."""
-        if not self.enabled or self._broker.catalogue.feature_level < FeatureLevel.MAKERS:
+        if not self.enabled:
             return ""
         return owner_name(context) if even_administrator or not self.allows(context, "alter_security") else ""
 

@@ -92,12 +92,16 @@ class ClientApi:
             raise RequestRejected(make_error(pb.NOT_A_MEMBER, reason))
         return broker
 
+    def admit_with_metadata(self, context: RequestContext, operation: str) -> Broker:
+        """Like `admit`, for a protocol whose clients would take empty cluster metadata for the truth."""
+        broker = self.admit(context, operation)
+        if not broker.catalogue.cluster_id:
+            raise RequestRejected(make_error(pb.NOT_YET_AVAILABLE, f"node {self.host.node_id} has no metadata yet"))
+        return broker
+
     def require_level(self, context: RequestContext, operation: str, level: FeatureLevel, feature: str) -> None:
         """Like `admit`, for a protocol that needs a cluster feature level."""
-        catalogue = self.admit(context, operation).catalogue
-        if not catalogue.cluster_id:
-            raise RequestRejected(make_error(pb.NOT_YET_AVAILABLE, f"node {self.host.node_id} has no metadata yet"))
-        if (error := catalogue.require(level, feature)) is not None:
+        if (error := self.admit_with_metadata(context, operation).catalogue.require(level, feature)) is not None:
             raise RequestRejected(error)
 
     def count_bug(self) -> None:

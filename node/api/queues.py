@@ -17,7 +17,7 @@ from quorumlog.node.broker.queues.admin import QueueChange
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.metadata.mqtt_topics import refuse_share_deletion
 from quorumlog.node.metadata.permissions import dead_letter_refusal
-from quorumlog.node.metadata.queues import delivery_limits_of, require_delivery_limits, with_defaults
+from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.leases import check_length
 from quorumlog.node.queues.limits import rejects_when_full
@@ -75,7 +75,7 @@ class WorkStream:
             if first and not request.open.worker_id:
                 self.fail(make_error(pb.INVALID_REQUEST, "the first request needs `open` with a worker_id"))
             elif first and (dispatcher := self._queues.find(request.open.source, self.fail)) is not None:
-                if error := check_length(request.open.lease_ms, dispatcher.log.feature_level, on_stream=True):
+                if error := check_length(request.open.lease_ms, on_stream=True):
                     self.fail(error)
                     return
                 self._dispatcher = dispatcher
@@ -164,10 +164,8 @@ class QueuesApi:
 
     def change_queue(self, context: RequestContext, request: QueueChange, reply: Reply[pb.QueueResponse]) -> None:
         """Create, alter or delete a queue."""
-        limits = [] if isinstance(request, pb.DeleteQueueRequest) else delivery_limits_of(request.policy)
 
         async def change(broker: Broker) -> pb.QueueResponse:
-            tasks.check(require_delivery_limits(broker.catalogue, limits))  # an older leader would not refuse them
             self._check_change(context, request, broker)
             if getattr(request, "maker", "") or getattr(request, "creator", ""):
                 tasks.check(await Callback(partial(self._api.tokens.users.record, context)))
@@ -178,7 +176,7 @@ class QueuesApi:
                 _hide_users(response.queue)
             return response
 
-        self._with_queues(context, pb.QueueResponse, change, reply, current=bool(limits))
+        self._with_queues(context, pb.QueueResponse, change, reply)
 
     def _with_queues(
         self,
@@ -186,11 +184,9 @@ class QueuesApi:
         response_type: type[T],
         handler: Callable[[Broker], Awaitable[T]],
         reply: Reply[T],
-        *,
-        current: bool = False,
     ) -> None:
-        """Catch up first if asked to, or for permissions, which depend on a queue's topic and dead letters."""
-        if current or self._api.access.enabled:
+        """Catch up first for permissions, which depend on a queue's topic and dead letters."""
+        if self._api.access.enabled:
             self._api.when_current(context, "list_queues", response_type, handler, reply)
         else:
             with self._api.serving(context, "list_queues") as broker:
@@ -245,7 +241,7 @@ class QueuesApi:
                 if queues[name].policy.follows_retention or dead_letter_refusal(broker.catalogue, queues[name]):
                     steps = access.queue_steps(context, "consume", name)[-1:]  # the topic, or the letters would wait
                 elif not access.allows(context, "consume", queues[name].topic):
-                    return writes  # release 0.2 permits this; as its maker, the caller would look like a former reader
+                    return writes  # as its maker, the caller would look like a former reader
         into_topic = dead in queues and not queues[dead].owns_topic
         if (named or attached or into_topic) and (maker := access.maker(context)):
             request.maker = maker
@@ -285,7 +281,7 @@ class QueuesApi:
         with self._api.serving(context, "receive") as broker:
             self._api.access.check_queue(context, "receive", request.source.queue)
             self._api.access.audit_browsing(context, "receive", [request.source.queue])
-            if error := check_length(request.lease_ms, broker.catalogue.feature_level, on_stream=False):
+            if error := check_length(request.lease_ms, on_stream=False):
                 reply(pb.WorkResponse(error=error))
                 return None
             dispatcher = broker.parts.queues.find(request.source, lambda error: reply(pb.WorkResponse(error=error)))

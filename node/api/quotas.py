@@ -87,7 +87,7 @@ class QuotasApi:
         """Make all the changes or none."""
 
         async def alter(broker: Broker) -> pb.AlterQuotasResponse:
-            if (error := broker.catalogue.check_quotas(request.settings)) or request.validate_only:
+            if (error := broker.catalogue.quotas.check(request.settings)) or request.validate_only:
                 return pb.AlterQuotasResponse(error=error)
             return await broker.parts.access.alter_quotas(request.settings)
 

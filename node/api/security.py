@@ -12,20 +12,15 @@ from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext, RequestRe
 from quorumlog.node.api.revocations import first_warnings, revocation_warnings
 from quorumlog.node.api.tokens.leavers import LeaverWarnings
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import (
     decide,
-    feature_of_0_4,
-    feature_of_0_5,
     for_recovery,
-    new_feature,
     rights_of,
 )
-from quorumlog.node.security.mqtt_rights import CLIENT_VARIABLE
 from quorumlog.node.security.rotation import salts_of
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import MQTT_TOPIC, WILDCARD, acl_from_wire
+from quorumlog.proto.acls import WILDCARD, acl_from_wire
 from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest
@@ -39,7 +34,7 @@ class SecurityApi:
 
     def who_am_i(self, context: RequestContext, request: pb.WhoAmIRequest, reply: Reply[pb.WhoAmIResponse]) -> None:
         """The caller's name, and whether permissions are on."""
-        self.api.require_level(context, "who_am_i", FeatureLevel.BASE, "")
+        self.api.admit_with_metadata(context, "who_am_i")
         response = pb.WhoAmIResponse(principal=context.principal or "", enabled=self.api.access.enabled)
         response.certificate_required = not self.api.access.allow_anonymous
         if context.token is not None:
@@ -79,8 +74,7 @@ class SecurityApi:
             if request.with_credentials:
                 self.api.access.check(context, "export_credentials")
             settings = broker.catalogue.security.settings()
-            if broker.catalogue.feature_level >= FeatureLevel.GRANTS:
-                settings.grants.SetInParent()
+            settings.grants.SetInParent()
             for user in () if request.with_credentials else settings.users:
                 for credential in user.credentials:
                     credential.salt = b""
@@ -106,34 +100,22 @@ class SecurityApi:
             self.api.access.check(context, "alter_security")
         state = broker.catalogue.security
         wanted = for_recovery(state, request) if context.login == RECOVERY_LOGIN else request
-        too_old = broker.catalogue.require(FeatureLevel.SECURITY, "a user or an ACL")
-        if feature := new_feature(request):
-            too_old = broker.catalogue.require(FeatureLevel.TEAM_SETTINGS, feature)
-        if feature := feature_of_0_4(request):
-            too_old = broker.catalogue.require(FeatureLevel.GRANTS, feature)
-        if feature := feature_of_0_5(request):
-            too_old = broker.catalogue.require(FeatureLevel.TOKEN_USERS, feature)
-        if any(acl.resource_type == MQTT_TOPIC for acl in request.add_acls):
-            too_old = broker.catalogue.require(FeatureLevel.MQTT, "an ACL on MQTT topics")
-        if any(acl.resource_type == MQTT_TOPIC and CLIENT_VARIABLE in acl.name for acl in request.add_acls):
-            too_old = broker.catalogue.require(FeatureLevel.MQTT_CLIENT_ACLS, f"{CLIENT_VARIABLE} in an ACL")
         principal = context.principal or ""
         certificates = broker.config.takes_client_certificates
-        if isinstance(expected := too_old or decide(state, wanted, certificates=certificates), pb.Error):
+        if isinstance(expected := decide(state, wanted, certificates=certificates), pb.Error):
             raise Refused(expected)
-        expected.secret = b"" if state.secret else secrets.token_bytes(32)
         authorized = SecurityRequest(
             wanted=wanted,
             principal=principal,
             groups=sorted(context.groups),
             rights=rights_of(state, principal),
             certificates=certificates,
-            secret=expected.secret,
+            secret=b"" if state.secret else secrets.token_bytes(32),
         )
         leavers = LeaverWarnings(broker, wanted)
         before = state.policy
         version = state.version
-        response = await broker.parts.access.alter_security(authorized, expected)
+        response = await broker.parts.access.alter_security(authorized)
         if response.stale:
             await broker.context.metadata.current()
             return await self._alter(context, request, broker)

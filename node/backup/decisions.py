@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from quorumlog.node.amqp import decisions as amqp
 from quorumlog.node.amqp import streams
-from quorumlog.node.amqp.errors import AmqpError, from_error
+from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.policies import put_queue, queue_under
 from quorumlog.node.metadata.changes import Decision
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import PlaceTopic, create_queue, with_defaults
 from quorumlog.node.metadata.share_groups import check_configs
 from quorumlog.node.metadata.state import CatalogueState
@@ -28,8 +27,6 @@ from quorumlog.proto.internal_pb2 import (
 
 def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: PlaceTopic, certificates: bool) -> Decision:
     """The command for a request; None if there is nothing to do. `certificates` is as in `security.decide`."""
-    if error := catalogue.require(FeatureLevel.SECURITY, "restoring a backup"):
-        return error
     ids = request.reserve_ids
     match request.WhichOneof("step") if request.backup_id else None:
         case "reserve_ids" if max(ids.next_producer_id, ids.catalogue_version) < 1 << 62:
@@ -51,12 +48,6 @@ def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: Plac
 
 def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings, certificates: bool) -> Decision:
     finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas)
-    feature = security.feature_of_0_4(settings.security)
-    if feature and (error := catalogue.require(FeatureLevel.GRANTS, feature)):
-        return error
-    feature = security.feature_of_0_5(settings.security)
-    if feature and (error := catalogue.require(FeatureLevel.TOKEN_USERS, feature)):
-        return error
     for configs in settings.group_configs:
         if configs.group not in catalogue.group_configs:
             if error := check_configs(catalogue, ShareGroupRequest(group=configs.group, set=configs.values)):
@@ -69,14 +60,12 @@ def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSetting
     if change.version != catalogue.security.version:
         change.secret = settings.secret
         finish.security.CopyFrom(change)
-    return catalogue.check_quotas(settings.quotas) or ClusterCommand(finish_restore=finish)
+    return catalogue.quotas.check(settings.quotas) or ClusterCommand(finish_restore=finish)
 
 
 def _topic(catalogue: CatalogueState, backup_id: bytes, wanted: ImportTopic, place: PlaceTopic) -> Decision:
     if (known := catalogue.topic_by_id(wanted.topic_id)) is not None:
         return None if known.restoring == backup_id else make_error(pb.TOPIC_EXISTS, f"topic {known.name!r} exists")
-    if wanted.replaces and (error := catalogue.require(FeatureLevel.MQTT_RECOVERY, "replacing MQTT's topics")):
-        return error
     if isinstance(topic := place(wanted.create), pb.Error):
         return topic
     # Ids are kept: the handles of delayed messages contain the topic's, and dead letters their queue's.
@@ -117,16 +106,12 @@ def _stored_id(catalogue: CatalogueState, queue: pb.AmqpQueue) -> int:
         return 0 if stored is None else stored.queue_id
     if topic is None or topic.name in catalogue.amqp.streams:
         return 0
-    if error := catalogue.require(FeatureLevel.AMQP_STREAMS, "a stream"):
-        raise from_error(error)
     if stored is not None or len(topic.partitions) > 1 or not (topic.restoring or topic.mirror):
         raise streams.name_taken(topic.name)
     return streams.queue_id_of(topic.topic_id)
 
 
 def _topology(catalogue: CatalogueState, wanted: pb.AmqpTopology, place: PlaceTopic) -> Decision:
-    if wanted.vhost_metadata and (too_old := catalogue.require(FeatureLevel.VHOST_METADATA, "a vhost's description")):
-        return too_old
     change = ChangeAmqp(version=catalogue.amqp.version)
     try:
         for queue in wanted.queues:

@@ -131,7 +131,7 @@ def _adapt_state(state: PartitionSnapshot, leader: Replica) -> None:
         for position, (offset, row) in enumerate(zip(queue.open_offsets, queue.open_rows[:], strict=True)):
             if (message := QueueMessage.from_row(offset, row)).lease is not None and message.lease.worker_id:
                 message.lease = None
-                queue.open_rows[position] = message.row(marks=True)
+                queue.open_rows[position] = message.row()
 
 
 def keep_retained_offset(state: PartitionSnapshot, *, is_valid: bool) -> None:

@@ -30,7 +30,6 @@ from quorumlog.node.containment import RequestOwner
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, RegisteredNode
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import CommandMachine, LogMachine
@@ -287,8 +286,8 @@ class Broker(ReplicaHooks):
             packet.out_of_touch = self._out_of_touch
             packet.lag_ms = self.lag.ms
             packet.disk_ms = self._disk_ms
-            if self.gate.disk_free_bytes < self.gate.copy_floor_bytes:  # saves a call for each packet
-                packet.disk_low = self.context.health.is_low_here()
+            if self.gate.disk_free_bytes < self.gate.copy_floor_bytes:
+                packet.disk_low = True
             self._send(peer, lane, packet)
 
     def _on_synced(self, sequence: int, promised: int) -> None:
@@ -311,8 +310,7 @@ class Broker(ReplicaHooks):
             self._pressure_at = now + PRESSURE_SECONDS
             self.gate.pressure = self._storage.pressure().level
         self._disk.tick(now, refusing=self.gate.pressure > PRESSURE_MAX)
-        self.stores_span_timestamps = self.catalogue.feature_level >= FeatureLevel.SPAN_TIMESTAMPS
-        self._disk_ms = self._disk.ms if self.catalogue.feature_level >= FeatureLevel.DISK_REPORTS else 0
+        self._disk_ms = self._disk.ms
         for node_id, peer in self.liveness.peers.items():
             self.multi.copies.window(node_id).sync_seconds = peer.disk_ms / 1000
         self._find_silent_peers(now)
@@ -488,10 +486,11 @@ class Broker(ReplicaHooks):
     def _register(self, now: float) -> None:
         """Register this node's addresses, until the cluster metadata has them."""
         known = self.catalogue.nodes.get(self.node_id)
-        endpoints = self.endpoints if self.catalogue.feature_level >= FeatureLevel.KAFKA else ()
-        if now < self._register_at or (known is self._registered and (known is None or known.endpoints == endpoints)):
+        if now < self._register_at or (
+            known is self._registered and (known is None or known.endpoints == self.endpoints)
+        ):
             return
-        descriptor = replace(RegisteredNode.of(self._descriptor), endpoints=endpoints).descriptor()
+        descriptor = replace(RegisteredNode.of(self._descriptor), endpoints=self.endpoints).descriptor()
         command = decisions.register_node(self.catalogue, descriptor)
         if not isinstance(command, internal_pb2.RegisterNode):
             self._registered = known

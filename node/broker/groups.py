@@ -22,7 +22,6 @@ from quorumlog.node.groups.topics import TopicView
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition, Topic
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import CommittedEntry, Replica
@@ -138,10 +137,6 @@ class GroupsHandler(Service):
                 lost = f"the coordinator of group {command.group!r} lost leadership before the change was committed"
                 on_result(make_error(client_pb2.NOT_COORDINATOR, lost, outcome=client_pb2.OUTCOME_UNKNOWN))
 
-        level = FeatureLevel.TRANSACTIONS if command.HasField("transaction") else FeatureLevel.BASE
-        if (too_old := self._router.catalogue.require(level, "a transaction")) is not None:
-            on_result(too_old)
-            return
         creates = command.WhichOneof("command") in _CREATE_GROUPS
         if creates and (too_many := refuse_new_key(self._router.catalogue, self._multi, leader.replica, command.group)):
             on_result(too_many)

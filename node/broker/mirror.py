@@ -22,7 +22,6 @@ from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.produce.append import Appender, Prepared
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.metadata.configs import effective
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mirror.decisions import decide, progress_with, refuse_write
 from quorumlog.node.mirror.entries import adopt, gap_entry
@@ -85,10 +84,10 @@ class MirrorHandler(Service):
         """Describe the mirrored topics, after the local metadata has caught up."""
         catalogue = self._context.catalogue
         up_to_date = await self._context.metadata.try_current()
-        error = catalogue.require(FeatureLevel.MIRRORS, "mirroring") if up_to_date else no_leader()
+        error = None if up_to_date else no_leader()
         response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
-        response.takes_details = catalogue.feature_level >= FeatureLevel.MIRROR_DETAILS
-        response.takes_codes = catalogue.feature_level >= FeatureLevel.MIRROR_PROBLEM_CODES
+        response.takes_details = True  # `mirror run` of release 0.7 reads these two
+        response.takes_codes = True
         response.feature_level = catalogue.feature_level
         for topic in catalogue.topics.values():
             if (mirror := topic.mirror) is None or request.name not in ("", mirror.name):

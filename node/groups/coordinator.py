@@ -23,7 +23,6 @@ from quorumlog.node.groups.state import GroupsState, Result, unknown_member
 from quorumlog.node.groups.targets import TargetSchedule, make_target, needs_target, unheard_of
 from quorumlog.node.groups.topics import TopicDirectory, resolve
 from quorumlog.node.groups.unary import Propose, UnaryCalls, not_coordinator
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -329,7 +328,7 @@ class GroupCoordinator(UnaryCalls):
             self._add_member(session, join)
 
     def _restart_key(self, join: pb.GroupJoin) -> int:
-        return join.instance_id >> 32 if self._feature_level() >= FeatureLevel.GROUP_RESTART_KEYS else 0
+        return join.instance_id >> 32
 
     def _add_member(self, session: MemberSession, join: pb.GroupJoin) -> None:
         others = self._subscriptions(join.group)
@@ -503,7 +502,7 @@ class GroupCoordinator(UnaryCalls):
             return  # no group can expire
         command = internal_pb2.ExpireGroups(
             retention_hours=math.ceil(self._settings.retention_seconds / HOUR_SECONDS),
-            keep_archives=self._feature_level() >= FeatureLevel.ARCHIVE_GROUPS,
+            keep_archives=True,
         )
         self._propose(internal_pb2.GroupCommand(expire_groups=command), lambda result: None)
 

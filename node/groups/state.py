@@ -399,7 +399,7 @@ class GroupsState:
                 and (owner.member_id != sender.member_id or owner.owned[partition] > sender.generation)
             ):
                 refused.append((partition, _stale(group, group.members[sender.member_id], sender.generation)))
-            elif stored.offset < 0 and not commit.keeps_negative:
+            elif stored.offset < 0 and not commit.keeps_negative:  # replays an entry from below feature level 9
                 group.offsets.pop(partition, None)
             else:
                 group.offsets[partition] = loaded_offset(stored)

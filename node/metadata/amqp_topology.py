@@ -138,8 +138,7 @@ class Topology:
             self._remove_queue(queue.vhost, queue.name)
         elif (DEFAULT_VHOST, stored_as) not in self.queues:
             self._remove_queue(DEFAULT_VHOST, stored_as)
-        # A topology that was never used stays at version 0. That keeps it out of snapshots, where older nodes could not
-        # read it.
+        # A topology that was never used stays at version 0. Old log entries replay by this rule, so it must not change.
         if self.version:
             self.version += 1
 

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorumlog.common.units import UnitInvalid, parse_milliseconds, parse_size
-from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.arguments import age_ms
@@ -227,9 +226,6 @@ _KAFKA_ROWS: Final = (
         "No effect: a replica that lacks acknowledged records leads only after quorumlog cluster recover.",
         choices=_BOOLEAN,
     ),
-)
-"""Configs that are accepted so that Kafka applications can create their topics unchanged."""
-_LEVEL_9_ROWS: Final = (
     _Config(
         "message.timestamp.after.max.ms",
         _NEVER,
@@ -279,15 +275,14 @@ _LEVEL_9_ROWS: Final = (
     _Config("remote.log.delete.on.disable", "false", _NO_TIERS, choices=_BOOLEAN),
     _Config("remote.storage.enable", "false", _NO_TIERS, choices=_BOOLEAN),
 )
-LEVEL_9_CONFIGS: Final = frozenset(row.name for row in _LEVEL_9_ROWS)
-_LEVEL_9_VALUES: Final = (("cleanup.policy", ""), ("retention.bytes", "0"), ("unclean.leader.election.enable", "true"))
+"""Configs that are accepted so that Kafka applications can create their topics unchanged."""
 _MQTT_ROW: Final = _Config(
     MQTT_MARK,
     "false",
     "Lets MQTT clients use the topics mqtt and mqtt.retained. The first client creates them with it. It stays set.",
     choices=_BOOLEAN,
 )
-CONFIGS: Final = {row.name: row for row in (*_ROWS, *_KAFKA_ROWS, *_LEVEL_9_ROWS, _MQTT_ROW)}
+CONFIGS: Final = {row.name: row for row in (*_ROWS, *_KAFKA_ROWS, _MQTT_ROW)}
 
 _NO_CONFIGS: Final = {
     "partitions": "use --partitions TOTAL with quorumlog topic create or alter",
@@ -326,13 +321,9 @@ def list_items(value: str) -> list[str]:
     return list(dict.fromkeys(filter(None, map(str.strip, value.split(",")))))
 
 
-def check_for_cluster(configs: Mapping[str, str], feature_level: int, replicas: int) -> pb.Error | None:
-    """Return why valid configs cannot be set at this feature level, or on a topic with this many replicas."""
-    if is_compacted(configs) and (error := require_level(feature_level, FeatureLevel.COMPACTION, "compaction")):
-        return error
-    for name, value in configs.items():
-        if error := require_level(feature_level, _level_of(name, value), f"{name}={value[:40]}"):
-            return error
+def check_for_cluster(configs: Mapping[str, str], replicas: int) -> pb.Error | None:
+    """Return why valid configs cannot be set on a topic with this many replicas."""
+    for name in configs:
         if (why := CONFIGS[name].help).startswith("No effect"):
             log_ignored("topic config", name, why.removeprefix("No effect: "))
     wanted = int(configs.get(MIN_IN_SYNC, 1))
@@ -346,15 +337,6 @@ def check_for_cluster(configs: Mapping[str, str], feature_level: int, replicas: 
 def majority_of(replicas: int) -> int:
     """How many of a partition's replicas a write needs."""
     return replicas // 2 + 1
-
-
-def _level_of(name: str, value: str) -> FeatureLevel:
-    if name == MQTT_MARK:
-        return FeatureLevel.MQTT
-    if name in LEVEL_9_CONFIGS or (name, value) in _LEVEL_9_VALUES:
-        return FeatureLevel.KAFKA_ADMIN
-    for_kafka = CONFIGS[name] in _KAFKA_ROWS or (name, value) == ("retention.ms", "0")
-    return FeatureLevel.KAFKA if for_kafka else FeatureLevel.BASE
 
 
 def unknown_config(name: str) -> pb.Error:

@@ -37,7 +37,7 @@ from quorumlog.node.metadata.voters import voter_count
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.names import INTERNAL_PREFIX, MQTT_MARK, NameInvalid, check_topic_name
+from quorumlog.proto.names import MQTT_MARK, NameInvalid, check_topic_name
 from quorumlog.proto.quotas import DEFAULT_LIMITS, PARTITIONS
 
 PARTITIONS_MAX = 1024
@@ -78,10 +78,6 @@ def create_topic(
         check_topic_name(request.name)
     except NameInvalid as invalid:
         return make_error(pb.INVALID_NAME, invalid.message, hint=invalid.hint)
-    if request.name.startswith(INTERNAL_PREFIX) and (
-        too_old := catalogue.require(FeatureLevel.KAFKA_ADMIN, f"a topic name that begins with {INTERNAL_PREFIX}")
-    ):
-        return too_old
     known = catalogue.topic(request.name)
     if known is not None and not (known.topic_id == replaces and is_marked(known)):
         return topic_exists(request.name)
@@ -101,7 +97,7 @@ def create_topic(
     if refusal := (
         _refuse_assignments(catalogue, request.assignments, partitions, replicas)
         or _refuse_replicas(catalogue, request.name, replicas)
-        or check_for_cluster(configs, catalogue.feature_level, replicas)
+        or check_for_cluster(configs, replicas)
         or refuse_shape(request.name, configs, partitions)
         or catalogue.refuse_growth(topics=1, partitions=partitions)
     ):
@@ -114,9 +110,7 @@ def create_topic(
         or _placements(placement_nodes(catalogue, unfit), partitions, replicas, rng),
         catalogue_version=catalogue.catalogue_version,
         created_at_ms=now_ms,
-        first_producer_id=catalogue.next_producer_id
-        if catalogue.feature_level >= FeatureLevel.FIRST_PRODUCER_IDS
-        else 0,
+        first_producer_id=catalogue.next_producer_id,
     )
 
 
@@ -127,9 +121,7 @@ def add_partitions(
 
     New partitions get the replication factor of partition 0. If the topic already has that total, none are added.
     """
-    topic = catalogue.require(FeatureLevel.KAFKA, "adding partitions") or _user_topic(
-        catalogue, request.name, request.topic_id
-    )
+    topic = _user_topic(catalogue, request.name, request.topic_id)
     if isinstance(topic, pb.Error):
         return topic
     added = request.total - len(topic.partitions)
@@ -238,10 +230,10 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
         return refusal
     had_retention = "delete" in topic.configs.get("cleanup.policy", "")
     adds_retention = "delete" in configs.get("cleanup.policy", "") and not had_retention
-    if adds_retention and (refusal := refuse_direct_change(topic, catalogue.feature_level)):
+    if adds_retention and (refusal := refuse_direct_change(topic)):
         return make_error(pb.INVALID_CONFIG, refusal.message, hint="give the messages an expiry instead of retention")
     changed = {name: configs[name] for name in request.set}
-    if refusal := check_for_cluster(changed, catalogue.feature_level, topic.partitions[0].replicas_wanted):
+    if refusal := check_for_cluster(changed, topic.partitions[0].replicas_wanted):
         return refusal
     return internal_pb2.AlterTopic(
         name=topic.name,
@@ -330,6 +322,7 @@ def found_cluster(record: internal_pb2.Founding, *, rng: random.Random) -> inter
     replicas = min(INTERNAL_REPLICAS_MAX, len(candidates))
     return internal_pb2.FoundCluster(
         founding=record,
+        # A stored bootstrap record of release 0.1 gives the command that it gave then.
         quotas=pb.QuotaSettings(limits=DEFAULT_LIMITS) if record.feature_level >= FeatureLevel.SECURITY else None,
         internal_placements=_placements(candidates, record.groups_partitions, replicas, rng),
     )

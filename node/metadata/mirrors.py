@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Final
 
 from quorumlog.node.metadata.changes import CatalogueChange
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
@@ -88,11 +87,7 @@ def alter_mirrored(
     if command.configs.get("cleanup.policy", "delete") != topic.configs.get("cleanup.policy", "delete"):
         refused = {"cleanup.policy"}
         hint = "change it at the source, or after quorumlog mirror promote"
-    if catalogue.feature_level >= FeatureLevel.MIRROR_DETAILS:
-        command.own_configs.extend(sorted(own.difference(request.reset).union(request.set)))
-    else:
-        refused |= managed.intersection(request.set)
-        hint = "change it at the source, use mirror run --config, or run quorumlog cluster upgrade"
+    command.own_configs.extend(sorted(own.difference(request.reset).union(request.set)))
     if refused:
         message = f"mirror {mirror.name!r} copies {min(refused)} of topic {topic.name!r} from its source"
         return make_error(pb.INVALID_CONFIG, message, hint=hint)

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -45,7 +44,7 @@ def is_marked(topic: Topic) -> bool:
 
 
 def with_default_configs(topic: Topic) -> Mapping[str, str]:
-    """A topic's configs. For an `mqtt.retained` from release 0.6, it adds the compaction settings of a new one."""
+    """A topic's configs. An `mqtt.retained` that release 0.6 stored gets the compaction settings of a new one."""
     return {**_COMPACTED, **topic.configs} if topic.name == MQTT_RETAINED and is_marked(topic) else topic.configs
 
 
@@ -58,9 +57,9 @@ def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:
     return make_error(pb.INVALID_REQUEST, message, hint=hint)
 
 
-def refuse_direct_change(topic: Topic, level: int) -> pb.Error | None:
+def refuse_direct_change(topic: Topic) -> pb.Error | None:
     """Forbid clients to add or delete records in `mqtt.retained`. Nodes load it only once, so they would disagree."""
-    if topic.name != MQTT_RETAINED or not is_marked(topic) or level < FeatureLevel.MQTT_FLEETS:
+    if topic.name != MQTT_RETAINED or not is_marked(topic):
         return None
     message = f"topic {MQTT_RETAINED!r} is the cluster's own copy of MQTT's retained messages"
     hint = f"produce to {MQTT_MESSAGES!r} with the header ql-mqtt-retain=1, or run quorumlog mqtt retained clear"

@@ -11,7 +11,6 @@ from collections.abc import Container, Sequence
 from typing import NamedTuple
 
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import USE, acl_operation, needed_match
 from quorumlog.proto import client_pb2 as pb
@@ -193,8 +192,6 @@ def refusal(catalogue: CatalogueState, principal: str, needs: Sequence[Need]) ->
     if not denies and (hint := _pattern_hint(catalogue, principal, missing[0])):
         error.hint = hint
         error.denial.ClearField("add")
-    if catalogue.feature_level < FeatureLevel.FORWARDED_PERMITS:  # a forwarded request's error goes to a peer
-        error.ClearField("denial")
     return error
 
 

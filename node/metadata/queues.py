@@ -13,7 +13,6 @@ from typing import Final
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
@@ -83,11 +82,9 @@ def create_queue(
 
     `declared` is the AMQP definition, if any. Its name and virtual host select the limits that apply.
     """
-    if (error := catalogue.require(FeatureLevel.QUEUES, "creating a queue")) is not None:
-        return error
     if request.policy.quorum_priorities and declared is None:
         return _invalid("quorum_priorities is only for queues that are declared over AMQP", "use max_priority")
-    if (error := _check_kind(catalogue, request)) is not None:
+    if (error := _check_kind(request)) is not None:
         return error
     if request.name in catalogue.queues:
         return make_error(pb.QUEUE_EXISTS, f"queue {request.name!r} already exists")
@@ -122,7 +119,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
             change.put[0].first_tags.extend(current.policy.tags)
         if (error := _check_new_tags(catalogue, current)) is not None:
             return error
-    error = _check_policy(policy) or _check_key_filters(catalogue, policy) or _check_delivery_limits(catalogue, change)
+    error = _check_policy(policy) or _check_key_filters(policy) or _check_delivery_limits(catalogue, change)
     if error is None and "dead_letters" not in request.fields:
         error = _refuse_new_drops(current, policy)
     return error or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change)
@@ -139,15 +136,6 @@ def _refuse_new_drops(queue: pb.Queue, policy: pb.QueuePolicy) -> pb.Error | Non
                 message, f"add --dead-letters {queue.group}{DEAD_SUFFIX}, or to drop them --dead-letters none"
             )
     return None
-
-
-def delivery_limits_of(policy: pb.QueuePolicy) -> list[str]:
-    """The names of the policy's settings that a node of an earlier release would not enforce."""
-    return [field.name for field, _ in policy.ListFields() if field.name in ("rate", "max_running", "coalesce")]
-
-
-def require_delivery_limits(catalogue: CatalogueState, names: list[str]) -> pb.Error | None:
-    return catalogue.require(FeatureLevel.DELIVERY_LIMITS, f"the queue setting {names[0]}") if names else None
 
 
 def refuse_partitions(queue: pb.Queue, partitions: int) -> pb.Error | None:
@@ -172,7 +160,7 @@ def _check_delivery_limits(catalogue: CatalogueState, change: ChangeQueues) -> p
             "coalesce needs a queue that is ordered by key", 'create it with ordered_by="key" or --ordered-by key'
         )
     partitions = change.topics[0].placements if change.topics else catalogue.topics[queue.topic].partitions
-    return require_delivery_limits(catalogue, delivery_limits_of(policy)) or refuse_partitions(queue, len(partitions))
+    return refuse_partitions(queue, len(partitions))
 
 
 def _check_new_tags(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | None:
@@ -181,7 +169,7 @@ def _check_new_tags(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
         return _invalid(message, "create a topic, and attach a queue with topic= or --topic")
     if queue.name in catalogue.dead_letter_sources:
         return _invalid(f"a tag filter on queue {queue.name!r} would skip dead letters", "attach another queue")
-    return catalogue.require(FeatureLevel.SHARE_GROUPS, "altering the tags of a queue")
+    return None
 
 
 def delete_queue(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> Decision:
@@ -206,7 +194,7 @@ def deleted_by(catalogue: CatalogueState, request: pb.DeleteQueueRequest) -> lis
     return [] if isinstance(delete_queue(catalogue, request), pb.Error) else [catalogue.queues[request.name]]
 
 
-def _check_kind(catalogue: CatalogueState, request: pb.CreateQueueRequest) -> pb.Error | None:
+def _check_kind(request: pb.CreateQueueRequest) -> pb.Error | None:
     follows = request.policy.follows_retention
     if follows and not request.topic:
         return _invalid("only a queue on an existing topic can follow retention", "pass topic= or --topic, or set ttl")
@@ -216,7 +204,7 @@ def _check_kind(catalogue: CatalogueState, request: pb.CreateQueueRequest) -> pb
             return _invalid("a group's queue needs group, group_type and follows_retention", hint)
         if request.name != (name := group_queue_name(request.group_type, request.group, request.topic)):
             return _invalid("the name of a group's queue cannot be chosen", f"use {name}")
-    return catalogue.require(FeatureLevel.SHARE_GROUPS, "a queue that follows retention") if follows else None
+    return None
 
 
 def _within_limits(catalogue: CatalogueState, change: ChangeQueues, declared: pb.AmqpQueue | None = None) -> Decision:
@@ -256,7 +244,7 @@ def _add(
         group=request.group,
         group_type=request.group_type,
     )
-    if (error := _check_policy(queue.policy) or _check_key_filters(catalogue, queue.policy)) is not None:
+    if (error := _check_policy(queue.policy) or _check_key_filters(queue.policy)) is not None:
         return error
     if request.topic:
         return _attach(catalogue, queue, request)
@@ -297,7 +285,7 @@ def _attach(catalogue: CatalogueState, queue: pb.Queue, request: pb.CreateQueueR
 
 def _check_topic_limit(catalogue: CatalogueState, queue: pb.Queue, topic_id: bytes) -> pb.Error | None:
     others = catalogue.queues_of(topic_id)
-    if queue.topic == MQTT_MESSAGES and catalogue.feature_level >= FeatureLevel.MQTT_FLEETS:
+    if queue.topic == MQTT_MESSAGES:
         others = tuple(other for other in others if is_share_queue(other) == is_share_queue(queue))
         if is_share_queue(queue):
             full = _invalid(f"the cluster already has {SHARES_MAX} shared subscriptions", "end some, or use wildcards")
@@ -349,10 +337,10 @@ def key_filters(policy: pb.QueuePolicy) -> list[bytes]:
     return [tag.removeprefix(KEY_TAG).encode() for tag in policy.tags if tag.startswith(KEY_TAG)]
 
 
-def _check_key_filters(catalogue: CatalogueState, policy: pb.QueuePolicy) -> pb.Error | None:
+def _check_key_filters(policy: pb.QueuePolicy) -> pb.Error | None:
     if wrong := [one.decode() for one in key_filters(policy) if not is_filter(one)]:
         return _invalid(f"{wrong[0]!r} is not a filter on keys", "use + only as a whole level, and # only as the last")
-    return catalogue.require(FeatureLevel.MQTT, "a filter on keys") if key_filters(policy) else None
+    return None
 
 
 def _check_policy(policy: pb.QueuePolicy) -> pb.Error | None:

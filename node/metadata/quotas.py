@@ -83,7 +83,7 @@ class QuotaTable:
     def stored(self) -> pb.QuotaSettings | None:
         """Return all quotas and limits in their stored form, sorted.
 
-        Returns None if none is set, so that the field is left out: older versions reject it.
+        Returns None if none is set.
         """
         quotas = [pb.UserQuota(user=user, rates=rates) for user, rates in sorted(self.users.items())]
         teams = [pb.TeamLimits(scope=one.scope, name=one.name, limits=self.teams[one]) for one in sorted(self.teams)]

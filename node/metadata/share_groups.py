@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from quorumlog.node.metadata import queues
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -82,11 +81,6 @@ WITHOUT_EFFECT: Final = {
 ALL_CONFIGS: Final = CONFIGS | WITHOUT_EFFECT
 
 
-def require_share_groups(catalogue: CatalogueState) -> pb.Error | None:
-    """Return an error if the cluster's feature level is too low for share groups, or else None."""
-    return catalogue.require(FeatureLevel.SHARE_GROUPS, "a share group")
-
-
 def config_of(catalogue: CatalogueState, group: str, name: str) -> str:
     """Return the share group's value for the config `name`, or the default if it has not set one."""
     stored = catalogue.group_configs.get(group)
@@ -135,8 +129,8 @@ def check_configs(catalogue: CatalogueState, request: ShareGroupRequest) -> pb.E
         if not config.accepts(value):
             return make_error(pb.INVALID_CONFIG, f"{name} cannot be {value[:100]!r}", hint=f"use {config.allowed}")
     if request.set and request.group not in catalogue.group_configs:
-        return require_share_groups(catalogue) or catalogue.quotas.refuse_count("groups", len(catalogue.group_configs))
-    return require_share_groups(catalogue)
+        return catalogue.quotas.refuse_count("groups", len(catalogue.group_configs))
+    return None
 
 
 def decide(catalogue: CatalogueState, request: ShareGroupRequest, place: queues.PlaceTopic) -> queues.Decision:

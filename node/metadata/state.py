@@ -107,12 +107,6 @@ class CatalogueState:
         counts = self.counts()
         return next(filter(None, (self.quotas.refuse_count(name, counts[name], added[name]) for name in added)), None)
 
-    def check_quotas(self, change: pb.QuotaSettings) -> pb.Error | None:
-        """Return the error for an invalid change of quotas or limits, or None."""
-        level = FeatureLevel.TEAM_SETTINGS if change.teams else FeatureLevel.SECURITY
-        feature = "a limit for a prefix, virtual host or user" if change.teams else "setting a quota or limit"
-        return self.require(level, feature) or self.quotas.check(change)
-
     def topic(self, name: str) -> Topic | None:
         """Return the topic of this name, if there is one."""
         return self.topics.get(name)

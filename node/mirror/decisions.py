@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from copy import copy
 
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import PlaceTopic
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import Topic
@@ -19,22 +18,9 @@ def decide(
     catalogue: CatalogueState, request: ChangeMirrorRequest, place: PlaceTopic, now_ms: int
 ) -> ClusterCommand | pb.Error | None:
     """The command for a request; None if there is nothing to do."""
-    if error := catalogue.require(FeatureLevel.MIRRORS, "mirroring"):
-        return error
     request.DiscardUnknownFields()  # they would stop every replica of `__cluster`
-    if _uses_release_0_4(request) and (error := catalogue.require(FeatureLevel.MIRROR_DETAILS, "this mirror command")):
-        return error
-    coded = request.create.mirror.report.coded_problems or any(
-        one.report.coded_problems for one in request.update.topics
-    )
-    if coded and (error := catalogue.require(FeatureLevel.MIRROR_PROBLEM_CODES, "a mirror problem with a code")):
-        return error
     if request.HasField("update"):
         request.update.now_ms = now_ms
-        if catalogue.feature_level < FeatureLevel.MQTT_RECOVERY:
-            for one in request.update.topics:
-                if one.report.HasField("retained_checkpoint"):
-                    one.report.ClearField("retained_checkpoint")
         return ClusterCommand(update_mirror=request.update)
     wanted = request.create.topic
     mirror = request.create.mirror
@@ -50,14 +36,6 @@ def decide(
         return topic
     topic.mirror.CopyFrom(mirror)
     return None if wanted.validate_only else ClusterCommand(create_topic=topic)
-
-
-def _uses_release_0_4(request: ChangeMirrorRequest) -> bool:
-    new = request.create.mirror
-    return bool(new.own_configs or new.diverged or new.promoting or new.report.HasField("details")) or any(
-        one.forget or one.promoting or one.HasField("diverged") or one.report.HasField("details")
-        for one in request.update.topics
-    )
 
 
 def refuse_write(topic: Topic, replica: Replica) -> pb.Error | None:

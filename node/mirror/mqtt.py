@@ -16,7 +16,7 @@ from quorumlog.proto.names import MQTT_MARK, MQTT_RETAINED
 def has_lost_its_mark(topic: Topic) -> bool:
     """Whether a promoted topic lacks the config that marks it as MQTT's, although its source had that config.
 
-    A mirror of release 0.6 does not copy it.
+    Topics that were mirrored by release 0.6 are stored without it.
     """
     # `mirror` is kept after the promotion, but `mirrored` is true only until then.
     if topic.mirror is None or topic.mirrored or is_marked(topic):

@@ -13,7 +13,7 @@ from typing import Final
 from quorumlog.proto import peer_pb2
 
 WINDOW_FRAMES_MIN: Final = 8
-"""The window before the first receipt. It is also the window that a busy receiver of release 0.1 grants."""
+"""The window before the first receipt."""
 WINDOW_FRAMES_MAX: Final = 64
 """The window that receipts grant: as many small frames as the receiver reads in one event-loop iteration."""
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Final
 
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.scanner import NodeScans
@@ -24,10 +23,8 @@ one request.
 """
 OPEN_RESERVED: Final = 1000
 """A queue may always open this many, so that failing queues do not stop healthy ones."""
-BLOCKED_MAX: Final = 10_000
-"""The most blocked messages of a partition, below the feature level PACKED_MESSAGES, which stores them compactly."""
-BLOCKED_PACKED_MAX: Final = 3_000_000
-"""The same limit from that level on, whatever the memory: a backup reads a partition's state in one response."""
+BLOCKED_MAX: Final = 3_000_000
+"""The most blocked messages of a partition, whatever the memory: a backup reads a partition's state in one response."""
 FULL_RETRY_SECONDS: Final = 1.0
 """How often a queue with a full table looks again: nothing tells it when another queue frees memory."""
 
@@ -82,13 +79,7 @@ class TableCapacity:
     @property
     def blocked_left(self) -> int:
         """How many more messages may wait for their key."""
-        blocked = self._table.counts[Status.BLOCKED]
-        if not blocked:
-            # The usual case, so it saves looking up the feature level. Even the lower limit is more than a dispatcher
-            # blocks before it asks again.
-            return BLOCKED_MAX
-        packs = self._log.feature_level >= FeatureLevel.PACKED_MESSAGES
-        return (BLOCKED_PACKED_MAX if packs else BLOCKED_MAX) - blocked
+        return BLOCKED_MAX - self._table.counts[Status.BLOCKED]
 
     @property
     def is_full(self) -> bool:

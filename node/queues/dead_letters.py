@@ -10,7 +10,6 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.clock import Clock
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.queues.replicated.message import QueueMessage, Status
@@ -58,7 +57,7 @@ Route = Callable[[pb.Record, QueueMessage, LetterProgress, Callable[[pb.Error | 
 
 
 def dead_letter(
-    queue: pb.Queue, partition: int, record: pb.Record, message: QueueMessage, size_limit: float
+    queue: pb.Queue, partition: int, record: pb.Record, message: QueueMessage, size_limit: int
 ) -> pb.Record:
     """A copy of the record with its origin and reason, and without a time to live."""
     letter = pb.Record()
@@ -90,8 +89,6 @@ class DeadLetterMover:
         self.route: Route | None = None
         self.last_chance = False
         self._recent = recent
-        self._unreplicated = RecentLetters()
-        """Recent dead letters from before the cluster's feature level allowed their count in the log."""
         self._table = table
         self._log = log
         self._clock = clock
@@ -130,15 +127,11 @@ class DeadLetterMover:
             count += totals[Drop.EXPIRED]
         if count and self.route is not None:
             minute = self._clock.wall_ms() // MINUTE_MS
-            if self._log.feature_level >= FeatureLevel.DEAD_LETTER_COUNTS:
-                update.dead_by_minute[minute] = count
-            else:
-                self._unreplicated.add({minute: count})
+            update.dead_by_minute[minute] = count
 
     def count_recent(self) -> int:
         """The number of dead letters in the last hour, also under earlier leaders."""
-        now_ms = self._clock.wall_ms()
-        return self._recent.total(now_ms) + self._unreplicated.total(now_ms)
+        return self._recent.total(self._clock.wall_ms())
 
     def retry_now(self) -> None:
         """End the pause of the letters that have failed."""

@@ -4,9 +4,8 @@ A delivery is not committed before it is sent. Instead the log holds a window: h
 beyond the committed cursors. A new leader marks that many as redelivered, and lets the known workers claim what they
 hold before it delivers anything. All changes are replicated in updates, of which one is in flight.
 
-A leader that leaves as planned stops delivering. Its updates carry a window of 0 and, from the feature level
-LEASE_TRANSFER on, a `QueueResignation`. The next leader, or this one after a failed transfer, commits an update without
-a resignation before it delivers anything.
+A leader that leaves as planned stops delivering. Its updates carry a window of 0 and a `QueueResignation`. The next
+leader, or this one after a failed transfer, commits an update without a resignation before it delivers anything.
 """
 
 from __future__ import annotations
@@ -20,7 +19,6 @@ from math import inf
 from typing import Final, TypeVar, TypeVarTuple
 
 from quorumlog.node.clock import ClusterClock
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.capacity import FULL_RETRY_SECONDS, NodeUsage, TableCapacity
@@ -195,7 +193,7 @@ class Dispatcher:
         # Leaving.
         self._resigning = False
         """Whether it is giving up the partition: from `resign` until the transfer has failed. Its updates then carry a
-        window of 0 and, from the feature level LEASE_TRANSFER on, a resignation.
+        window of 0 and a resignation.
         """
         self._resigned = state.resignation is not None
         """Whether the next leader may find such an update. Then even workers that need no window get nothing."""
@@ -562,10 +560,10 @@ class Dispatcher:
         window = min(WINDOW_MIN + 4 * demand, WINDOW_MAX) if demand else 0
         update = internal_pb2.QueueUpdate(queue_id=self.queue.queue_id, window=window)
         update.delivered_ms = self._throttle.delivered_ms
-        if not self.queue.owns_topic and self.log.feature_level >= FeatureLevel.SHARE_GROUPS:
+        if not self.queue.owns_topic:
             update.reached = self.backlogs.reached
             update.counted_passes = self._removals.counted_passes
-        if self._resigning and self.log.feature_level >= FeatureLevel.LEASE_TRANSFER:
+        if self._resigning:
             update.resignation.shared_end = self._shared_end
             self.leases.write_resignation(update.resignation)
         self.workers.write_changes(update)

@@ -22,7 +22,6 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.clock import ClusterClock
-from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.metadata.queues import LEASE_MS_MIN
 from quorumlog.node.queues.log import QueueLog
 from quorumlog.node.queues.replicated.message import (
@@ -49,23 +48,19 @@ TOLD_UNSEEN_MAX: Final = 100_000
 TOLD_LEASES_MAX: Final = 8192
 
 
-def check_length(lease_ms: int, feature_level: int, *, on_stream: bool) -> pb.Error | None:
+def check_length(lease_ms: int, *, on_stream: bool) -> pb.Error | None:
     """The error for an invalid lease duration, or None. A stream has a higher minimum, to leave time for renewal."""
-    if lease_ms and (error := require_level(feature_level, FeatureLevel.LEASE_LENGTHS, "a lease with its own length")):
-        return error
     if lease_ms and not (least := LEASE_MS_MIN if on_stream else 1) <= lease_ms <= DELAY_MS_MAX:
         message = f"a lease of {lease_ms} ms is out of range"
         return make_error(pb.INVALID_REQUEST, message, hint=f"use {least} ms to one year")
     return None
 
 
-def check_settlements(settlements: Iterable[pb.Settlement], feature_level: int, *, on_stream: bool) -> pb.Error | None:
+def check_settlements(settlements: Iterable[pb.Settlement], *, on_stream: bool) -> pb.Error | None:
     """Why a request must be refused as a whole."""
     for one in settlements:
         if not pb.Settlement.ACK <= one.action <= pb.Settlement.POSTPONE:
             return make_error(pb.UNSUPPORTED_VERSION, f"settlement action {one.action} is not known")
-        if one.action == pb.Settlement.POSTPONE and feature_level < FeatureLevel.DELIVERY_LIMITS:
-            return require_level(feature_level, FeatureLevel.DELIVERY_LIMITS, "releasing a job with a delay")
         if one.lease.leader_epoch <= 0:
             return make_error(pb.INVALID_REQUEST, "a settlement has no lease", hint="copy the lease from the delivery")
         if one.delay_ms > DELAY_MS_MAX:
@@ -74,7 +69,7 @@ def check_settlements(settlements: Iterable[pb.Settlement], feature_level: int, 
             )
         if one.lease_ms and one.action != pb.Settlement.RENEW:
             return make_error(pb.INVALID_REQUEST, "only RENEW takes lease_ms", hint="for a NACK, set delay_ms")
-        if one.lease_ms and (error := check_length(one.lease_ms, feature_level, on_stream=on_stream)):
+        if one.lease_ms and (error := check_length(one.lease_ms, on_stream=on_stream)):
             return error
         if on_stream and one.action == pb.Settlement.REOPEN:
             return make_error(pb.INVALID_REQUEST, "REOPEN is not possible on a stream", hint="call Settle")
@@ -109,11 +104,6 @@ class Leases:
         self._next_serial = first_serial
         self._deadlines = Timers()
         self._expired: dict[LeaseHolder, list[int]] = defaultdict(list)
-
-    @property
-    def feature_level(self) -> int:
-        """The cluster's feature level."""
-        return self._log.feature_level
 
     @property
     def granted(self) -> int:

@@ -61,10 +61,6 @@ class QueueLog(Protocol):
         """What its updates may contain."""
 
     @property
-    def numbers_moves(self) -> bool:
-        """Whether its updates may contain the numbers of `queues/moves.py`."""
-
-    @property
     def writable(self) -> bool:
         """False while leadership is being transferred."""
 
@@ -104,7 +100,6 @@ class MemoryLog:
         self.term = 1
         self.problem = ""
         self.writable = True
-        self.numbers_moves = True
         self.compacts = False
         self.leaving = False
         self.start = 0

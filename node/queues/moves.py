@@ -72,11 +72,10 @@ class Moves:
 
     def begin(self, offset: int) -> None:
         """Give a letter a new number with the next update."""
-        if self._log.numbers_moves:  # the feature level allows numbers
-            if offset in self.numbers:
-                self.end(offset)
-            self.numbers[offset] = _NOT_YET
-            self._begun[offset] = None
+        if offset in self.numbers:
+            self.end(offset)
+        self.numbers[offset] = _NOT_YET
+        self._begun[offset] = None
 
     def end(self, offset: int) -> None:
         """End a letter's move: it has left the queue, or has become an ordinary message in it again."""
@@ -89,7 +88,7 @@ class Moves:
             self._ended[offset] = number
 
     def id_of(self, offset: int) -> MoveId | None:
-        """The id to send a letter with. None if it has no number, as below feature level 12.
+        """The id to send a letter with. None if it has no number: letters stored below feature level 12 have none.
 
         Also None if the number is from before an unsafe recovery: the dropped entries may have declared it finished
         without moving the letter, and the target would then refuse it.
@@ -110,7 +109,7 @@ class Moves:
         new = [offset for offset in offsets if offset not in self._unsent and self.id_of(offset) is None]
         for offset in new:
             self.begin(offset)
-        self._unsent |= self.numbers.keys() & new  # none, if the feature level allows no numbers
+        self._unsent.update(new)
         self._unopened |= self._unsent
         current = list(map(self.numbers.get, offsets))
         committed = list(map(self._state.moves.get, offsets))
@@ -120,12 +119,11 @@ class Moves:
         """Number what the next redrive step is likely to send, to save it a commit. None of them may be open."""
         for offset in sorted(self._ahead.difference(offsets)):
             self.end(offset)
-        if self._log.numbers_moves:
-            new = [offset for offset in offsets if offset not in self.numbers]
-            self.numbers.update(dict.fromkeys(new, _NOT_YET))
-            self._begun.update(dict.fromkeys(new))
-            self._ahead.update(new)
-            self._unopened.update(new)
+        new = [offset for offset in offsets if offset not in self.numbers]
+        self.numbers.update(dict.fromkeys(new, _NOT_YET))
+        self._begun.update(dict.fromkeys(new))
+        self._ahead.update(new)
+        self._unopened.update(new)
 
     def hold(self, offset: int) -> MoveId | None:
         """Like `id_of`, but the number is not declared finished before `let_go`, even if the letter expires."""

@@ -15,7 +15,6 @@ from itertools import islice, takewhile
 from operator import attrgetter
 from typing import Final
 
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.backlog import Backlogs, PriorityBacklog
 from quorumlog.node.queues.keys import CoveredKeys, KeyOrder
 from quorumlog.node.queues.log import QueueLog
@@ -231,17 +230,16 @@ class MessageTable:
                 self.totals["coalesced"] += 1
             else:
                 by_key[message.key_hash].append(message)
-        packs = self._log.feature_level >= FeatureLevel.PACKED_MESSAGES
         for messages in by_key.values():
-            self._block(messages, packs=packs)
+            self._block(messages)
 
-    def _block(self, messages: list[QueueMessage], *, packs: bool) -> None:
+    def _block(self, messages: list[QueueMessage]) -> None:
         """Put messages of one busy key behind its others."""
         done = 0
         while done < len(messages):
             last = self._keys.last(messages[0].key_hash)
             # A redriven message carries none: a new leader sorts rows by offset, which would move them ahead.
-            if packs and last.status is Status.BLOCKED and not last.redelivered:
+            if last.status is Status.BLOCKED and not last.redelivered:
                 done += self._pack(last, messages[done : done + packing.PACKED_MAX])
             if done < len(messages):
                 self._repacked[messages[done].offset] = messages[done]
@@ -498,7 +496,7 @@ class MessageTable:
         """Dead-letter it, or drop it if the queue keeps no dead letters."""
         self.totals[reason] += 1
         if self.keeps_dead_letters:
-            whole = self.counts[Status.DYING] < LONG_ERRORS_MAX and self._log.feature_level >= FeatureLevel.LONG_ERRORS
+            whole = self.counts[Status.DYING] < LONG_ERRORS_MAX
             error = cut_error(error) if whole else error[:SHORT_ERROR_CHARACTERS]
             message.reason = reason
             message.error = error.encode()
@@ -622,9 +620,8 @@ class MessageTable:
             self._repacked = {}
         self.has_new_leases = False
         update.open_offsets.extend(self._changed)
-        marks = self._log.feature_level >= FeatureLevel.SUSPECT_MARKS
-        errors = len(self.open) <= STORED_ERRORS_MAX and self._log.feature_level >= FeatureLevel.RETRY_ERRORS
-        update.open_rows.extend([message.row(marks, errors) for message in self._changed.values()])
+        errors = len(self.open) <= STORED_ERRORS_MAX
+        update.open_rows.extend([message.row(errors) for message in self._changed.values()])
         for message in self._changed.values():
             message.stored = True
         update.settled.extend(self._settled)

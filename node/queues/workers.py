@@ -333,7 +333,7 @@ class Workers:
         if worker.closed:
             return
         settlements = request.settlements
-        if settlements and (error := check_settlements(settlements, self._leases.feature_level, on_stream=True)):
+        if settlements and (error := check_settlements(settlements, on_stream=True)):
             self.detach(worker, error)
             return
         if request.renew:

@@ -31,9 +31,6 @@ class Activity(Tracer):
 class ReplicaHooks:
     """Callbacks that do nothing by default; a node overrides those it needs."""
 
-    stores_span_timestamps = False
-    """Whether the cluster has reached `FeatureLevel.SPAN_TIMESTAMPS`."""
-
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """An entry was applied; its proposer will be answered after this."""
 

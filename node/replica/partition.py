@@ -77,9 +77,7 @@ class PartitionMachine:
         """When a lookup of keys was last recorded; 0 if never."""
         self._producers = Producers()
         self._forgotten_id_max: int | None = None
-        """The highest id of an expired producer. It is None until the first Kafka batch is applied. So it is always
-        None at feature level 1, which has no Kafka batches.
-        """
+        """The highest id of an expired producer. It is None until the first Kafka batch is applied."""
         self._overlay: dict[int, Producer] = {}
 
     def apply(self, header: EntryHeader, data: bytes) -> object:

@@ -478,7 +478,7 @@ class Replica:
                 return None
         if ready.entries:
             self.log.applied = raft.applied
-            self.log.append(batch, ready.entries, with_spans=self._hooks.stores_span_timestamps)
+            self.log.append(batch, ready.entries)
             self._store_hint(batch, ready.commit_index)
         if ready.configurations is not None:
             rows = [(row.index, configurations.to_stored(row.configuration)) for row in ready.configurations]

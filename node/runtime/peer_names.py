@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Final
 
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import NodeError
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.resolver import SLOW_SECONDS, Resolver, host_of, is_ip
 from quorumlog.node.storage.datadir.files import DataFolder, FileSystem
 from quorumlog.proto import client_pb2 as pb
@@ -27,7 +26,6 @@ log = logging.getLogger(__name__)
 
 FILE_NAME: Final = "peer-addresses.json"
 REFRESH_SECONDS: Final = 10.0
-LEVEL_SECONDS: Final = 0.1
 
 
 def load_addresses(files: FileSystem, resolver: Resolver) -> None:
@@ -67,8 +65,6 @@ async def follow_names(files: FileSystem, broker: Broker, links: PeerLinks) -> N
             with suppress(TimeoutError):
                 async with asyncio.timeout(REFRESH_SECONDS / 4):
                     await resolver.changed.wait()
-        elif broker.catalogue.feature_level < FeatureLevel.PEER_NAMES:
-            await asyncio.sleep(LEVEL_SECONDS)
         else:
             try:
                 await asyncio.to_thread(files.replace, FILE_NAME, json.dumps(known).encode())

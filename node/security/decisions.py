@@ -19,7 +19,6 @@ from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import (
     ANY_DEVICE,
-    DEFAULT_VHOST_PREFIX,
     MQTT_TOPIC,
     NAME_CHARACTERS_MAX,
     OPERATIONS,
@@ -32,10 +31,9 @@ from quorumlog.proto.acls import (
     is_name,
     is_user_name,
 )
-from quorumlog.proto.amqp.grants import by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity
-from quorumlog.proto.scram import HASHES, IMPORTED_HASHES, ITERATIONS, ITERATIONS_MIN, KEEP_PREVIOUS_MS_MAX, are_valid
+from quorumlog.proto.scram import HASHES, ITERATIONS, ITERATIONS_MIN, KEEP_PREVIOUS_MS_MAX, are_valid
 
 USERS_MAX: Final = 2000
 ACLS_MAX: Final = 10_000
@@ -51,14 +49,12 @@ def decide(
     certificates: bool = False,
     now_ms: int | None = None,
     vhosts: Container[str] | None = None,
-    revokes_tokens: bool = False,
 ) -> ChangeSecurity | pb.Error:
     """Return the command. Its version is the current one if there is nothing to do, as for a repeated request.
 
     `certificates`: this node takes client certificates, so a name can log in without being a user.
-    `now_ms`: None if the cluster's feature level cannot store previous passwords.
+    `now_ms`: given by the leader. Without it, no previous password is kept and no token is revoked.
     `vhosts`: those that exist; None for a restore, which checks its users before it creates them.
-    `revokes_tokens`: the feature level can store when a token user was deleted.
     """
     if (error := next(_errors(state, request), None)) is not None:
         return error
@@ -89,7 +85,7 @@ def decide(
     if now_ms is not None:
         previous = (previous_password(state, user, request.keep_previous_ms, now_ms) for user in request.update_users)
         change.previous_passwords.extend(filter(None, previous))
-        for name in sorted(filter(is_token_user, deleted)) if revokes_tokens else ():
+        for name in sorted(filter(is_token_user, deleted)):
             change.put.deleted_users.add(name=name, deleted_ms=max(now_ms, state.deleted_ms.get(name, 0)))
     policy = state.policy_after(change)
     if len(policy.acls) > ACLS_MAX:
@@ -115,33 +111,6 @@ def rights_of(state: SecurityState, principal: str) -> bytes:
     if (previous := state.previous_passwords.get(principal)) is not None:
         logins += b"%d" % previous.valid_until_ms
     return hashlib.sha256(bytes((state.enabled, may_alter)) + logins).digest()
-
-
-def new_feature(request: pb.AlterSecurityRequest) -> str:
-    """Name what a node of release 0.2 would not understand, if anything."""
-    users = *request.create_users, *request.update_users
-    if any(one.mechanism in IMPORTED_HASHES for user in users for one in user.credentials):
-        return "a password hash from RabbitMQ"
-    names = {acl.name for acl in request.add_acls if acl.resource_type in ("topic", "exchange")}
-    return "an ACL for the default virtual host" if any(one.startswith(DEFAULT_VHOST_PREFIX) for one in names) else ""
-
-
-def feature_of_0_4(request: pb.AlterSecurityRequest) -> str:
-    """Name what a node of release 0.3 would not understand, if anything."""
-    if request.set_grants.ByteSize():
-        return "storing RabbitMQ's tags and permissions"
-    if request.token_users:
-        return "a token user"
-    return "keeping the previous password" if request.keep_previous_ms else ""
-
-
-def feature_of_0_5(request: pb.AlterSecurityRequest) -> str:
-    """Name what a node of release 0.4 would not understand, if anything."""
-    names = [*(one.name for one in request.token_users), *(key.user for key in by_key(request.set_grants))]
-    if any(is_sign_on_name(name) and not name.startswith(("oidc:", "oidc-group:")) for name in names):
-        return "a second issuer"
-    has_logins = request.seen_users or request.deleted_users or any(one.shown for one in request.token_users)
-    return "storing the logins of token users" if has_logins else ""
 
 
 def for_recovery(state: SecurityState, request: pb.AlterSecurityRequest) -> pb.AlterSecurityRequest:

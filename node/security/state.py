@@ -137,7 +137,7 @@ class SecurityState:
         )
 
     def stored(self) -> ChangeSecurity | None:
-        """The snapshot. None before the first change, for older nodes reject the field."""
+        """The snapshot. None before the first change."""
         if not (self.version or self.seen_users):
             return None
         previous = [self.previous_passwords[name] for name in sorted(self.previous_passwords)]

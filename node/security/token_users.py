@@ -14,7 +14,7 @@ TOTAL_BYTES_MAX: Final = 1 << 20
 
 
 def supersedes(recorded: pb.TokenUser | None, groups: frozenset[str], issued_ms: int) -> bool:
-    """Whether to replace a record: in a restore, and at a login below feature level 11."""
+    """Whether a record that a request gives, as a restore does, replaces the stored one."""
     return recorded is None or (issued_ms > recorded.issued_ms and groups != frozenset(recorded.groups))
 
 

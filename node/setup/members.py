@@ -12,14 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
 
 from quorumlog.node.config.addresses import split_address
 from quorumlog.node.setup.plan import NODES_PER_HOST_MAX, PORTS, Host, Plan
 from quorumlog.proto import client_pb2 as pb
-
-REMOVED_IDS_LEVEL: Final = 13
-"""Nodes that support this feature level report the ids of removed nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +29,6 @@ class Membership:
     """The ids of former members."""
     is_from_leader: bool
     """Whether the leader has answered. Other nodes may not know the newest members."""
-    reports_removed: bool
-    """False for releases before 0.7, whose `removed` is always empty."""
     answering_at: dict[int, str]
     """The address at which each member has answered, by node id."""
     certified_names: dict[int, list[str]] = field(default_factory=dict)
@@ -56,7 +50,6 @@ def membership_in(answers: Mapping[str, pb.StatusResponse]) -> Membership | None
         members={node.node_id: node for answer in trusted for node in answer.nodes if node.node_id not in removed},
         removed=removed,
         is_from_leader=len(leader_answers) == 1,  # of two nodes that claim to lead, one is out of date
-        reports_removed=any(answer.feature_level_max >= REMOVED_IDS_LEVEL for answer in trusted),
         answering_at={answer.node_id: address for address, answer in member_answers.items()},
     )
 
@@ -78,8 +71,6 @@ class Corrections:
 def correct(plan: Plan, cluster: Membership) -> Corrections:
     """Make the plan list each member at its real host, and no former member. Nodes that have yet to join stay."""
     corrections = Corrections(is_final=cluster.is_from_leader)
-    # Whether the cluster has given out node ids since this copy of the plan was made.
-    had_missed_ids = plan.last_node_id < max(cluster.members)
     plan.last_node_id = max(plan.last_node_id, *cluster.members, *cluster.removed)
     node_counts = {host.name: len(host.node_ids) for host in plan.hosts}
     # Take wrong node ids off the hosts, add the missing members, and then give new ids where they are needed.
@@ -102,11 +93,6 @@ def correct(plan: Plan, cluster: Membership) -> Corrections:
     for host in plan.staying:
         _copy_names_and_rack(plan, host, cluster, corrections)
     plan.joined = sorted({*plan.joined, *cluster.members})
-    if had_missed_ids and not cluster.reports_removed:
-        corrections.notes.append(
-            f"warning: nodes before release 0.7 do not report removed ids. If the cluster ever had a node above "
-            f"{plan.last_node_id}, put its id into cluster.json as last_node_id before you add a host"
-        )
     return corrections
 
 

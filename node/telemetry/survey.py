@@ -117,11 +117,11 @@ def survey_suspensions(broker: Broker, sample: Sample) -> None:
 def survey_backup(broker: Broker, sample: Sample) -> None:
     """Add the age of the last verified backup, and the topics of unfinished restores."""
     sample.add(Metric.RESTORING, len(broker.parts.restore.closed_topics()))
-    if (status := broker.parts.backup_age.status()) is not None:
-        sample.add(Metric.BACKUP_OVERDUE, status.overdue)
-        sample.add(Metric.BACKUP_MISSING, status.missing)
-        if status.HasField("last"):
-            sample.add(Metric.BACKUP_AGE, status.age_ms / 1000)
+    status = broker.parts.backup_age.status()
+    sample.add(Metric.BACKUP_OVERDUE, status.overdue)
+    sample.add(Metric.BACKUP_MISSING, status.missing)
+    if status.HasField("last"):
+        sample.add(Metric.BACKUP_AGE, status.age_ms / 1000)
 
 
 def survey_archives(broker: Broker, sample: Sample) -> None:

@@ -4,7 +4,6 @@ import json
 import re
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from itertools import zip_longest
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
@@ -55,7 +54,7 @@ class QueueWalk:
             await self._view.prepare(records := records_of(self._queue.queue.topic, self._partition, peeked))
             if self._counting:
                 self._end = self._end or peeked.end_offset
-            for record, appended_ms in zip_longest(records, peeked.appended_ms):  # release 0.2 sends no times
+            for record, appended_ms in zip(records, peeked.appended_ms, strict=True):
                 self._offset = record.offset + 1
                 self._scanned = self._scanned + 1
                 if self._in_group(record) and self._view.filter.matches(record):

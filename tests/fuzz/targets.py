@@ -289,7 +289,7 @@ def amqp_method(data: bytes) -> None:
     assert single_acks(written * 2, 0) == (arguments[:1] * 2 if is_single_ack else [])
     if method.layout.endswith("T"):
         with suppress(AmqpError):
-            set_queue_arguments(queue := client_pb2.AmqpQueue(), arguments[-1], store_all=True)
+            set_queue_arguments(queue := client_pb2.AmqpQueue(), arguments[-1])
             policy_of(queue)
             stream_configs(queue)
         with suppress(AmqpError):

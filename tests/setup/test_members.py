@@ -10,7 +10,7 @@ from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.proto import client_pb2 as pb
 
 
-def cluster(addresses, removed=(), *, is_from_leader=True, reports_removed=True):
+def cluster(addresses, removed=(), *, is_from_leader=True):
     """What a cluster says of itself. `addresses` are those of its members, by node id."""
     members = {node_id: pb.NodeInfo(node_id=node_id, address=address) for node_id, address in addresses.items()}
     return Membership(
@@ -18,7 +18,6 @@ def cluster(addresses, removed=(), *, is_from_leader=True, reports_removed=True)
         members=members,
         removed=set(removed),
         is_from_leader=is_from_leader,
-        reports_removed=reports_removed,
         answering_at=dict(addresses),
     )
 
@@ -47,10 +46,9 @@ def test_without_a_leader_no_member_is_dropped_and_no_former_one_returns():
 
 def test_a_member_with_other_ports_keeps_its_id_and_is_named():
     plan = plan_of(joined=[1], a=[1])
-    notes = correct(plan, cluster({1: "a:7070", 7: "z:9000"}, reports_removed=False)).notes
+    notes = correct(plan, cluster({1: "a:7070", 7: "z:9000"})).notes
     assert (list(plan.addresses("client")), plan.last_node_id) == ([1], 7)
     assert any("z:9000" in note for note in notes)
-    assert any("last_node_id" in note for note in notes)
 
 
 def test_a_plan_without_new_options_has_the_fields_of_release_0_6():

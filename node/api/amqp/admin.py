@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, refused, refusing_invalid
-from quorumlog.node.amqp.message import AmqpMessage
+from quorumlog.node.amqp.message import BODY_BYTES_MAX, AmqpMessage
 from quorumlog.node.amqp.routing import find_definition
 from quorumlog.node.api.amqp.access import AmqpAccess, visible_topology
 from quorumlog.node.api.amqp.session import AmqpSession
@@ -16,7 +16,6 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, Topology
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Callback, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.bindings import Binding
@@ -57,22 +56,14 @@ class AmqpAdminApi:
 
         async def change(cluster: Cluster) -> pb.ChangeVirtualHostResponse:
             name = request.name
-            kind = request.default_queue_type
-            require = cluster.catalogue.require
-            error = require(FeatureLevel.AMQP, "a virtual host")
-            if too_old := require(FeatureLevel.AMQP_EXTENSIONS, "a default queue type"):
-                error = error if kind in ("", "classic") else too_old
-                kind = ""
             metadata = request.metadata if request.HasField("metadata") else None
-            if metadata is not None:
-                error = error or require(FeatureLevel.VHOST_METADATA, "setting a virtual host's description or tags")
+            kind = request.default_queue_type
+            created = AmqpRequest(create_vhost=name, default_queue_type=kind, vhost_metadata=metadata)
             try:
-                if error is None:
-                    created = AmqpRequest(create_vhost=name, default_queue_type=kind, vhost_metadata=metadata)
-                    await cluster.change(AmqpRequest(delete_vhost=name) if request.delete else created)
+                await cluster.change(AmqpRequest(delete_vhost=name) if request.delete else created)
             except AmqpError as failure:
-                error = _failed(failure).error
-            return pb.ChangeVirtualHostResponse(error=error)
+                return pb.ChangeVirtualHostResponse(error=_failed(failure).error)
+            return pb.ChangeVirtualHostResponse()
 
         with self._api.serving(context, "change_virtual_host") as broker:
             broker.parts.amqp.cluster.answer(pb.ChangeVirtualHostResponse, change(broker.parts.amqp.cluster), reply)
@@ -165,8 +156,8 @@ async def _publish(request: pb.PublishAmqpRequest, session: AmqpSession, cluster
     encoded = request.properties or bytes(2)
     body = request.body
     began = cluster.metadata.synced_at
-    if len(body) > session.body_bytes_max or len(encoded) > TABLE_BYTES_MAX:
-        raise refused(f"a body has at most {session.body_bytes_max} bytes, and its properties {TABLE_BYTES_MAX}")
+    if len(body) > BODY_BYTES_MAX or len(encoded) > TABLE_BYTES_MAX:
+        raise refused(f"a body has at most {BODY_BYTES_MAX} bytes, and its properties {TABLE_BYTES_MAX}")
     with refusing_invalid():
         properties = decode_properties(encoded)
     message = AmqpMessage(_short(request.exchange.encode()), _short(request.routing_key), encoded, properties, body)

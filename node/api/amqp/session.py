@@ -11,7 +11,7 @@ from quorumlog.node.amqp.arguments import log_unapplied, set_exchange_arguments,
 from quorumlog.node.amqp.decisions import is_declared
 from quorumlog.node.amqp.equivalence import check_same_queue
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, not_found
-from quorumlog.node.amqp.message import BODY_BYTES_MAX, OLD_BODY_BYTES_MAX, AmqpMessage
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.policies import check_policy
 from quorumlog.node.amqp.routing import REPLY_TO, Queue, RouteTarget, vhost_tag
 from quorumlog.node.amqp.stream_consumers import StreamOptions
@@ -30,12 +30,10 @@ from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
-from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.util.tasks import uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.arguments import DELAYED, HASH, LIMIT_KEYS, STREAM_ONLY_KEYS
+from quorumlog.proto.amqp.arguments import DELAYED
 from quorumlog.proto.amqp.bindings import Binding
 from quorumlog.proto.amqp_fields import decode_table, encode_table, split_table, to_text
 from quorumlog.proto.errors import with_name
@@ -68,13 +66,12 @@ class AmqpSession:
 
     def __init__(self, api: ClientApi, context: RequestContext, vhost: str) -> None:
         try:
-            api.require_level(context, "amqp_connect", FeatureLevel.AMQP, "the AMQP protocol")
+            self._broker = api.admit_with_metadata(context, "amqp_connect")
         except RequestRejected as rejected:
             raise from_error(rejected.error) from None
         self.vhost = vhost
         self._api = api
         self._context = context
-        self._broker = api.admit(context, "amqp_connect")
         self._service = self._broker.parts.amqp
         self._cluster = self._service.cluster
         self._catalogue = self._broker.catalogue
@@ -134,11 +131,6 @@ class AmqpSession:
         """Whether publishers must wait."""
         return self._broker.gate.disk_full is not None
 
-    @property
-    def body_bytes_max(self) -> int:
-        """The largest body that the cluster can store."""
-        return BODY_BYTES_MAX if self._is_upgraded else OLD_BODY_BYTES_MAX
-
     def limiter(self) -> UserLimiter | None:
         """The user's token buckets; None if it has no quota."""
         return limiter_of(self._api, self._context.principal)
@@ -170,23 +162,10 @@ class AmqpSession:
             self._api.access.watchers.pop(self._watcher, None)
         self._service.server.connections.discard(self.connection_id)
 
-    @property
-    def _is_upgraded(self) -> bool:
-        return self._catalogue.feature_level >= FeatureLevel.AMQP_EXTENSIONS
-
-    def _check_upgraded(self, feature: str, level: FeatureLevel = FeatureLevel.AMQP_EXTENSIONS) -> None:
-        if (error := self._catalogue.require(level, feature)) is not None:
-            raise from_error(error, ReplyCode.PRECONDITION_FAILED)
-
     @_request
     async def set_policy(self, policy: pb.AmqpPolicy) -> None:
         """Add or replace a policy."""
-        self._check_upgraded("a policy")
         check_policy(policy)
-        if policy.apply_to == "streams":
-            self._check_upgraded("a policy for streams", FeatureLevel.AMQP_STREAMS)
-        for key in sorted(decode_table(policy.definition).keys() & {*LIMIT_KEYS, *STREAM_ONLY_KEYS}):
-            self._check_upgraded(f"the policy key {key!r}", FeatureLevel.DELIVERY_LIMITS)
         self._access.check_all(self._access.policy_steps(decode_table(policy.definition)))
         self._access.set_maker(policy)
         await self._access.record_maker(policy.maker)
@@ -196,7 +175,6 @@ class AmqpSession:
     @_request
     async def delete_policy(self, name: str) -> None:
         """Delete a policy, if it exists."""
-        self._check_upgraded("a policy")
         self._access.check_all(self._access.policy_steps({}))
         await self._cluster.change(AmqpRequest(delete_policy=pb.AmqpPolicy(vhost=self.vhost, name=name)))
 
@@ -206,9 +184,7 @@ class AmqpSession:
     ) -> None:
         """Create an exchange, or check that it exists."""
         if not passive:
-            if exchange.type in (DELAYED, HASH):
-                self._check_upgraded(f"the exchange type {exchange.type}")
-            set_exchange_arguments(exchange, arguments, store_all=self._is_upgraded)
+            set_exchange_arguments(exchange, arguments)
         needed = [] if passive else self._access.new_exchange_steps(exchange)
         self._access.check_visible(self._access.exchange_steps("describe_exchange", exchange.name), needed)
         exchange.vhost = self.vhost
@@ -298,9 +274,8 @@ class AmqpSession:
         name = wanted.name or self.new_name(SERVER_NAMED)
         wanted.vhost = self.vhost
         wanted.name = name
-        set_queue_arguments(wanted, self._with_default_type(wanted, arguments, exclusive), store_all=self._is_upgraded)
+        set_queue_arguments(wanted, self._with_default_type(wanted, arguments, exclusive))
         if wanted.stream:
-            self._check_upgraded("a stream", FeatureLevel.AMQP_STREAMS)
             streams.check_flags(wanted, exclusive=exclusive)
         if exclusive:
             wanted.connection_id = self.connection_id
@@ -495,9 +470,6 @@ class AmqpSession:
     ) -> Subscription:
         """Begin to read a queue that `readable_queue` gave."""
         memory = self._context.reservation
-        if priority and not self._is_upgraded:
-            log_ignored("consumer argument", "x-priority", "it needs feature level 9; run quorumlog cluster upgrade")
-            priority = 0
         kind = DirectSubscription if consuming and queue.node_id == self._cluster.node_id else Subscription
         added = kind(
             self._cluster,

@@ -10,9 +10,8 @@ from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.admin.forwarding import TIMEOUT_SECONDS, forward
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Partition
-from quorumlog.node.util.tasks import Callback, check
+from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.peer_pb2 import AdminRequest
 
@@ -81,9 +80,6 @@ class KafkaClusterApi:
     def reassign(self, placement: pb.PartitionPlacement, reply: Reply[pb.Error]) -> None:
         """Set a partition's target assignment. The error is empty on success."""
         with self.api.serving(self.context, "reassign") as broker:
-            if too_old := broker.catalogue.require(FeatureLevel.KAFKA_ADMIN, "a reassignment by a Kafka client"):
-                reply(too_old)
-                return
             request = AdminRequest(
                 kind=AdminRequest.REASSIGN, request=pb.ReassignRequest(placements=[placement]).SerializeToString()
             )
@@ -93,9 +89,6 @@ class KafkaClusterApi:
     def elect_preferred(self, topic: str, partition: Partition, reply: Reply[pb.Error]) -> None:
         """Let a partition's first replica lead. The error is empty on success."""
         with self.api.serving(self.context, "transfer_leadership") as broker:
-            if too_old := broker.catalogue.require(FeatureLevel.KAFKA_ADMIN, "an election by a Kafka client"):
-                reply(too_old)
-                return
             request = pb.TransferLeadershipRequest(
                 topic=topic, partition=partition.partition, to_node_id=partition.replicas[0]
             )
@@ -105,7 +98,6 @@ class KafkaClusterApi:
         """`__cluster`, as its leader sees it."""
 
         async def describe() -> pb.ReplicaStatus | pb.Error:
-            check(broker.catalogue.require(FeatureLevel.KAFKA_ADMIN, "DescribeQuorum"))
             ask = partial(broker.cluster.request, AdminRequest(kind=AdminRequest.DESCRIBE_QUORUM), TIMEOUT_SECONDS)
             payload = await Callback[bytes | None](ask)
             return no_leader() if payload is None else pb.ReplicaStatus.FromString(payload)

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TypeVar
 
 from quorumlog.node.api.client_api import ClientApi, Reply
-from quorumlog.node.api.context import AccessDenied, RequestContext, RequestRejected
+from quorumlog.node.api.context import AccessDenied, RequestContext
 from quorumlog.node.api.discovery import live_endpoints
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
@@ -29,7 +29,6 @@ from quorumlog.node.groups.kafka.messages import (
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.topics import TopicDirectory
 from quorumlog.node.groups.visibility import visible_group
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
@@ -199,8 +198,6 @@ class KafkaGroupsApi:
         described: Iterable[str] = (),
     ) -> None:
         with self.api.serving(self.context, operation) as broker:
-            if (too_old := broker.catalogue.require(FeatureLevel.KAFKA, "a Kafka consumer group")) is not None:
-                raise RequestRejected(too_old)
             code = GroupError.GROUP_AUTHORIZATION_FAILED
             try:
                 self.api.access.check(self.context, operation, group)

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.fetch_session import PARTITIONS_MAX, PartitionKey
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
 
@@ -35,7 +34,7 @@ class FollowerRedirects:
         broker = _broker(api)
         replica = _replica(broker, key)
         now = broker.clock.now()
-        if replica is None or not replica.leads or broker.catalogue.feature_level < FeatureLevel.FOLLOWER_READS:
+        if replica is None or not replica.leads:
             return None
         if (latest := self._latest.get(replica.group_id)) is not None:
             if latest.offset == offset:

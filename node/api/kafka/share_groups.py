@@ -33,11 +33,8 @@ class ShareGroupsApi(KafkaGroupsApi):
         reads = partial(self.api.access.allows, self.context, "consume")
 
         def run(at: KafkaCoordinator, now: float) -> None:
-            if (too_old := shares.require_share_groups(broker.catalogue)) is not None:
-                reply(HeartbeatResult(GroupError.UNSUPPORTED_VERSION, f"{too_old.message}; {too_old.hint}"))
-            else:
-                user = self.api.access.maker(self.context)
-                broker.parts.share_groups.heartbeat(at, group, replace(beat, sees=self._sees), user, reads, reply)
+            user = self.api.access.maker(self.context)
+            broker.parts.share_groups.heartbeat(at, group, replace(beat, sees=self._sees), user, reads, reply)
 
         self._run("heartbeat", group, reply, HeartbeatResult, run, described=beat.topic_names or ())
 
@@ -82,10 +79,7 @@ class ShareGroupsApi(KafkaGroupsApi):
         reply: Reply[Failure],
         action: Callable[[KafkaCoordinator], None],
     ) -> None:
-        if (too_old := shares.require_share_groups(self._broker.catalogue)) is not None:
-            reply(too_old)
-        else:
-            self._run(operation, group, reply, GroupError, lambda at, _: action(at), reads=True, consumed=topics)
+        self._run(operation, group, reply, GroupError, lambda at, _: action(at), reads=True, consumed=topics)
 
     def configs(self, group: str) -> Mapping[str, str]:
         """The configs that are set for a group, which need not exist."""

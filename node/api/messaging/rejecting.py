@@ -9,7 +9,6 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.messaging.source import invalid
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
 from quorumlog.proto import client_pb2 as pb
@@ -41,7 +40,6 @@ async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Brok
     if not queue.group or _drops_by_choice(queue.policy):
         raise _reject_refused(queue, "there is no dead-letter queue")
     try:
-        check(broker.catalogue.require(FeatureLevel.GROUP_DEAD_LETTERS, "adding one on first use"))
         await _add_route(api, context, broker, queue)
     except Refused as refused:
         if refused.error.retriable:

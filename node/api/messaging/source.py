@@ -16,7 +16,6 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.tasks import Callback, Refused, check
@@ -145,13 +144,6 @@ async def keep_out_of_temporary_group(broker: Broker, topic: Topic, first: mp.Co
     if is_temporary():
         message = f"group {first.group!r} is temporary, and would be deleted after this stream"
         raise invalid(message, "set temporary, choose another name, or wait until that group has ended")
-
-
-async def require_temporary_groups(broker: Broker) -> None:
-    """Raise Refused if the cluster's feature level does not allow a temporary group."""
-    if broker.catalogue.feature_level < FeatureLevel.TEMPORARY_GROUPS:
-        await broker.context.metadata.current()
-    check(broker.catalogue.require(FeatureLevel.TEMPORARY_GROUPS, "a temporary group"))
 
 
 def routed(broker: Broker, stored: pb.Queue) -> Queue | None:

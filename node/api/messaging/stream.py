@@ -29,7 +29,6 @@ from quorumlog.node.broker.consuming.window import Window
 from quorumlog.node.broker.core.resources.request_memory import no_room
 from quorumlog.node.broker.share_groups.stream_members import HEARTBEAT_SECONDS as MEMBER_HEARTBEAT_SECONDS
 from quorumlog.node.containment import RequestOwner
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.memory import DELIVERY_COPIES
 from quorumlog.node.timers import Timer
@@ -71,7 +70,7 @@ class ConsumeStream:
     """
 
     def __init__(self, api: ClientApi, context: RequestContext, client_name: str, wake: Callable[[], None]) -> None:
-        api.require_level(context, "consume", FeatureLevel.CONSUME, "Consume")
+        broker = api.admit_with_metadata(context, "consume")
         self.ended = False
         """The listener must end the call. This is final."""
         self.error: pb.Error | None = None
@@ -80,7 +79,6 @@ class ConsumeStream:
         self._context = context
         self._client_name = shown(client_name)
         self._wake = wake
-        broker = api.admit(context, "consume")
         self._broker = broker
         self._tasks = broker.context.tasks
         self._locator = broker.parts.subscriptions.locator
@@ -167,8 +165,6 @@ class ConsumeStream:
         first = self._first
         broker = self._broker
         try:
-            if first.temporary:
-                await source.require_temporary_groups(broker)
             if first.group:
                 topic = await source.group_topic(broker, first.topic)
                 await source.keep_out_of_temporary_group(broker, topic, first)  # before joining prolongs that group

@@ -9,7 +9,6 @@ from itertools import islice
 from quorumlog.common.oidc.names import group_principal, is_sign_on_name, is_token_user, prefix_of, suggestion
 from quorumlog.node.api.revocations import WARNINGS_MAX
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.internal_pb2 import ChangeSecurity
@@ -36,14 +35,12 @@ class LeaverWarnings:
 
     def _deletions(self, change: ChangeSecurity) -> Iterator[str]:
         denied = {acl.principal for acl in change.remove_acls if acl.deny}
-        revoked = self._broker.catalogue.feature_level >= FeatureLevel.TOKEN_USERS
         for name in self._request.delete_users:
             deny = f"quorumlog acl add {shlex.quote(name)} --role admin --deny"
             if name in denied:
                 yield f"the ACLs that denied {name!r} are deleted too, so what they stopped works again; undo: {deny}"
             if is_token_user(name):
-                token = "a new token" if revoked else "any token"
-                yield f"{name!r} can still log in with {token}: remove the user at the provider, or run: {deny}"
+                yield f"{name!r} can still log in with a new token: remove the user at the provider, or run: {deny}"
         applied = self._state.version >= change.version
         still = {(one.name, one.maker) for one in self._routes.suspended()} if self._suspended and applied else set()
         for route in self._suspended:

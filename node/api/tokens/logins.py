@@ -10,13 +10,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from quorumlog.common.oidc.names import DEFAULT_PREFIX, prefix_of
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import TOKEN_LOGIN, RequestContext
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.tokens.users import TokenUsers
 from quorumlog.node.clock import Clock
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.principals import Token, TokenLogin
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -116,12 +114,6 @@ class TokenLogins:
             context.reservation.account.failed_login = token.principal
             return self.refuse(context, login.ended())
         accepted = replace(context, principal=login.principal, login=TOKEN_LOGIN, token=login)
-        if (broker := self._host.broker) is not None and broker.catalogue.cluster_id:
-            level = (
-                FeatureLevel.TOKEN_LOGINS if prefix_of(token.principal) == DEFAULT_PREFIX else FeatureLevel.TOKEN_USERS
-            )
-            if too_old := broker.catalogue.require(level, "a login with a token of this issuer"):
-                return self.refuse(context, too_old)
         self.users.on_login(token, clock.wall_ms())
         if context.token is not None:
             return self.renew(context, context.token, token) or context

@@ -12,14 +12,12 @@ from quorumlog.node.api.audit import AuditLog
 from quorumlog.node.api.context import RequestContext, RequestRejected
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.security.decisions import rights_of
 from quorumlog.node.security.principals import Token
-from quorumlog.node.security.token_users import supersedes, to_record
+from quorumlog.node.security.token_users import to_record
 from quorumlog.node.security.token_uses import decide_uses
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest, SecurityResponse, TokenUse
+from quorumlog.proto.internal_pb2 import SecurityRequest, SecurityResponse, TokenUse
 
 TOKENS_MAX: Final = 10_000
 BATCH_MAX: Final = 128
@@ -44,7 +42,7 @@ class TokenUsers:
         self._waiting: dict[Token, list[Done]] = {}
         """The tokens whose users need a record."""
         self._busy_until = -inf
-        self._versions = 0, 0
+        self._security_version = 0
 
     def on_login(self, token: Token, now_ms: int) -> None:
         """Update the records in the background."""
@@ -63,8 +61,8 @@ class TokenUsers:
         if (broker := self._host.broker) is None:
             return
         state = broker.catalogue.security
-        if (versions := (state.version, broker.catalogue.feature_level)) != self._versions:
-            self._versions = versions
+        if state.version != self._security_version:
+            self._security_version = state.version
             now_ms = broker.clock.wall_ms()
             valid = (one for one in self._used_ms if now_ms < one.expires_ms)
             self._unchecked.update((one, None) for one in valid if one.principal in state.token_users)
@@ -96,10 +94,7 @@ class TokenUsers:
             if (recorded := records.get(token.principal)) is None:
                 if isinstance(full := to_record(records, [_plain_record(token)]), pb.Error):
                     return full
-            elif _stores_uses(broker):
-                if token.groups.issubset(recorded.groups):
-                    return None
-            elif not supersedes(recorded, token.groups, token.issued_ms):
+            elif token.groups.issubset(recorded.groups):
                 return None
         message = f"the groups of {token.principal!r} are being recorded"
         return make_error(pb.NOT_YET_AVAILABLE, message, hint="try again")
@@ -108,8 +103,7 @@ class TokenUsers:
         broker = self._host.broker
         if broker is None or not broker.catalogue.cluster_id or broker.clock.now() < self._busy_until:
             return
-        size = BATCH_MAX if _stores_uses(broker) else 1
-        waiting = {token: self._waiting.pop(token) for token in list(islice(self._waiting, size))}
+        waiting = {token: self._waiting.pop(token) for token in list(islice(self._waiting, BATCH_MAX))}
 
         def give_up() -> None:
             self._busy_until = broker.clock.now() + RETRY_SECONDS
@@ -118,27 +112,23 @@ class TokenUsers:
                     done(make_error(pb.UNKNOWN, "internal error while recording the user's groups"))
 
         part = broker.context.supervisor.part("the recording of token users", drop=give_up)
-        part.run(self._send_batch, broker, waiting, size)
+        part.run(self._send_batch, broker, waiting)
 
-    def _send_batch(self, broker: Broker, waiting: dict[Token, list[Done]], size: int) -> None:
+    def _send_batch(self, broker: Broker, waiting: dict[Token, list[Done]]) -> None:
         state = broker.catalogue.security
         uses = {token: _use(token, self._used_ms.get(token) or broker.clock.wall_ms(), owns=True) for token in waiting}
         for _ in range(min(len(self._unchecked), 8 * BATCH_MAX)):
-            if len(uses) == size:
+            if len(uses) == BATCH_MAX:
                 break
             token, _ = self._unchecked.popitem()  # a login goes before the backlog of a tick
-            if _changes_records(broker, token, use := _use(token, self._used_ms[token], owns=False)):
+            use = _use(token, self._used_ms[token], owns=False)
+            if decide_uses(state, [use]) is not None:
                 uses.setdefault(token, use)
         if not uses:
             return
-        if _stores_uses(broker):
-            request = SecurityRequest(token_uses=sorted(uses.values(), key=lambda one: one.user.last_login_ms))
-        else:
-            wanted = pb.AlterSecurityRequest(token_users=map(_plain_record, uses))
-            request = SecurityRequest(wanted=wanted, rights=rights_of(state, ""))
+        request = SecurityRequest(token_uses=sorted(uses.values(), key=lambda one: one.user.last_login_ms))
         self._busy_until = broker.clock.now() + BUSY_SECONDS
-        unchanged = ChangeSecurity(version=state.version)  # release 0.3 must not be sent the record
-        recording = broker.parts.access.alter_security(request, unchanged)
+        recording = broker.parts.access.alter_security(request)
         broker.answer(SecurityResponse, recording, partial(self._finish, list(uses), waiting))
         self._host.wake()
 
@@ -157,18 +147,6 @@ class TokenUsers:
             self._unchecked.update((token, None) for token in sent if token in self._used_ms)
         else:
             self._send()
-
-
-def _stores_uses(broker: Broker) -> bool:
-    return broker.catalogue.feature_level >= FeatureLevel.TOKEN_USERS
-
-
-def _changes_records(broker: Broker, token: Token, use: TokenUse) -> bool:
-    state = broker.catalogue.security
-    if _stores_uses(broker):
-        return decide_uses(state, [use]) is not None
-    recorded = state.token_users.get(token.principal)
-    return recorded is not None and supersedes(recorded, token.groups, token.issued_ms)
 
 
 def _plain_record(token: Token) -> pb.TokenUser:

@@ -9,13 +9,11 @@ from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata.changes import Decision, inconsistent
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide, rights_of
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.security.token_uses import decide_uses, with_new_groups
-from quorumlog.node.util.tasks import uninterrupted
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand, SecurityRequest, SecurityResponse
+from quorumlog.proto.internal_pb2 import ClusterCommand, SecurityRequest, SecurityResponse
 from quorumlog.proto.peer_pb2 import AdminRequest
 
 
@@ -30,27 +28,15 @@ class AccessAdmin:
         context.registry.command_decisions.update(alter_quotas=self._check_quotas, change_security=self._check_version)
 
     async def alter_quotas(self, settings: pb.QuotaSettings) -> pb.AlterQuotasResponse:
-        """The caller has checked the settings: a leader of an earlier release does not."""
         outcome = await self._changes.submit(ClusterCommand(alter_quotas=settings), TIMEOUT_SECONDS)
         return pb.AlterQuotasResponse(error=outcome if isinstance(outcome, pb.Error) else None)
 
-    async def alter_security(self, request: SecurityRequest, expected: ChangeSecurity) -> SecurityResponse:
-        """`expected` is the decision on this node's metadata. A leader of an earlier release takes only that."""
-        if self._catalogue.feature_level < FeatureLevel.GRANTS:
-            return await self._submit(expected)
+    async def alter_security(self, request: SecurityRequest) -> SecurityResponse:
+        """Have the leader of `__cluster` decide the change, and commit it."""
         forwarded = AdminRequest(kind=AdminRequest.ALTER_SECURITY, request=request.SerializeToString())
         if (payload := await self._changes.request(forwarded, TIMEOUT_SECONDS)) is None:
             return SecurityResponse(error=no_leader(pb.OUTCOME_UNKNOWN))
         return SecurityResponse.FromString(payload)
-
-    async def _submit(self, change: ChangeSecurity) -> SecurityResponse:
-        if change.version == self._catalogue.security.version:
-            await uninterrupted(self._context.propagation.await_peers())
-            return SecurityResponse()
-        outcome = await self._changes.submit(ClusterCommand(change_security=change), TIMEOUT_SECONDS)
-        if not isinstance(outcome, pb.Error):
-            return SecurityResponse(change=change)
-        return SecurityResponse(stale=True) if outcome.code == pb.INVALID_REQUEST else SecurityResponse(error=outcome)
 
     def _on_forwarded(self, forwarded: AdminRequest, done: AdminReply) -> None:
         request = SecurityRequest.FromString(forwarded.request)
@@ -72,22 +58,20 @@ class AccessAdmin:
             certificates=request.certificates,
             now_ms=self._context.clock.wall_ms(),
             vhosts=self._catalogue.amqp.vhosts,
-            revokes_tokens=self._catalogue.feature_level >= FeatureLevel.TOKEN_USERS,
         )
         if isinstance(change, pb.Error):
             return change
         if change.version == state.version:
             return None
         response.change.CopyFrom(change)
-        if self._catalogue.feature_level >= FeatureLevel.MQTT_FLEETS:
-            for name in sorted(set(request.wanted.delete_users)):
-                deleted_ms = max(self._context.clock.wall_ms(), state.deletions_ms.get(name, 0) + 1)
-                change.deletions.add(name=name, deleted_ms=deleted_ms)
+        for name in sorted(set(request.wanted.delete_users)):
+            deleted_ms = max(self._context.clock.wall_ms(), state.deletions_ms.get(name, 0) + 1)
+            change.deletions.add(name=name, deleted_ms=deleted_ms)
         change.secret = b"" if state.secret else request.secret
         return ClusterCommand(change_security=change)
 
     def _check_quotas(self, command: ClusterCommand) -> Decision:
-        return self._catalogue.check_quotas(command.alter_quotas) or command
+        return self._catalogue.quotas.check(command.alter_quotas) or command
 
     def _check_version(self, command: ClusterCommand) -> Decision:
         if command.change_security.version != self._catalogue.security.version + 1:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.relay import RelaySession
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto.relay_pb2 import Request, Response
 
 
@@ -19,9 +18,7 @@ class FollowerReads:
         """Wait until the local replica has applied all that was committed before this call, or until the deadline."""
         context = self._context
         replica = context.multi.replicas.get(group_id)
-        if (
-            replica is None or context.catalogue.feature_level < FeatureLevel.FOLLOWER_READS
-        ):  # older nodes cannot be asked
+        if replica is None:
             return
         asked = await context.calls.relayed(
             group_id,

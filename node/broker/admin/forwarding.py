@@ -7,17 +7,14 @@ of the topic to create or change. The client gets its answer once this node's me
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.core.cluster.changes import AdminResponse, ResponseT
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
-from quorumlog.node.metadata.configs import LEVEL_9_CONFIGS
 from quorumlog.node.metadata.decisions import draw_id
-from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.util.tasks import Callback, Refused, uninterrupted
+from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.peer_pb2 import AdminRequest
@@ -40,7 +37,7 @@ def encoding(done: AdminReply) -> Callable[[AdminResponse], None]:
 
 
 class TopicForwarder:
-    """Sends and serves forwarded requests. Below feature level KAFKA a node that does not lead answers NOT_LEADER."""
+    """Sends and serves forwarded requests."""
 
     def __init__(self, context: BrokerContext, admin: AdminHandler) -> None:
         self._catalogue = context.catalogue
@@ -61,12 +58,10 @@ class TopicForwarder:
         forwarded = AdminRequest(
             kind=AdminRequest.CREATE_TOPIC, request=request.SerializeToString(), topic_id=draw_id(self._rng)
         )
-        self._answer(pb.CreateTopicResponse, self._forward(forwarded, pb.CreateTopicResponse), reply)
+        self._answer(pb.CreateTopicResponse, forward(self._context, forwarded, pb.CreateTopicResponse), reply)
 
     def alter_topic(self, request: pb.AlterTopicRequest, reply: Callable[[pb.AlterTopicResponse], None]) -> None:
         """Change a topic's configs."""
-        if self._catalogue.feature_level < FeatureLevel.KAFKA_ADMIN:  # none is set, and the leader may not know them
-            request.reset[:] = [name for name in request.reset if name not in LEVEL_9_CONFIGS]
         self._change(AdminRequest.ALTER_TOPIC, request, pb.AlterTopicResponse, reply)
 
     def add_partitions(
@@ -94,15 +89,11 @@ class TopicForwarder:
             if topic is None or request.topic_id not in (b"", topic.topic_id):
                 raise Refused(self._catalogue.no_topic(request.name))
             request.topic_id = topic.topic_id
-            return await self._forward(AdminRequest(kind=kind, request=request.SerializeToString()), response_type)
+            return await forward(
+                self._context, AdminRequest(kind=kind, request=request.SerializeToString()), response_type
+            )
 
         self._answer(response_type, change(), reply)
-
-    async def _forward(self, request: AdminRequest, response_type: type[ResponseT]) -> ResponseT:
-        if self._catalogue.feature_level >= FeatureLevel.KAFKA:
-            return await forward(self._context, request, response_type)
-        response = await uninterrupted(Callback[AdminResponse](partial(self._handle, request)))
-        return response_type.FromString(response.SerializeToString())
 
     def _handle(self, request: AdminRequest, reply: Callable[[AdminResponse], None]) -> None:
         def on_deleted(response: pb.DeleteTopicResponse) -> None:

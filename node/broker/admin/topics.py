@@ -54,7 +54,7 @@ class AdminHandler:
         return self._metadata(request, up_to_date=up_to_date)
 
     async def _is_certain(self, known: bool) -> bool:
-        """A node that has just started or come back first catches up, because older clients ignore `stale`."""
+        """A node that has just started or come back first catches up, because a client may ignore `stale`."""
         waits = self._contact.is_settling and not self._contact.is_current
         return (known and not waits) or await self._current.try_current()
 

@@ -13,7 +13,6 @@ from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
 from quorumlog.node.broker.produce.writes import Done
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.dead_letters import LetterProgress
 from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.util.drops import Drop
@@ -60,8 +59,7 @@ class DeadLetterRouter:
             cluster.drops[Drop.DEAD_LETTER_UNROUTABLE] += 1
         can_wait = held and not progress.last_chance
         exempt = partial(self._exemptions, queue, at_least_once and progress.last_chance, can_wait)
-        current = cluster.catalogue.feature_level >= FeatureLevel.AMQP_EXTENSIONS
-        letter = dead_letter_record(message, record) if current else message.to_record()
+        letter = dead_letter_record(message, record)
         failure = None
         if cluster.catalogue.security.enabled:
             cluster.routes.permissions.remove_false_origins(queue.definition, letter, {one.topic_id for one in targets})

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Final
 
-from quorumlog.node.amqp.message import OLD_BODY_BYTES_MAX
+from quorumlog.node.amqp.message import LARGE_BODY_BYTES
 from quorumlog.node.amqp.routing import Delay, Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.dead_letters import DeadLetterRouter, Results, dead_letters_overflow
@@ -16,12 +16,10 @@ from quorumlog.node.broker.produce.exemptions import Exempt, size_limit
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.dead_letters import LetterProgress, Route
 from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp_headers import NOTES
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.proto.relay_pb2 import Request, Response
 
@@ -56,10 +54,7 @@ class AmqpPublisher:
         FAN_OUT_BYTES_MAX are sent later, so the sender of such a message must wait for it. `drained` has the
         transient targets that the sender itself reads.
         """
-        if self._cluster.catalogue.feature_level < FeatureLevel.AMQP_EXTENSIONS:
-            while record.headers and record.headers[-1].name in NOTES:
-                del record.headers[-1]
-        exemptions = self._for_largest if len(record.value) > OLD_BODY_BYTES_MAX else _headroom
+        exemptions = self._for_largest if len(record.value) > LARGE_BODY_BYTES else _headroom
         if len(targets) == 1:
             exempt = exemptions(drained, targets[0])
             self._store(targets[0], record, sender, exempt, partial(self._on_stored, targets[0], record, done), permit)
@@ -82,9 +77,8 @@ class AmqpPublisher:
                 for index in range(len(records)):
                     on_one(index, error)
 
-        is_old = self._cluster.catalogue.feature_level < FeatureLevel.AMQP_EXTENSIONS
         is_spread = target.partitions > 1 and any(record.HasField("key") for record in records)
-        if is_old or is_spread or isinstance(target, Delay):
+        if is_spread or isinstance(target, Delay):
             for index, record in enumerate(records):
                 self.publish([target], record, sender, partial(done, slice(index, index + 1)), permit=permit)
         else:
@@ -117,8 +111,7 @@ class AmqpPublisher:
         done: Callable[[Results], None],
     ) -> None:
         """Every node counts as sender 0, so that a later leader sends the letter to the same partitions."""
-        current = self._cluster.catalogue.feature_level >= FeatureLevel.EXACT_MOVES
-        self._write(targets, record, 0, exempt, done, move=move if current else None)
+        self._write(targets, record, 0, exempt, done, move=move)
 
     def _write(
         self,
@@ -145,11 +138,10 @@ class AmqpPublisher:
                 self._cluster.later(0, rest)
 
         results: Results = list(earlier)
-        can_broadcast = self._cluster.catalogue.feature_level >= FeatureLevel.BROADCAST_COPIES
         end = len(results) + max(1, FAN_OUT_BYTES_MAX // record.ByteSize())
         by_node: dict[int, list[Queue]] = {}
         for target in targets[len(results) : end]:
-            if target.node_id and can_broadcast and isinstance(target, Queue):
+            if target.node_id and isinstance(target, Queue):
                 by_node.setdefault(target.node_id, []).append(target)
             else:
                 self._store(target, record, sender, exempt(target), partial(on_stored, target), permit, move)
@@ -203,7 +195,7 @@ class AmqpPublisher:
             request.source.queue_id = target.definition.queue_id
             if move is not None:
                 request.letter = move.encode()
-            if exempt and self._cluster.catalogue.feature_level >= FeatureLevel.AMQP_LARGE_MESSAGES:
+            if exempt:
                 request.refuse_if_full = Exempt.DISK in exempt
                 request.use_headroom = Exempt.HEADROOM in exempt
         else:

@@ -20,7 +20,6 @@ from quorumlog.node.broker.amqp.spill_files import SpillFiles
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.relay import OnResponse, failure
 from quorumlog.node.broker.produce.receipt_expiry import DeletedSources, live_queue_ids
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues.capacity import OPEN_RESERVED, NodeUsage
 from quorumlog.node.queues.dispatcher import Dispatcher
@@ -280,9 +279,7 @@ class TransientQueues:
 
     def _no_memory(self, queue_id: int) -> pb.Error:
         name = self._queues[queue_id][0].queue.name
-        # An older node would take THROTTLED for success.
-        code = pb.THROTTLED if self._cluster.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT else pb.QUEUE_FULL
-        return make_error(code, f"the node of transient queue {name!r} has no memory left", hint=_HINT)
+        return make_error(pb.THROTTLED, f"the node of transient queue {name!r} has no memory left", hint=_HINT)
 
     def flush(self) -> None:
         """Spill if memory is short, and let the publishers go on whose queue has room again, or is gone."""

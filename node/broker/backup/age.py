@@ -8,7 +8,6 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata.changes import Decision
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -31,8 +30,6 @@ class BackupAge(Service):
         self._changes.answer(bp.RecordBackupResponse, lambda _: self._decide(request), reply)
 
     def _decide(self, request: bp.RecordBackupRequest) -> Decision:
-        if error := self._catalogue.require(FeatureLevel.BACKUP_AGE, "recording a backup"):
-            return error
         given = request.backup
         last = self._catalogue.last_backup
         now_ms = self._clock.wall_ms()
@@ -47,12 +44,10 @@ class BackupAge(Service):
         overtaken = last is not None and backup.created_at_ms < last.created_at_ms <= now_ms
         return None if overtaken else ClusterCommand(record_backup=backup)
 
-    def status(self) -> pb.BackupStatus | None:
-        """The source of both `doctor`'s findings and the metrics. None if the cluster cannot record backups yet."""
+    def status(self) -> pb.BackupStatus:
+        """The source of both `doctor`'s findings and the metrics."""
         catalogue = self._catalogue
         now_ms = self._clock.wall_ms()
-        if catalogue.feature_level < FeatureLevel.BACKUP_AGE:
-            return None
         if (last := catalogue.last_backup) is None:
             own = (one for one in catalogue.topics.values() if one.mirror is None or one.mirror.promoted)
             ages_ms = (now_ms - one.created_at_ms for one in own if not one.internal)
@@ -61,5 +56,4 @@ class BackupAge(Service):
         return pb.BackupStatus(last=last, age_ms=age_ms, overdue=0 < last.warn_after_ms < age_ms)
 
     def describe(self, status: pb.StatusResponse) -> None:
-        if (backup := self.status()) is not None:
-            status.backup.CopyFrom(backup)
+        status.backup.CopyFrom(self.status())

@@ -14,7 +14,6 @@ from quorumlog.node.broker.core.resources.request_memory import NO_ROOM_RETRY_MS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.metadata.changes import CatalogueChange
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.reads import read_entries
@@ -43,7 +42,7 @@ def find_led(context: BrokerContext, group_id: int) -> tuple[Found, LeaderTerm] 
 
 
 class BackupHandler(Service):
-    """Serves backup requests. It writes nothing, so it works at every feature level."""
+    """Serves backup requests. It writes nothing."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._router = context.router
@@ -102,9 +101,7 @@ class BackupHandler(Service):
         response.state.log_start_offset = replica.log_start_offset
         del response.state.producers[:]
         # A backup reads the end of `mqtt.retained` after this, so it has all copies below the offset.
-        keep_retained_offset(
-            response.state, is_valid=self._router.catalogue.feature_level >= FeatureLevel.MQTT_RECOVERY
-        )
+        keep_retained_offset(response.state, is_valid=True)
         indexes = range(log.first_index() - 1, last + 1)
         for term in request.terms:
             end = indexes[bisect_right(indexes, term, key=lambda index: log.term(LogIndex(index)) or 0) - 1]

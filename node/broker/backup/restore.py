@@ -18,7 +18,6 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.errors import EntryDamaged
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, is_marked
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.replica import CommittedEntry, Replica
@@ -123,16 +122,14 @@ class RestoreHandler(Service):
         retained = catalogue.topic(MQTT_RETAINED)
         if topic.name != MQTT_MESSAGES or not is_marked(topic) or retained is None:
             return False
-        is_its_own = retained.restoring == topic.restoring or request.retained_is_newer
-        return is_its_own and catalogue.feature_level >= FeatureLevel.MQTT_RECOVERY
+        return retained.restoring == topic.restoring or request.retained_is_newer
 
     def _seal(
         self, topic: Topic, leader: LeaderTerm, request: bp.SealLog, reply: Callable[[bp.ImportLogResponse], None]
     ) -> None:
         """Answer once the seal is committed, and with it all records that the log will ever have."""
         replica = leader.replica
-        too_old = self._context.catalogue.require(FeatureLevel.MQTT_RECOVERY, "replacing MQTT's topics")
-        error = too_old or refuse_seal(topic, replica, request)
+        error = refuse_seal(topic, replica, request)
         response = bp.ImportLogResponse(error=error, has_records=has_records(replica))
         if error is not None or request.validate_only:
             reply(response)

@@ -26,7 +26,6 @@ from quorumlog.node.compaction.queue_cleaner import QueueCleaner, QueuePassPlan
 from quorumlog.node.compaction.segments import Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.metadata.configs import CompactionConfig, compaction_config, is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import with_default_configs
 from quorumlog.node.queues.unsettled import keeps_unsettled
 from quorumlog.node.replica.records import Extent, dirty_bytes, extent_of
@@ -225,7 +224,6 @@ class Compactor(Service):
         topic_id = replica.descriptor.topic_id
         return (
             replica.log.size_bytes >= self.held_thresholds.freed_bytes
-            and catalogue.feature_level >= FeatureLevel.QUEUE_COMPACTION
             and any(queue.owns_topic for queue in catalogue.queues_of(topic_id))
             and (topic := catalogue.topic_by_id(topic_id)) is not None
             and not topic.restoring

@@ -9,7 +9,6 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.fetch.partition_reader import epoch_end
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import refuse_direct_change
 from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.util.drops import Drop
@@ -31,13 +30,11 @@ class DeleteRecordsHandler:
 
     async def delete(self, request: pb.DeleteRecordsRequest, *, keep_compacted: bool) -> pb.DeleteRecordsResponse:
         """Answer once the new log start offset is committed."""
-        catalogue = self._router.catalogue
         find = partial(self._router.find, request.topic_id, request.topic, request.partition)
-        if isinstance(found := find(), pb.Error) or catalogue.feature_level < FeatureLevel.KAFKA:
+        if isinstance(found := find(), pb.Error):
             found = find(up_to_date=await self._metadata.try_current())
         if isinstance(found, pb.Error):
             raise Refused(found)
-        check(catalogue.require(FeatureLevel.KAFKA, "deleting records"))
         if found.topic.internal:
             message = f"topic {found.topic.name!r} is internal"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="name another topic"))
@@ -47,7 +44,7 @@ class DeleteRecordsHandler:
             # Compaction moves the log start too, so `promote` could not tell that these records are missing.
             message = f"topic {found.topic.name!r} is a compacted mirror"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="delete the records at the source"))
-        check(refuse_direct_change(found.topic, catalogue.feature_level))
+        check(refuse_direct_change(found.topic))
         if keep_compacted and found.topic.configs.get("cleanup.policy") == "compact":
             message = f"topic {found.topic.name!r} has cleanup.policy=compact"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="set cleanup.policy=compact,delete first"))

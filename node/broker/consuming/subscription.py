@@ -27,7 +27,6 @@ from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocato
 from quorumlog.node.broker.core.peers.relay import RelaySession
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.resources.request_memory import Reservation
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.memory import PREFETCH_SHARE
 from quorumlog.node.timers import Timer
 from quorumlog.node.util.tasks import Callback
@@ -381,7 +380,7 @@ class Subscription:
         session = self._link.session or self._attach(request)
         request.id = self._link.request_id
         consume = request.consume
-        if self._is_consume_stream and self._locator.catalogue.feature_level >= FeatureLevel.CONSUME_SUSPECTS:
+        if self._is_consume_stream:
             consume.names_suspects = True
         if (self._unsent or self._needs_commit) and not self._full_sequence:
             self._write_settlements(consume)
@@ -392,10 +391,9 @@ class Subscription:
         self._limit = self._next_limit()
         consume.limit = self._limit
         self._spare = self._next_spare()
-        if self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT:
-            consume.spare = self._spare
-            consume.crashed = self.crashed and not consume.names_suspects
-            self.crashed = False
+        consume.spare = self._spare
+        consume.crashed = self.crashed and not consume.names_suspects
+        self.crashed = False
         consume.get = self._getting and not self._get_sent
         self._get_sent = True
         if not self.inbox:
@@ -415,8 +413,6 @@ class Subscription:
         work = consume.work
         acks = []
         ack = pb.Settlement.ACK
-        may_send_unseen = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT
-        may_send_to_back = self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_DETAILS
         settlements = self._unsent[:SETTLEMENTS_MAX]
         self._unsent = self._unsent[SETTLEMENTS_MAX:]
         for delivery, action in settlements:
@@ -426,9 +422,9 @@ class Subscription:
                 work.settlements.add(lease=delivery.lease(), action=action)  # no `delay_ms`, so the backoff applies
             else:
                 # No client has seen it, so its next delivery is not marked as redelivered.
-                unseen = action == pb.Settlement.RELEASE and not delivery.redelivered and may_send_unseen
+                unseen = action == pb.Settlement.RELEASE and not delivery.redelivered
                 # A quorum queue without a delivery limit puts it last.
-                to_back = action == pb.Settlement.NACK and not delivery.abandoned and may_send_to_back
+                to_back = action == pb.Settlement.NACK and not delivery.abandoned
                 # With `delay_ms=0`, no backoff applies.
                 work.settlements.add(lease=delivery.lease(), action=action, delay_ms=0, unseen=unseen, to_back=to_back)
                 if unseen and delivery.stream_id == self._link.request_id:
@@ -471,8 +467,7 @@ class Subscription:
         request.consume.exclusive = self._exclusive
         request.consume.was_active = self._was_active
         request.consume.priority = self._priority
-        if self._locator.catalogue.feature_level >= FeatureLevel.CONSUMER_DETAILS:
-            request.consume.holder = self.holder_name
+        request.consume.holder = self.holder_name
         request.consume.work.open.CopyFrom(self._opening)
         return self._link.open(request, self._on_response)
 

@@ -11,7 +11,6 @@ from contextlib import suppress
 from google.protobuf.message import DecodeError
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.storage.datadir.identity import Identity
 from quorumlog.proto.internal_pb2 import NodeDescriptor
 from quorumlog.proto.peer_pb2 import Forwarded
@@ -32,7 +31,7 @@ class RemovedNodes:
     def is_removed(self, node_id: int, incarnation: bytes) -> bool:
         """Whether the node was removed, and is not known to have rejoined with this data folder (`incarnation`)."""
         catalogue = self._catalogue
-        if node_id in catalogue.nodes or catalogue.founding is None or catalogue.feature_level < FeatureLevel.SECURITY:
+        if node_id in catalogue.nodes or catalogue.founding is None:
             return False
         me = self._identity
         replica = self._cluster.replica
@@ -43,7 +42,7 @@ class RemovedNodes:
         again = self._confirmed.get(node_id)
         if again and again.incarnation == incarnation and again.admitted_at_version > catalogue.catalogue_version:
             return False
-        # Older releases did not record removals. But an initial node that is no longer a member must have been removed.
+        # Metadata stored by release 0.1 has no removals. But an initial node that is no member must have been removed.
         return node_id in catalogue.removed_nodes or any(one.node_id == node_id for one in catalogue.founding.nodes)
 
     def ids(self) -> list[int]:

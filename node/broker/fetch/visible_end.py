@@ -1,6 +1,6 @@
 """Moves a listed offset back over the markers and aborted records directly before it.
 
-A reader that only sees records, such as one of rows or the client of release 0.1, would wait for it for ever.
+A reader that only sees records, such as one of rows, would wait for it for ever.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def find_visible_end(
             return
         listed.offset = visible_end
         if visible_end < stop and listed.leader_epoch:
-            # A group may have committed past the markers. Under the same epoch, the client of release 0.1 takes that
+            # A group may have committed past the markers. Under the same epoch, a simple reader would take that
             # for out of range. Without an epoch it checks its position with a fetch.
             listed.visible_end_epoch, listed.leader_epoch = listed.leader_epoch, 0
         if visible_end > start:

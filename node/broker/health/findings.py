@@ -183,7 +183,6 @@ class Findings(Service):
         yield from self._never_led(silent, guilty)
         for node_id in sorted(silent - guilty - set(speaking)):
             address = self._catalogue.nodes[node_id].peer_address
-            # Clients up to release 0.4 recognize this finding by its first two words.
             yield finding(
                 client_pb2.WARNING,
                 PEER_UNREACHABLE,

@@ -98,7 +98,7 @@ class InSyncReplicas(Service):
         own = self._reports.of(node_id)
         if not running or (own is not None and own.whole_node):
             return False
-        if self._reports.exchanged and (own is None or self._reports.of(leader_id) is None):
+        if own is None or self._reports.of(leader_id) is None:
             return False
         return not self._is_reported(group_id, node_id, {node_id, leader_id, *voters})
 

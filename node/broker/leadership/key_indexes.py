@@ -13,7 +13,7 @@ from quorumlog.node.replica.replica import Replica
 class KeyIndexes:
     """The state of this node's indexes, as sets of Raft group ids, and what followers report of theirs.
 
-    broker/lookup/indexer.py fills the sets. They stay empty below feature level 12.
+    broker/lookup/indexer.py fills the sets.
     """
 
     def __init__(self, reports: LagReports) -> None:

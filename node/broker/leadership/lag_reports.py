@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto.peer_pb2 import Forwarded, LagReport
 
 RESEND_SECONDS: Final = 0.5
@@ -55,11 +54,6 @@ class LagReports:
         context.mailbox.receive_forwarded(self._on_report, "lag_report")
         context.mailbox.receive_forwarded(self._on_confirmed, "lag_confirmed")
 
-    @property
-    def exchanged(self) -> bool:
-        """Whether the cluster's feature level allows reports."""
-        return self._catalogue.feature_level >= FeatureLevel.FOLLOWER_READS
-
     def of(self, node_id: int) -> Lagging | None:
         """A node's latest report; None if it has sent none since it started."""
         if node_id == self._node_id:
@@ -78,7 +72,7 @@ class LagReports:
             for node_id, groups in sorted(lagging.groups.items()):
                 report.nodes.add(node_id=node_id, group_ids=sorted(groups))
         version = report.version
-        for node_id, peer in self._peers.items() if self.exchanged else ():
+        for node_id, peer in self._peers.items():
             sent = self._sent.get(node_id)
             outdated = sent is None or sent.session_id != peer.session_id or sent.version != version
             lost = sent is not None and not sent.confirmed and now >= sent.at + RESEND_SECONDS

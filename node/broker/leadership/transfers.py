@@ -55,7 +55,7 @@ class Transfers(Service):
             self.transfer,
             resend_seconds=(self._timeout_seconds,),
         )
-        """Runs `transfer` on the leader's node. Needs feature level 9."""
+        """Runs `transfer` on the leader's node."""
 
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Forget the failed transfers of a Raft group that this node no longer leads."""

@@ -13,7 +13,6 @@ from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.key_index import STEP_RECORDS, IndexProgress, RemovedBelow, Step, read_progress
 from quorumlog.node.errors import EntryDamaged, StorageBusy, StorageCorrupt
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
@@ -107,7 +106,7 @@ class KeyIndex:
 
     @property
     def lacks_dates(self) -> bool:
-        """Whether it began before the topic had several partitions, or before feature level 12."""
+        """Whether it began before the topic had several partitions, or was stored below feature level 12."""
         topic = self._context.catalogue.topic_by_id(self.replica.descriptor.topic_id)
         undated = self._progress is not None and not self._progress.partitions
         return undated and topic is not None and bool(self._partitions_to_record(topic))
@@ -122,8 +121,7 @@ class KeyIndex:
         return is_compacted(topic.configs) and partition.last_append_time_ms - partition.looked_up_ms < UNUSED_MS
 
     def _partitions_to_record(self, topic: Topic) -> int:
-        dated = len(topic.partitions) > 1 and self._context.catalogue.feature_level >= FeatureLevel.DATED_KEY_INDEXES
-        return len(topic.partitions) if dated else 0
+        return len(topic.partitions) if len(topic.partitions) > 1 else 0
 
     def mark_damaged(self) -> None:
         """Have the index built again."""

@@ -10,7 +10,6 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.leadership.key_indexes import KeyIndexes
 from quorumlog.node.broker.lookup.index import KeyIndex
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.replica.searches import Missed
 from quorumlog.node.storage.kv.interface import Storage
@@ -84,8 +83,6 @@ class Indexer(Service):
             self._advance()
 
     def _report_readiness(self) -> None:
-        if self._context.catalogue.feature_level < FeatureLevel.DATED_KEY_INDEXES:
-            return
         indexes = {replica.group_id: index for replica, index in self._indexes.items() if index is not None}
         lags = {group_id: lag for group_id, index in indexes.items() if (lag := index.lag) is not None}
         outdated = {one for one in lags if indexes[one].lacks_dates}

@@ -18,7 +18,6 @@ from quorumlog.node.broker.lookup.indexer import Indexer
 from quorumlog.node.compaction.key_index import Row, read_large, read_rows, row_key
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.records import plan_read
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.kv.keys import IndexRow, index_prefix
@@ -98,7 +97,7 @@ class Lookup:
         elif (refusal := self._refusal(found)) is not None:
             if is_current:
                 self._fail(refusal)
-            else:  # the topic or the level may just have changed through another node
+            else:  # the topic may just have changed through another node
                 context.cluster.catch_up(self._on_caught_up)
         elif (leader := context.leaders.of(found.replica)) is None:
             self._fail(context.router.not_leader(found))
@@ -115,7 +114,7 @@ class Lookup:
             message = f"topic {found.topic.name!r} is not compacted, so its keys cannot be looked up"
             hint = "use a topic with cleanup.policy=compact, which keeps only the latest record of each key"
             return make_error(pb.INVALID_REQUEST, message, hint=hint)
-        return self._context.catalogue.require(FeatureLevel.KEY_LOOKUP, "looking up keys")
+        return None
 
     def _on_caught_up(self, up_to_date: bool) -> None:
         request = self._request

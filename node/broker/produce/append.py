@@ -14,7 +14,6 @@ from quorumlog.node.broker.produce.exemptions import DiskReserve
 from quorumlog.node.broker.produce.stats import ProduceStats
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import TopicConfig, codec_of, effective
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.proto import client_pb2 as pb
@@ -130,8 +129,8 @@ class Appender:
         return self.compress(topic, _stamped(effective(topic.configs).append_time, batch, header_of(batch)))
 
     def compress(self, topic: Topic, prepared: Prepared) -> Prepared:
-        """Apply the topic's `compression.type`, once every node can inflate batches for readers that need it."""
-        if not (codec := codec_of(topic.configs)) or self._catalogue.feature_level < FeatureLevel.LEADER_COMPRESSION:
+        """Apply the topic's `compression.type`."""
+        if not (codec := codec_of(topic.configs)):
             return prepared
         batch = compressed(prepared.batch, codec)
         return Prepared(batch, header_of(batch), prepared.may_have_headers)

@@ -18,7 +18,7 @@ class Copy(NamedTuple):
 
 
 def encode_copies(request: pb.ProduceRequest, copies: list[Copy]) -> bytes:
-    """Address a request that has one batch. More than one copy needs feature level BROADCAST_COPIES."""
+    """Address a request that has one batch."""
     first = request.batches[0]
     first.topic_id, first.partition, first.attempt, request.correlation_id = copies[0]
     del request.batches[1:], request.copy_ids[:]

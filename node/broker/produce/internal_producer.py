@@ -5,7 +5,6 @@ by the leader from their receipt, whichever node sends them. Every other batch h
 sequence 0. So the leader recognizes a resend, and the next batch fences one that was given up.
 Partitions that get the same records at the same time share the batch, and one request to each node.
 Dead letters wait in a line of their own, so that they pass publishes that wait for disk space.
-Needs feature level QUEUES.
 """
 
 from __future__ import annotations
@@ -31,7 +30,6 @@ from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.record_columns import RecordColumns
 from quorumlog.node.broker.produce.writes import Done, DoneAlone, Write, WriteId, error_of, request_for, split_repeats
 from quorumlog.node.containment import Owner
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import DENIALS, RECORD_ERRORS, make_error
 from quorumlog.proto.internal_pb2 import Receipt
@@ -142,11 +140,7 @@ class InternalProducer:
 
         `done` is called later: with None after the commit, or with the final error.
         With `done_alone`, the records are split up if only some may be refused. It is then called instead, for each.
-        Below level REQUEST_IDS, `write_id` has no effect.
         """
-        if (level := self._context.catalogue.feature_level) < FeatureLevel.REQUEST_IDS:
-            exempt = Exempt.NONE if level < FeatureLevel.AMQP_LARGE_MESSAGES else exempt
-            write_id = None
         key = topic_id, partition, self._identity_for(exempt, write_id)
         records = (records,) if isinstance(records, pb.Record) else records
         size_bytes = sum(records.sizes if isinstance(records, RecordColumns) else map(pb.Record.ByteSize, records))
@@ -210,8 +204,7 @@ class InternalProducer:
                 run(flight, self._run, flight, batches)
         for batch, flights in batches.values():
             by_node: dict[int, list[Copy]] = {}
-            if self._context.catalogue.feature_level >= FeatureLevel.BROADCAST_COPIES:
-                batch.first_attempts = by_node
+            batch.first_attempts = by_node
             for flight in flights:
                 run(flight, self._send_batch, flight, batch)
             batch.first_attempts = None

@@ -19,7 +19,6 @@ from quorumlog.node.broker.produce.internal_producer import TIMEOUT_SECONDS, Int
 from quorumlog.node.broker.produce.linger import PublishLinger
 from quorumlog.node.broker.produce.publish_chunks import Chunk, add_trace_context, check_messages, cut, digest_of
 from quorumlog.node.broker.produce.writes import Done, Write
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.timers import Timer
 from quorumlog.proto import client_pb2 as pb
@@ -89,18 +88,14 @@ class PublishHandler:
             topic = self._find_topic(request)
             if isinstance(topic, Topic):
                 start(topic)
-            else:  # this node's metadata may lack a new topic, or a raised feature level
+            else:  # this node's metadata may lack a new topic
                 # `start` gets the result of `look_again`, or the error if that was refused.
                 self._context.tasks.answer(lambda error: error, look_again(), start)
         return pending.close
 
     def _find_topic(self, request: PublishRequest) -> Topic | pb.Error:
         catalogue = self._context.catalogue
-        if request.request_id:
-            error = catalogue.require(FeatureLevel.REQUEST_IDS, "Publish with a request_id")
-        else:
-            error = catalogue.require(FeatureLevel.QUEUES, "Publish")
-        return error or catalogue.topic(request.topic) or catalogue.no_topic(request.topic)
+        return catalogue.topic(request.topic) or catalogue.no_topic(request.topic)
 
     def _make_chunks(
         self, request: PublishRequest, topic: Topic, publisher: PublishCaller

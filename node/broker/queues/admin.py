@@ -11,7 +11,6 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.metadata import queues, share_groups
 from quorumlog.node.metadata.changes import Decision
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
@@ -41,7 +40,7 @@ class QueueAdminHandler:
 
     def change(self, request: Change, reply: Reply) -> None:
         """Have the leader make a change. If it is resent after a failover, it may find its own work done."""
-        if self._cluster.takes_requests or self._catalogue.feature_level < FeatureLevel.QUEUES:
+        if self._cluster.takes_requests:
             self._take(request, reply)
         else:
             kind = next(kind for kind, request_type in REQUEST_TYPES.items() if isinstance(request, request_type))

@@ -9,7 +9,6 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.queues.service import QueuesHandler
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -40,7 +39,7 @@ class QueueDrainer:
     async def drain(self, queues: Sequence[pb.Queue]) -> pb.Error | None:
         """Wait until the queues may be deleted, or return the reason why not."""
         queues = [queue for queue in queues if self._queues.route_for(queue, 0) is not None]
-        if not queues or self._context.catalogue.feature_level < FeatureLevel.QUEUE_DRAINING:
+        if not queues:
             return None
         clock = self._context.clock
         pause = 0.0

@@ -16,7 +16,6 @@ from quorumlog.node.broker.fetch.merging import append_times, merged_batches
 from quorumlog.node.broker.fetch.partition_reader import try_read_records
 from quorumlog.node.broker.queues.cache import LOADS_MAX, CachedRange, PartitionCache, RecordCache
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
 from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
@@ -84,11 +83,6 @@ class ReplicaQueueLog:
     def feature_level(self) -> int:
         """See QueueLog."""
         return self._router.catalogue.feature_level
-
-    @property
-    def numbers_moves(self) -> bool:
-        """See QueueLog."""
-        return self._router.catalogue.feature_level >= FeatureLevel.EXACT_MOVES
 
     @property
     def writable(self) -> bool:

@@ -67,7 +67,7 @@ class RedriveHandler:
                 raise Refused(make_error(pb.NOT_YET_AVAILABLE, message))
             if dispatcher is not None:
                 self._busy.add(dispatcher)
-                exact = _exact(request, dispatcher.log.feature_level)
+                exact = _exact(request)
                 step = SelectionStep if exact.HasField("selection") else RedriveStep
                 step(dispatcher, exact, move, partial(finish, dispatcher, done), permit.refusal).start()
 
@@ -81,9 +81,7 @@ class RedriveHandler:
         catalogue = self._router.catalogue
         if (queue := catalogue.queues.get(request.queue)) is None:
             return no_queue(catalogue, request.queue)
-        if request.HasField("selection") and (
-            error := check_selection(request.selection.offsets, catalogue.feature_level)
-        ):
+        if request.HasField("selection") and (error := check_selection(request.selection.offsets)):
             return error
         if request.discard != (request.single and not request.to):
             hint = "set single with either to or discard"
@@ -145,7 +143,7 @@ class RedriveHandler:
         """Handle a node's request to reopen records."""
 
         def answer(response: pb.WorkResponse) -> None:
-            if not response.error.retriable:  # release 0.2 asks all replicas, and takes the first answer as final
+            if not response.error.retriable:  # otherwise the caller sends it again
                 reply(response)
 
         if dispatcher := self._queues.find(request.source, lambda error: answer(pb.WorkResponse(error=error))):
@@ -154,10 +152,10 @@ class RedriveHandler:
             calls.settle(dispatcher, request.settlements, answer, letters, numbers)
 
 
-def _exact(request: pb.RedriveQueueRequest, feature_level: int) -> pb.RedriveQueueRequest:
+def _exact(request: pb.RedriveQueueRequest) -> pb.RedriveQueueRequest:
     """Turn a request for one offset into a selection if possible, which need not open the messages before it."""
     is_one = request.single or request.end_offset == request.offset + 1
-    if is_one and not request.HasField("selection") and check_selection([request.offset], feature_level) is None:
+    if is_one and not request.HasField("selection") and check_selection([request.offset]) is None:
         request = copy(request)
         request.selection.offsets.append(request.offset)
     return request
@@ -173,7 +171,9 @@ def _exemption(letter: pb.Record, topic: Topic, own: bool) -> Exempt:
     for header in letter.headers:
         if header.name == names.DEAD_SIZE_LIMIT and header.value[:20].isdigit():
             return Exempt.SIZE if int(header.value[:20]) <= size_limit(topic) else Exempt.NONE
-    return size_exemption(topic, MESSAGE_BYTES_MAX) if own else Exempt.NONE  # release 0.2 did not note the limit
+    return (
+        size_exemption(topic, MESSAGE_BYTES_MAX) if own else Exempt.NONE
+    )  # dead letters stored by release 0.2 lack it
 
 
 def _origin(letter: pb.Record, queue: pb.Queue) -> tuple[int, pb.Lease] | None:

@@ -25,7 +25,6 @@ from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.capacity import NodeUsage
@@ -465,8 +464,7 @@ class QueuesHandler(Service):
                 return
             topic = catalogue.topics[target.topic]
             limit = size_limit(catalogue.topic_by_id(queue.topic_id))
-            current = catalogue.feature_level >= FeatureLevel.AMQP_LARGE_MESSAGES
-            letter = dead_letter(queue, partition, record, message, limit if current else inf)
+            letter = dead_letter(queue, partition, record, message, limit)
             exempt = Exempt.ALL if last_chance else Exempt.DISK | size_exemption(topic, limit)
             to_partition = partition % len(topic.partitions)
             self._producer.send(topic.topic_id, to_partition, letter, on_stored, exempt, write_id=progress.move)

@@ -23,7 +23,6 @@ from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.repair.scrub_position import ScrubPosition, put_position, read_position
 from quorumlog.node.errors import EntryDamaged
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.kv.keys import INDEX_MAX
@@ -46,10 +45,6 @@ BURST_SECONDS: Final = 0.1
 PERIOD_SHARE: Final = 0.8
 """A pass is paced to take this much of its period. The rest allows for delays."""
 
-UNSTORED_PASS_SECONDS: Final = 600.0
-"""The target duration of the first pass while the cluster's feature level is too low to store the position. Each
-restart then begins a new pass, so a slow pass might never reach the last logs.
-"""
 
 BYTES_PER_SECOND_MIN: Final = SLICE_COST_BYTES
 """The lowest read rate. One slice a second costs almost nothing, so a node with little data just finishes early."""
@@ -164,20 +159,14 @@ class Scrubber(Service):
             # downtime.
             cost_bytes = sum(_cost_of(replica.log) for replica in self._multi.replicas.values())
             seconds = PERIOD_SHARE * self._period_seconds
-            if self.last_pass is None and not self._may_store:
-                seconds = min(seconds, UNSTORED_PASS_SECONDS)
             self._rate = min(max(cost_bytes / seconds, BYTES_PER_SECOND_MIN), self._rate_max)
-
-    @property
-    def _may_store(self) -> bool:
-        return self._catalogue.feature_level >= FeatureLevel.SCRUB_POSITION
 
     def store_position(self) -> None:
         """Add the scrub position to the node's next write batch, if the position has changed.
 
         No sync is needed: losing the position only repeats work.
         """
-        if not self._started or not self._may_store:
+        if not self._started:
             return
         current = self._waiting[-1] if self._waiting else _Range(0)
         logs = [replica.log for replica in self._multi.active.values() if replica.log.has_damage]

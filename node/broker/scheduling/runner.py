@@ -20,7 +20,6 @@ from quorumlog.node.broker.core.resources.request_memory import UNLIMITED
 from quorumlog.node.broker.produce.append import Appender
 from quorumlog.node.errors import StorageCorrupt
 from quorumlog.node.metadata.configs import effective
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.unsettled import is_pending
 from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.scheduling.cron import next_run_ms
@@ -272,7 +271,6 @@ class TimerRunner:
         rows = pb.Rows()
         fire = internal_pb2.FireTimers()
         skip = internal_pb2.SkipRuns()
-        marks_records = self._context.catalogue.feature_level >= FeatureLevel.SCHEDULE_CONTROL
         for timer, record in loaded:
             (row := rows.records.add()).MergeFromString(record)
             if (schedule := self.state.schedules.get(timer.timer_id)) is not None:
@@ -286,7 +284,7 @@ class TimerRunner:
                     del rows.records[-1]
                     continue
                 fire.next_due_ms[timer.timer_id] = next_ms
-                if marks_records and len(row.headers) + 2 <= BATCH_HEADERS_MAX:
+                if len(row.headers) + 2 <= BATCH_HEADERS_MAX:
                     label_run(row, schedule.name, timer.due_ms)
             fire.ids.append(timer.timer_id)
         if skip.next_due_ms:
@@ -297,7 +295,7 @@ class TimerRunner:
                 return True
         if (topic := self._context.catalogue.topic_by_id(self.replica.descriptor.topic_id)) is None:
             return False  # the cluster metadata is being rebuilt
-        if fire.next_due_ms and marks_records:
+        if fire.next_due_ms:
             fire.run_ms = clock.wall_ms()
         rows.DiscardUnknownFields()  # the owners
         prepared = self._appender.prepare_accepted(topic, rows)

@@ -16,7 +16,6 @@ from quorumlog.node.broker.scheduling import listing
 from quorumlog.node.broker.scheduling.findings import half_message_findings, schedule_findings
 from quorumlog.node.broker.scheduling.runner import Loaded, TimerRunner
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX, effective
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.owners import Caller, may_write, set_owner
@@ -78,9 +77,6 @@ class SchedulingHandler(Service):
         return Caller(self._context.catalogue, replica.descriptor.topic, name)
 
     def _led(self, found: Found) -> LeaderTerm | pb.Error:
-        if error := self._router.catalogue.require(FeatureLevel.QUEUES, "a delayed, scheduled or half message"):
-            error.outcome = pb.NOT_APPENDED
-            return error
         if found.topic.internal:
             return make_error(pb.INVALID_REQUEST, f"topic {found.topic.name!r} is internal", hint="name another topic")
         return self._context.leaders.serving.get(found.partition.group_id) or self._router.not_leader(found)
@@ -110,7 +106,7 @@ class SchedulingHandler(Service):
             return make_error(error.code, error.message, hint=error.hint or None, outcome=pb.NOT_APPENDED)
         size_bytes = sum(map(len, store.records))
         limit = effective(found.topic.configs).max_message_bytes
-        if limit == MESSAGE_BYTES_MAX and self._context.catalogue.feature_level >= FeatureLevel.AMQP_LARGE_MESSAGES:
+        if limit == MESSAGE_BYTES_MAX:
             limit += ENVELOPE_BYTES_MAX // 2  # the largest AMQP body, with its properties
         if size_bytes > limit:
             message = f"delayed records of {size_bytes} bytes, which are stored uncompressed; {limit} are allowed"
@@ -121,10 +117,9 @@ class SchedulingHandler(Service):
         owner = runner.schedule_owner(request.schedule.name) if store.schedules else ""
         if not caller.handles(owner):
             return caller.refusal(request.schedule.name)
-        if catalogue.feature_level >= FeatureLevel.MAKERS:
-            # An administrator who corrects a schedule does not take it away from its owner.
-            stays = catalogue.security.enabled and may_write(catalogue, caller.topic, owner)
-            set_owner(store, owner if stays else caller.name)
+        # An administrator who corrects a schedule does not take it away from its owner.
+        stays = catalogue.security.enabled and may_write(catalogue, caller.topic, owner)
+        set_owner(store, owner if stays else caller.name)
         if header.producer_id:
             store.batch_header = header.pack()
         entry = runner.propose(internal_pb2.TimerCommand(store=store), done, request.schedule.name, receipt)
@@ -140,7 +135,7 @@ class SchedulingHandler(Service):
         if not catalogue.queues_of(found.topic.topic_id):
             message = f"skip_if_pending needs a queue, but none reads topic {found.topic.name!r}"
             return make_error(pb.INVALID_REQUEST, message, hint="send to a queue, or leave the option out")
-        return catalogue.require(FeatureLevel.SCHEDULE_CONTROL, "skipping a schedule's runs")
+        return None
 
     def _at_leader(
         self,
@@ -213,8 +208,6 @@ class SchedulingHandler(Service):
             else:
                 reply(pb.ResolveResponse(error=result))
 
-        if error := self._context.catalogue.require(FeatureLevel.SCHEDULE_CONTROL, "purging delayed messages"):
-            return error
         if not caller.handles_all:
             return caller.refusal_of_all()
         if len(self._context.catalogue.main_queues_of(runner.replica.descriptor.topic_id)) > 1:
@@ -228,11 +221,6 @@ class SchedulingHandler(Service):
     def _command(
         self, runner: TimerRunner, request: pb.ResolveRequest, action: str
     ) -> internal_pb2.TimerCommand | pb.Error:
-        pausing = action in ("pause_schedule", "resume_schedule")
-        if pausing and (
-            refusal := self._context.catalogue.require(FeatureLevel.SCHEDULE_CONTROL, "pausing a schedule")
-        ):
-            return refusal
         if action != "resume_schedule":
             return internal_pb2.TimerCommand(**{action: getattr(request, action)})
         resume = internal_pb2.ResumeSchedule(name=request.resume_schedule)

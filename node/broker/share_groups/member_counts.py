@@ -8,7 +8,6 @@ from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.groups.group import Group
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto.peer_pb2 import Forwarded, ShareMembers
 
 REPEAT_SECONDS: Final = 4.0
@@ -35,8 +34,7 @@ class MemberCounts:
         now = self._context.clock.now()
         catalogue = self._context.catalogue
         sent_at, epoch = self._sent.get(group.name, (now, None))
-        is_known = epoch == group.group_epoch and now < sent_at + REPEAT_SECONDS
-        if is_known or catalogue.feature_level < FeatureLevel.SHARE_MEMBER_COUNTS:
+        if epoch == group.group_epoch and now < sent_at + REPEAT_SECONDS:
             return
         self._sent[group.name] = now, group.group_epoch
         counts = Counter(topic for member in group.members.values() for topic in member.topics)

@@ -30,7 +30,6 @@ from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Topic
 from quorumlog.node.util import tasks
 from quorumlog.node.util.tasks import Refused, check
@@ -141,17 +140,13 @@ class ShareGroupsHandler(Service):
             check(await self._context.registry.before_queue_deletion([replaced]))
             request.replaces = replaced.queue_id
             queries = _queue_queries(replaced, others)
-        elif offsets and self._has_level_of_streams and shares.is_for_streams(self._catalogue, group):
+        elif offsets and shares.is_for_streams(self._catalogue, group):
             request.for_streams = True
             queries = {}
         else:
             await self._prepare_dead_letters(shares.config_of(self._catalogue, group, shares.DEAD_LETTERS))
             queries = self._start_queries(shares.config_of(self._catalogue, group, shares.OFFSET_RESET), topic, others)
         await self._start_at(request, topic, queries)
-
-    @property
-    def _has_level_of_streams(self) -> bool:
-        return self._catalogue.feature_level >= FeatureLevel.CONSUME
 
     async def start_for_streams(self, group: str, topic: Topic, user: str, *, at_end: bool, temporary: bool) -> None:
         """Create the queue of a group that a `Consume` stream has joined, unless it has one. Raises Refused."""

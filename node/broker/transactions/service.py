@@ -18,7 +18,6 @@ from quorumlog.node.broker.transactions.findings import transaction_findings
 from quorumlog.node.broker.transactions.participants import Participants
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.decisions import create_transactions_topic
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, Partition
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import CommittedEntry, Replica
@@ -208,8 +207,7 @@ class TransactionsHandler(Service):
         catalogue = self._router.catalogue
         if catalogue.founding is None:
             return make_error(pb.NOT_YET_AVAILABLE, "the cluster is not initialized yet, or this node is behind")
-        refusal = _check_name("transactional id", name) or catalogue.require(FeatureLevel.TRANSACTIONS, "a transaction")
-        if found := refusal or self._partition_of(TRANSACTIONS_TOPIC, name):
+        if found := _check_name("transactional id", name) or self._partition_of(TRANSACTIONS_TOPIC, name):
             return found
         if (now := self._clock.now()) >= self._create_at:
             self._create_at = now + CREATE_SECONDS

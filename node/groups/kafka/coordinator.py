@@ -27,7 +27,6 @@ from quorumlog.node.groups.kafka.mixed import MixedCoordinator, classic_error
 from quorumlog.node.groups.queries import describe_members
 from quorumlog.node.groups.state import Result, group_not_empty, kafka_error, wrong_type
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import DeleteGroup, GroupCommand, KafkaCommit, TransactionControl
 
@@ -107,7 +106,7 @@ class KafkaCoordinator(MixedCoordinator):
         now: float,
         transaction: pb.ProducerIdentity | None = None,
     ) -> None:
-        """OffsetCommit or TxnOffsetCommit. Below feature level 9, a negative offset removes the committed one."""
+        """OffsetCommit or TxnOffsetCommit."""
         if len(offsets) > self._settings.commit_partitions_max:
             reply(BatchResult(GroupError.INVALID_COMMIT_OFFSET_SIZE))
             return
@@ -124,9 +123,7 @@ class KafkaCoordinator(MixedCoordinator):
     ) -> None:
         """Proposes at once: waiting for the catalogue would let a client's next commit overtake this one."""
         commit = KafkaCommit(member_id=sender.member_id, instance_id=sender.instance_id, generation=sender.generation)
-        commit.keeps_negative = (
-            any(one.offset < 0 for one in offsets) and self._feature_level() >= FeatureLevel.GROUP_CONVERSION
-        )
+        commit.keeps_negative = any(one.offset < 0 for one in offsets)
         checked = [self._check_offset(offset) for offset in offsets]
         for offset, partition in zip(offsets, checked, strict=True):
             if isinstance(partition, TopicPartition):

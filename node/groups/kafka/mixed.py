@@ -19,7 +19,6 @@ from quorumlog.node.groups.kafka.heartbeats import JOIN_EPOCH, HeartbeatCoordina
 from quorumlog.node.groups.kafka.messages import Heartbeat, HeartbeatResult, Join, JoinResult, Sender, Sync, SyncResult
 from quorumlog.node.groups.targets import unheard_of
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto.internal_pb2 import ClassicState, GroupCommand
 
 _CLASSIC_ERRORS: Final = {
@@ -73,8 +72,6 @@ class MixedCoordinator(HeartbeatCoordinator):
 
     def _refuse_conversion(self, classic: ClassicState) -> HeartbeatResult | None:
         why = conversion.obstacle(classic, self._settings)
-        if self._feature_level() < FeatureLevel.GROUP_CONVERSION:
-            why = "the cluster is below feature level 9 (quorumlog cluster upgrade)"
         if why is not None:
             message = f"the group has members that use the classic protocol, and {why}: stop them first"
             return HeartbeatResult(GroupError.INCONSISTENT_GROUP_PROTOCOL, message)
@@ -122,7 +119,7 @@ class MixedCoordinator(HeartbeatCoordinator):
             self._join_as(name, sender._replace(generation=member.member_epoch), join, reply, now)
 
     def _fits(self, group: Group, join: Join) -> bool:
-        if join.protocol_type != embedded.CONSUMER or self._feature_level() < FeatureLevel.GROUP_CONVERSION:
+        if join.protocol_type != embedded.CONSUMER:
             return False
         former = group.members.get(join.member_id) or group.static_member(join.member.instance_id)
         others = (one.classic_protocols for one in group.members.values() if one is not former)

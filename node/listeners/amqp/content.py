@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode
-from quorumlog.node.amqp.message import OLD_BODY_BYTES_MAX, AmqpMessage
+from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.codec import BASIC, BODY, CONTENT_HEADER, HEADER
 from quorumlog.proto.amqp_fields import Malformed, decode_properties
@@ -59,8 +59,6 @@ class Content:
         if class_id != BASIC:
             raise AmqpError(ReplyCode.UNEXPECTED_FRAME, f"expected a content header for class {BASIC}, got {class_id}")
         limit = self._client.body_bytes_max
-        if self.size_bytes > OLD_BODY_BYTES_MAX:
-            limit = min(limit, self._client.session.body_bytes_max)
         if self.size_bytes > limit:
             raise AmqpError(
                 ReplyCode.PRECONDITION_FAILED, f"message size {self.size_bytes} is larger than max size {limit}"

@@ -24,7 +24,6 @@ from quorumlog.node.listeners.kafka.registry import API_VERSIONS, APIS, supporte
 from quorumlog.node.listeners.kafka.sasl import AUTHENTICATE, HANDSHAKE
 from quorumlog.node.listeners.kafka.share.sessions import ShareSessions
 from quorumlog.node.listeners.kafka.throttling import enqueue, throttle_time_ms
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.connection import BaseConnection, ListenerContext
 from quorumlog.node.net.link import Link, StreamHandler, other_protocol
 from quorumlog.node.net.throttle import LARGE_COMMIT_BYTES
@@ -278,7 +277,7 @@ class KafkaConnection(BaseConnection):
         if self._sasl.next_step is not None and api is not AUTHENTICATE:
             raise ProtocolError(f"{api.name} arrived in the middle of a SASL exchange")
         operation = "log_in" if api.key in _BEFORE_LOGIN else "kafka_request"
-        node.api.require_level(context, operation, FeatureLevel.KAFKA, "the Kafka protocol")
+        node.api.admit_with_metadata(context, operation)
         if not self._counted and api.key not in _BEFORE_LOGIN:
             if (too_many := admit_connection(node.api, context)) is not None:
                 raise RequestRejected(too_many)

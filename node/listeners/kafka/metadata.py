@@ -25,7 +25,6 @@ from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.layout import NO_UUID
 from quorumlog.node.metadata import mqtt_topics
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.names import is_internal
@@ -234,9 +233,7 @@ class _Lookup:
     def _new_topic(self, name: str) -> pb.CreateTopicRequest:
         """A consumer often starts before the first device. An ordinary topic `mqtt` would lock all devices out."""
         config = self._call.node.config
-        broker = self._call.api.host.broker
-        has_mqtt = broker is not None and broker.catalogue.feature_level >= FeatureLevel.MQTT
-        if name in mqtt_topics.NEW_CONFIGS and config.mqtt_address and has_mqtt:
+        if name in mqtt_topics.NEW_CONFIGS and config.mqtt_address:
             return mqtt_topics.new_topic(name)
         return pb.CreateTopicRequest(name=name, partitions=config.kafka_auto_create_partitions)
 

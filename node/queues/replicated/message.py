@@ -26,9 +26,9 @@ _LEASE: Final = Struct(">qQQqQ")
 _LEASED: Final = 0x20
 _SUSPECT: Final = 0x40
 _INTERRUPTED: Final = 0x80
-"""Marks in the byte of the reason, from feature level 9."""
+"""Marks in the byte of the reason."""
 _PACKED: Final = 0x10
-"""From feature level 10: the row ends with `packed` instead of `error`."""
+"""The row ends with `packed` instead of `error`."""
 
 LeaseToken = tuple[int, int]
 """Identifies a lease: the leader epoch, and the serial within it. Later leases compare as greater. It is a plain tuple,
@@ -132,10 +132,10 @@ class QueueMessage:
     behind: int = 0
     """At the back, it waits for the backlog below this offset. A new leader knows neither this nor the rank."""
 
-    def row(self, marks: bool, last_error: bool = True) -> bytes:
+    def row(self, last_error: bool = True) -> bytes:
         """The stored form."""
         reason = REASONS.index(self.reason) if self.reason else 0
-        if marks and (self.suspect or self.interrupted):
+        if self.suspect or self.interrupted:
             reason |= self.suspect * _SUSPECT | self.interrupted * _INTERRUPTED
         if self.packed:
             reason |= _PACKED

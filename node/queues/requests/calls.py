@@ -125,7 +125,7 @@ def settle(
             reopened.popleft()
         call.answer()
 
-    if (error := check_settlements(settlements, dispatcher.log.feature_level, on_stream=False)) is not None:
+    if (error := check_settlements(settlements, on_stream=False)) is not None:
         call.fail(error)
     else:
         call.repeat(step)

@@ -8,7 +8,6 @@ from functools import partial
 from itertools import pairwise
 from typing import Final
 
-from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.queues.dead_letters import IN_FLIGHT_BYTES_MAX
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import QueueMessage, Status
@@ -32,12 +31,12 @@ BLOCKS_MAX: Final = 8
 OFFSET_END: Final = (1 << 63) - 1
 
 
-def check_selection(offsets: Sequence[int], feature_level: int) -> pb.Error | None:
+def check_selection(offsets: Sequence[int]) -> pb.Error | None:
     """Why `RedriveQueueRequest.selection` must be refused."""
     if len(offsets) > BATCH_MESSAGES or any(one >= later for one, later in pairwise((-1, *offsets, OFFSET_END))):
         hint = f"give at most {BATCH_MESSAGES} offsets, ascending from 0"
         return make_error(pb.INVALID_REQUEST, "the selection is not valid", hint=hint)
-    return require_level(feature_level, FeatureLevel.SELECTED_MESSAGES, "acting on selected messages")
+    return None
 
 
 class SelectionStep:

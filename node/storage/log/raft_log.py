@@ -55,11 +55,8 @@ class StoredRaftLog(LogView):
 
     # --- changes ---
 
-    def append(self, batch: WriteBatch, entries: Sequence[Entry], *, with_spans: bool = False) -> None:
-        """Add `entries` to the log and to `batch`. Asserts that their indexes, offsets and terms continue the log.
-
-        Pass `with_spans` from `FeatureLevel.SPAN_TIMESTAMPS` on.
-        """
+    def append(self, batch: WriteBatch, entries: Sequence[Entry]) -> None:
+        """Add `entries` to the log and to `batch`. Asserts that their indexes, offsets and terms continue the log."""
         self._begin(batch)
         # This loop limits how fast a replica of small entries is rebuilt, so it keeps the totals in local variables.
         group_id = self.group_id
@@ -83,7 +80,7 @@ class StoredRaftLog(LogView):
                 last_term = term
             if index >= row_index or size_bytes >= row_bytes:
                 self._row = Milestone(index, offset, timestamp_ms, append_time_ms, size_bytes)
-                span = Span(self._span_first_index, span_ms) if with_spans else None
+                span = Span(self._span_first_index, span_ms)
                 sparse_index.put_row(batch, group_id, self._row, span)
                 self._span_first_index = index
                 span_ms = TIME_MIN

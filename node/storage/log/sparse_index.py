@@ -71,7 +71,7 @@ LOG_BEGINNING: Final = Milestone(
 
 
 def put_row(batch: WriteBatch, group_id: int, milestone: Milestone, span: Span | None = None) -> None:
-    """Write a row. Releases up to 0.6 cannot read one with a `span`."""
+    """Write a row. Rows stored below feature level 13 have no `span`."""
     index, *values = milestone
     row = _ROW.pack(*values) if span is None else _ROW.pack(*values) + _SPAN.pack(*span)
     batch.put(Family.INDEX, index_key(group_id, IndexRow.SPARSE, index), row)

@@ -13,7 +13,6 @@ from quorumlog.aio.queueing.scan import Scan
 from quorumlog.aio.queueing.search import end_of
 from quorumlog.aio.queueing.selection import Selection
 from quorumlog.core.filters import PARTS
-from quorumlog.errors import QuorumlogError
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import OFFSET_MAX, Arguments, Json, whole_number
 from quorumlog.node.web.counted import Counted
@@ -99,19 +98,13 @@ async def _change(
     selection = Selection(queue, request, scan, None)
     limit = arguments.number("limit", 1) or math.inf
     dry_run = arguments.flag("dry_run")
-    exact = True
-    try:
-        await selection.check()
-    except QuorumlogError as error:
-        if error.code != "UNSUPPORTED_VERSION" or walk.selects or not dry_run:
-            raise
-        exact = False  # an older cluster can still act on all messages
+    await selection.check()
     counted = Counted(queue_id := str(queue.queue.queue_id))
     if dry_run:
         await _count(walk, selection, counted, limit)
         while walk.more and counted.count < limit and not arguments.has("cursor"):
             await _count(walk, selection, counted, limit)
-        found = {verb: counted.count, "dry_run": True, "selection": str(counted) if exact else None}
+        found = {verb: counted.count, "dry_run": True, "selection": str(counted)}
         return found | walk.progress() | {"more": walk.more and counted.count < limit}
     if given := arguments.text("selection", ""):
         counted = Counted.parse(given, queue_id, queue.partitions)

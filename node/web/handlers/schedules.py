@@ -54,7 +54,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     async def preview() -> None:
         while rows and not deadline.passed:
             row, schedule = rows.pop()
-            with suppress(QuorumlogError):  # a node of release 0.2 cannot return a schedule's record
+            with suppress(QuorumlogError):  # the list is shown without this preview
                 if (record := await account.client.schedules._record(schedule, deadline)) is not None:
                     row["preview"] = shortened(record.value)
 

@@ -46,7 +46,7 @@ async def _health(call: ManagementCall) -> ap.Health:
 
 async def alarms(call: ManagementCall) -> Response:
     """Whether any running node is short of memory or disk."""
-    request = await _alarms_request(call)
+    request = ap.ActivityRequest(alarms=True)
     deadline = Deadline(_SILENCE_SECONDS)
     while True:
         answers = await ask_activity(call.account.cluster, request, TIMEOUT)
@@ -59,15 +59,9 @@ async def alarms(call: ManagementCall) -> Response:
 
 async def local_alarms(call: ManagementCall) -> Response:
     """Whether this node is short of memory or disk."""
-    answer = await call.ask_own_node(await _alarms_request(call))
+    answer = await call.ask_own_node(ap.ActivityRequest(alarms=True))
     answer.ClearField("live_nodes")  # the others were not asked
     return _alarms([answer])
-
-
-async def _alarms_request(call: ManagementCall) -> ap.ActivityRequest:
-    """Nodes of release 0.3 refuse `alarms`. Only users with tags need it, and those exist only after the upgrade."""
-    has_tags = (await call.client.acls._who_am_i(TIMEOUT)).HasField("tags")
-    return ap.ActivityRequest(alarms=has_tags, resources=not has_tags)
 
 
 def _silent(answers: list[ap.ActivityResponse]) -> set[int]:

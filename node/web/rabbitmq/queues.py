@@ -111,7 +111,7 @@ def _rated(name: str, count: int, rate: float) -> Json:
 
 
 def _delivery_limit(queue: QueueActivity) -> object:
-    """The limit in force, also after `queue alter`. A node of release 0.4 reports only the arguments."""
+    """The limit in force, also after `queue alter`. Without figures from the leader, it is the declared one."""
     if queue.max_attempts is not None:
         return queue.max_attempts - 1
     return queue.amqp and queue.amqp.arguments.get("x-delivery-limit", QUORUM_DELIVERY_LIMIT)

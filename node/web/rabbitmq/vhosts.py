@@ -1,15 +1,12 @@
 """Virtual hosts."""
 
 import asyncio
-import logging
 from collections import defaultdict
-from functools import partial
 
 from starlette.responses import Response
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.errors import InvalidRequest, QuorumlogError
-from quorumlog.node.util.ignored import log_ignored
+from quorumlog.errors import InvalidRequest
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.rabbitmq.call import ManagementCall, first, node_name, put
@@ -55,18 +52,13 @@ async def put_vhost(call: ManagementCall, name: str) -> Response:
         raise refusal("tracing of virtual hosts")
     kind = body.text("default_queue_type", body.text("defaultqueuetype", "undefined"))  # its name in RabbitMQ 3.11
     before = await call.topology()
-    create = partial(call.client.amqp.create_vhost, name, default_queue_type=None if kind == "undefined" else kind)
-    description = body.text("description", "")
-    tags = body.names("tags")
-    try:
-        await create(description=description, tags=tags, timeout=TIMEOUT)
-    except QuorumlogError as error:
-        if error.code != "UNSUPPORTED_VERSION":
-            raise
-        # Release 0.3 ignored both, so scripts must keep working until the cluster is upgraded.
-        await create(timeout=TIMEOUT)
-        if description or tags:
-            log_ignored("metadata of virtual host", name, "first run quorumlog cluster upgrade", logging.ERROR)
+    await call.client.amqp.create_vhost(
+        name,
+        default_queue_type=None if kind == "undefined" else kind,
+        description=body.text("description", ""),
+        tags=body.names("tags"),
+        timeout=TIMEOUT,
+    )
     if created := name not in before.vhosts:
         await grant_to_administrator(call.client, [name], TIMEOUT)
     return put(created)

@@ -22,7 +22,6 @@ from quorumlog.node.broker.consuming.leader_link import LeaderLink
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, unavailable
 from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, QueueDelivery
 from quorumlog.node.broker.core.resources.request_memory import Reservation
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
@@ -268,10 +267,7 @@ class StreamCursor:
                 pb.FetchPartition(offset=self._buffer.next_offset, last_leader_epoch=self._buffer.epoch)
             )
             self._fetches_alone = False
-            if (
-                self._cluster.catalogue.feature_level >= FeatureLevel.SHARED_STREAM_READS
-                and self._read_position not in self._shared_fetches
-            ):
+            if self._read_position not in self._shared_fetches:
                 self._offered = SharedFetch(self._read_position)
                 self._shared_fetches[self._offered.position] = self._offered
         elif self._report_due and not opening:

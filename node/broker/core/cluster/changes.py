@@ -18,7 +18,6 @@ from quorumlog.node.broker.core.registry import Registry
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.changes import CatalogueChange, Decision
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Callback, TaskRunner, Turns, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -121,8 +120,10 @@ class MetadataChanges:
         # Creating or removing Raft groups always raises the metadata version, so waiting for that version suffices.
         if (outcome.created or outcome.removed) and not secures:
             await self._propagation.await_version()
-        else:
-            await self._propagate(secures=secures)
+            return outcome
+        if secures:
+            await Callback[Outcome](partial(self._cluster.submit, SAVE_COMMIT_INDEX, SAVE_SECONDS))
+        await self._propagation.await_peers()
         return outcome
 
     async def heal(self, decide: Decide) -> Outcome:
@@ -150,11 +151,6 @@ class MetadataChanges:
                 break
         self._turns.release()
         return outcome, True
-
-    async def _propagate(self, *, secures: bool) -> None:
-        if secures:
-            await Callback[Outcome](partial(self._cluster.submit, SAVE_COMMIT_INDEX, SAVE_SECONDS))
-        await self._propagation.await_peers()
 
     def start(
         self, decide: Decide, done: Callable[[Outcome], None], *, validate_only: bool = False, deletes: Deletes = tuple
@@ -203,31 +199,16 @@ class MetadataChanges:
 
     async def request(self, request: AdminRequest, timeout_seconds: float) -> bytes | None:
         """Have the leader make a user's change. Returns its response, or None after the timeout."""
-        leader_waits = self._leader_waits
-        response = await uninterrupted(Callback[bytes | None](partial(self._cluster.request, request, timeout_seconds)))
-        if response is not None and not leader_waits:
-            await uninterrupted(self._propagate(secures=False))
-        return response
+        return await uninterrupted(Callback[bytes | None](partial(self._cluster.request, request, timeout_seconds)))
 
     async def submit(self, command: ClusterCommand, timeout_seconds: float) -> Outcome:
         """Like `request`, but send the leader a finished command to recheck (see `Registry.command_decisions`)."""
-        leader_waits = self._leader_waits
         outcome = await uninterrupted(Callback[Outcome](partial(self._cluster.submit, command, timeout_seconds)))
         if not isinstance(outcome, pb.Error):
             await uninterrupted(Callback[bool](self._cluster.catch_up))
-            if not leader_waits:
-                await uninterrupted(self._propagate(secures=command.HasField("change_security")))
         elif outcome.retriable:  # the leader may have got it
             outcome.outcome = pb.OUTCOME_UNKNOWN
         return outcome
-
-    @property
-    def _leader_waits(self) -> bool:
-        """Whether the leader answers only after waiting for the other nodes to apply a change.
-
-        Releases before 0.4 answer as soon as it is committed, so the requesting node must do that waiting itself.
-        """
-        return self._catalogue.feature_level >= FeatureLevel.LEADER_AWAITS_NODES
 
 
 def _internal_error() -> pb.Error:

@@ -16,7 +16,6 @@ from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import CatalogueChange
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.replica import CommittedEntry, Replica
@@ -259,7 +258,7 @@ class MetadataGroup:
             on_result(result if isinstance(result, peer_pb2.ForwardedResult) else None)
 
         permit = self._containment.current if message.command or message.HasField("request") else None
-        if isinstance(permit, Permit) and self._catalogue.feature_level >= FeatureLevel.FORWARDED_PERMITS:
+        if isinstance(permit, Permit):
             message.permit.CopyFrom(permit.to_wire())
         if len(self._barriers) >= FORWARDS_MAX:
             on_result(None)

@@ -7,7 +7,6 @@ from quorumlog.node.broker.core.peers.liveness import Liveness
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.clock import Clock
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.raft import NodeId
 
@@ -46,9 +45,9 @@ class NodeHealth:
         return here | self._liveness.low_disks()
 
     def is_low_here(self) -> bool:
-        """Whether this node is `low`. It never is at a feature level that cannot tell the others."""
+        """Whether this node is `low`."""
         gate = self._gate
-        return gate.disk_free_bytes < gate.copy_floor_bytes and self._catalogue.feature_level >= FeatureLevel.COPY_SPACE
+        return gate.disk_free_bytes < gate.copy_floor_bytes
 
     def is_paused(self, replica: Replica) -> bool:
         """Whether a local replica is being built, and one of the move's new nodes lacks the space for that.

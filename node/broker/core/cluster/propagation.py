@@ -10,7 +10,6 @@ from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.core.peers.liveness import Liveness
 from quorumlog.node.broker.core.peers.relay import Relay, RelaySession
 from quorumlog.node.broker.core.peers.routing import Router
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.conditions import Conditions
 from quorumlog.node.util.tasks import Callback, TaskRunner
 from quorumlog.proto.relay_pb2 import Request, Response
@@ -46,9 +45,7 @@ class Propagation:
     async def await_peers(self) -> None:
         """Wait until the live nodes have applied as much of `__cluster` as this one, at most PROPAGATION_SECONDS."""
         deadline = self._clock.now() + PROPAGATION_SECONDS
-        if self._catalogue.feature_level < FeatureLevel.AMQP:  # older nodes cannot be asked
-            await self.await_version()
-        elif peers := list(filter(self._liveness.is_alive, self._catalogue.nodes)):
+        if peers := list(filter(self._liveness.is_alive, self._catalogue.nodes)):
             await Callback[None](partial(self._ask, peers, self._cluster.applied, deadline))
 
     async def await_version(self) -> None:

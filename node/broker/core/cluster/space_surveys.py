@@ -19,7 +19,6 @@ from quorumlog.node.broker.core.resources.gate import ProduceGate
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.copy_space import NO_SURVEY, SpaceSurvey
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.reassigning import moving
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.util.tasks import Callback, TaskRunner
@@ -114,15 +113,9 @@ class SpaceSurveys(Service):
 
     @property
     def is_current(self) -> bool:
-        """Whether `latest` is recent enough to plan with, or no survey can be made."""
-        if not self._is_enabled:
-            return True
+        """Whether `latest` is recent enough to plan with."""
         age_seconds = self._clock.now() - self._ended_at
         return age_seconds < 2 * self._interval + ANSWER_SECONDS  # allows for a survey that is late and slow
-
-    @property
-    def _is_enabled(self) -> bool:
-        return self._catalogue.feature_level >= FeatureLevel.COPY_SPACE
 
     @property
     def _interval(self) -> float:
@@ -132,12 +125,12 @@ class SpaceSurveys(Service):
     async def refresh(self) -> None:
         """Wait for a new survey. Returns at once if one has just ended, or this node may make none."""
         has_just_ended = self._clock.now() - self._ended_at < len(self.latest.sizes) * REUSE_PER_GROUP_SECONDS
-        if self._is_enabled and self._cluster.takes_requests and not has_just_ended:
+        if self._cluster.takes_requests and not has_just_ended:
             await Callback[None](self._await_survey)
 
     def progress(self) -> CopyProgress | None:
         """What is left to copy. None unless this node leads `__cluster` and has a recent survey."""
-        if not (self._is_enabled and self._cluster.takes_requests and self.is_current):
+        if not (self._cluster.takes_requests and self.is_current):
             return None
         replica = self._cluster.replica
         assert replica is not None
@@ -162,7 +155,7 @@ class SpaceSurveys(Service):
             self._unanswered -= self._health.silent()
             if not self._unanswered or now - self._began_at >= ANSWER_SECONDS:
                 self._end()
-        elif now >= self._next_check and self._cluster.takes_requests and self._is_enabled:
+        elif now >= self._next_check and self._cluster.takes_requests:
             self._next_check = now + CHECK_SECONDS
             if any(moving(self._catalogue)):
                 self._begin()

@@ -23,7 +23,6 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Supervisor
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.node.metadata.teams import declared_as, teams_of
 from quorumlog.node.replica.records import Unneeded, extent_of, find_unneeded, kept_bytes
@@ -128,8 +127,6 @@ class StoredBytes(Service):
         """Follow deleted queues and changed limits. Returns the sizes that this node reports."""
         for queue_id, (size_bytes, _) in list(self._spilled.items()):
             self.set_spilled(queue_id, size_bytes)
-        if self._catalogue.feature_level < FeatureLevel.DISK_REPORTS:
-            return {}
         queues = self._catalogue.amqp.transient
         spilled = self._spilled.items()
         return {one: size for one, (size, teams) in spilled if teams and queues[one].node_id == self._node_id}

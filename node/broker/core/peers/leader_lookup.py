@@ -11,7 +11,6 @@ from typing import Final
 from quorumlog.node.broker.core.peers.mailbox import Mailbox
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.proto.peer_pb2 import Forwarded
 
@@ -43,7 +42,7 @@ class LeaderLookup:
             self._asked_until = now + ASK_SECONDS
             self._leaders = {key: known for key, known in self._leaders.items() if self._catalogue.group(key)}
         place = self._catalogue.partition_of(group_id)
-        if place is not None and group_id not in self._asked and self._catalogue.feature_level >= FeatureLevel.KAFKA:
+        if place is not None and group_id not in self._asked:
             self._asked.add(group_id)
             for node_id in sorted(place[1].holders):  # during a move, a replica that is leaving may lead
                 self._send(node_id, Forwarded(leader_of=group_id))

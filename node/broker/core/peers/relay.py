@@ -20,7 +20,6 @@ from quorumlog.node.broker.core.peers.mailbox import PEER_MESSAGE, Mailbox
 from quorumlog.node.broker.core.peers.outbox import Outbox
 from quorumlog.node.broker.core.peers.routing import Router
 from quorumlog.node.containment import RequestOwner
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.util.tasks import TaskRunner
 from quorumlog.proto import client_pb2 as pb
@@ -148,7 +147,7 @@ class Relay:
         """Pack each session's unsent messages into segments, and put the segments into the outbox."""
         if not (self._remote or self._unsent):
             return
-        share = self._share
+        share = self.memory.share
         for session in self._remote.values():
             if session.caller and abs(share - session.told_share) > SHARE_STEP:
                 self._unsent[session] = None
@@ -165,10 +164,6 @@ class Relay:
                 size_bytes += len(message)
             self._transmit(session, messages)
 
-    @property
-    def _share(self) -> float:
-        return self.memory.share if self._catalogue.feature_level >= FeatureLevel.CONSUMER_CREDIT else 0.0
-
     def _transmit(self, session: RelaySession, messages: list[bytes]) -> None:
         segment = Segment(
             session_id=session.session_id,
@@ -178,8 +173,8 @@ class Relay:
             received=session.received,
         )
         if session.caller:
-            segment.delivery_share = self._share
-            session.told_share = self._share
+            segment.delivery_share = self.memory.share
+            session.told_share = self.memory.share
         session.sent += len(messages)
         session.reported = session.received
         session.quiet_ticks = 0

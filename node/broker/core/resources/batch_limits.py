@@ -13,7 +13,7 @@ from quorumlog.proto.compression import INFLATED_RATIO_MAX
 
 COPY_BYTES_MAX: Final = MESSAGE_BYTES_MAX + (256 << 10)
 """Size limit of a batch that a node copies from another topic, such as a dead letter. It allows for the largest record
-plus dead-letter headers, and applies from feature level 9.
+plus dead-letter headers.
 """
 
 OPEN_LIMITS: Final = BatchLimits(COPY_BYTES_MAX, INFLATED_SIZE_BYTES_MAX, INFLATED_RATIO_MAX)

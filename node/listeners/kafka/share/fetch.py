@@ -20,7 +20,7 @@ from quorumlog.node.listeners.kafka.fetch.handler import EMPTY_SECONDS, HOLD_SEC
 from quorumlog.node.listeners.kafka.share.records import describe_acquired, parse_acks
 from quorumlog.node.listeners.kafka.share.sessions import ShareMember
 from quorumlog.node.metadata.queues import GROUP_CHARACTERS_MAX
-from quorumlog.node.metadata.share_groups import RENEWALS, require_share_groups
+from quorumlog.node.metadata.share_groups import RENEWALS
 from quorumlog.node.queues.requests.calls import WAIT_MS_MAX
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.quotas import FETCH_BYTES
@@ -57,9 +57,7 @@ def _handle(call: Call, *, fetches: bool) -> None:
 
 def _check(call: Call, named: _Acks, *, fetches: bool) -> None:
     request = call.request
-    catalogue = call.api.admit(call.context, "share_session", request["group_id"] or "").catalogue
-    if (too_old := require_share_groups(catalogue)) is not None:
-        raise ItemFailed(Code.UNSUPPORTED_VERSION, text_of(too_old))
+    call.api.admit(call.context, "share_session", request["group_id"] or "")
     if not all(0 < len(request[name] or "") <= GROUP_CHARACTERS_MAX for name in ("group_id", "member_id")):
         raise ItemFailed(Code.INVALID_REQUEST, f"group and member id need 1 to {GROUP_CHARACTERS_MAX} characters")
     if request["share_session_epoch"] == _OPEN and not fetches:

@@ -11,11 +11,11 @@ from quorumlog.node.broker.fetch.list_offsets import _max_in_slice, _search_slic
 from quorumlog.node.storage.kv.interface import Family
 from quorumlog.node.storage.kv.keys import IndexRow, index_key
 from quorumlog.node.storage.kv.memory import MemoryStorage
-from quorumlog.node.storage.log import time_search
+from quorumlog.node.storage.log import sparse_index, time_search
 from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.log.reads import read_entries, read_records
-from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, spanned_rows
+from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, put_row, spanned_rows
 from quorumlog.proto.batch import header_of, pack_stored
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind
@@ -74,7 +74,10 @@ class Partition:
             )
             entries.append(Entry(index, TERM, EntryKind.RECORDS, data))
             self.times_ms.append(time_ms)
-        self.change(self.log.append, entries, with_spans=with_spans)
+        with pytest.MonkeyPatch.context() as patch:
+            if not with_spans:  # as release 0.6 stored them
+                patch.setattr(sparse_index, "put_row", lambda batch, group, row, _: put_row(batch, group, row))
+            self.change(self.log.append, entries)
 
     def seek(self, offset, end, time_ms):
         """The first offset from `offset` on whose timestamp is at least `time_ms`; `end` if there is none before it."""

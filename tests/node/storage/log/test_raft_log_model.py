@@ -172,7 +172,7 @@ class GroupLogMachine(RuleBasedStateMachine):
             row = self.model.make_row(*pattern[position % len(pattern)], term)
             self.model.append(row)
             entries.append(row.entry)
-        self.log.append(self.batch, entries, with_spans=True)
+        self.log.append(self.batch, entries)
 
     @precondition(lambda self: self.model.rows)
     @rule(cut=CUTS)

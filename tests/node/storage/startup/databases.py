@@ -73,11 +73,11 @@ def fill(storage: Storage, repair_id: bytes) -> None:
         batch.put(Family.META, meta_key(group_id, MetaRow.REPLICA), replica(group_id))
         put_hard_state(batch, group_id, HardState(Term(5), NodeId(2)))
         mark_whole(batch, group_id, repair_id)
-        log.append(batch, [entry(group_id, index, term=1) for index in range(1, 200)], with_spans=True)
+        log.append(batch, [entry(group_id, index, term=1) for index in range(1, 200)])
         storage.write(batch)
         batch = storage.new_batch()
         log.truncate(batch, LogIndex(151))
-        log.append(batch, [entry(group_id, index) for index in range(151, LAST + 1)], with_spans=True)
+        log.append(batch, [entry(group_id, index) for index in range(151, LAST + 1)])
         batch.put(Family.STATE, state_key(group_id, 100), snapshot_at(100))
         batch.put(Family.STATE, state_key(group_id, 300), snapshot_at(300))
         if group_id == CUT:
