@@ -33,7 +33,7 @@ def _queues(broker: Broker, dead: set[int]) -> dict[str, Sized]:
         "metadata changes": broker.context.changes._turns.waiting,
         "barriers of __cluster": broker.cluster._barriers,
         "confirmations of leadership": [one for one in broker.context.leaders._terms.values() if one._confirming],
-        "fetches being read": broker.parts.fetching._reading,
+        "fetches being read": broker.parts.fetching._in_round,
         "snapshots being sent": [one for one in broker.parts.snapshots._sending.values() if one.peer not in dead],
         "snapshots being received": broker.parts.snapshots._receiving,
         "requests for damaged entries": broker.parts.entry_repair._unanswered,

@@ -58,8 +58,11 @@ class FetchHandler(Service):
         self._clock = context.clock
         self._timers = context.timers
         self._watchers = Watchers[Position]()
-        self._reading: dict[_Poll, None] = {}
-        self._first = 0
+        """The positions that wait for their partition to grow."""
+        self._in_round: dict[_Poll, None] = {}
+        """The fetches that are in a round, which reads each of their due partitions once. The others wait."""
+        self._rotation = 0
+        """Grows with each fetch, and says which of its partitions is read first."""
 
     def open_session(self, reservation: Reservation) -> FetchSessionState:
         """Return an empty session. Its owner clears it at the end."""
@@ -88,14 +91,14 @@ class FetchHandler(Service):
         poll = _Poll(request, reply, reservation, session or ReadSet(), deadline)
         if session is None:
             own = [Position(poll.reads, key_of(wanted), wanted) for wanted in request.partitions]
-            poll.own = own
-            self._first += 1  # so that the first partitions do not starve the others
-            first = self._first % max(len(own), 1)
+            poll.own_positions = own
+            self._rotation += 1  # so that the first partitions do not starve the others
+            first = self._rotation % max(len(own), 1)
             poll.reads.due = dict.fromkeys(own[first:] + own[:first])
         elif request.any_replica:  # a replica that loses its leader wakes nobody
             session.due.update(dict.fromkeys(session.positions.values()))
-        poll.reads.wake = self._timers.containment.bind(partial(self._read_due, poll))
-        self._read_due(poll)
+        poll.reads.wake = self._timers.containment.bind(partial(self._begin_round, poll))
+        self._begin_round(poll)
         return partial(self._end, poll)
 
     def on_progress(self, replicas: Collection[Replica]) -> None:
@@ -108,24 +111,24 @@ class FetchHandler(Service):
             if reads.wake is not None:
                 reads.wake()
 
-    def _read_due(self, poll: _Poll) -> None:
-        if poll not in self._reading:
-            self._reading[poll] = None
+    def _begin_round(self, poll: _Poll) -> None:
+        if poll not in self._in_round:
+            self._in_round[poll] = None
             poll.unread = list(reversed(poll.reads.due))
             poll.reads.due = {}
-            self._go_on(poll)
+            self._read_next(poll)
 
-    def _go_on(self, poll: _Poll) -> None:
+    def _read_next(self, poll: _Poll) -> None:
         """Read one partition at a time, so that a fetch holds one response at most. A slow read calls this again."""
-        if poll.going:
+        if poll.is_in_read_loop:
             return
-        poll.going = True
+        poll.is_in_read_loop = True
         request = poll.request
         for _ in range(TURN_READS_MAX):
-            if poll.reading or not poll.unread:
+            if poll.awaits_read or not poll.unread:
                 break
             position = poll.unread.pop()
-            poll.reading = True
+            poll.awaits_read = True
             self._watchers.add(position.key, position)
             self._reader.read(
                 poll.results.next_read(position),
@@ -136,67 +139,67 @@ class FetchHandler(Service):
                 reservation=poll.reservation,
                 done=partial(self._collect, poll, position),
             )
-        poll.going = False
-        if poll.reading:
+        poll.is_in_read_loop = False
+        if poll.awaits_read:
             return
         if poll.unread:
-            self._timers.at(self._clock.now(), partial(self._go_on, poll))
+            self._timers.at(self._clock.now(), partial(self._read_next, poll))
         else:
-            self._finish(poll)
+            self._end_round(poll)
 
     def _collect(self, poll: _Poll, position: Position, result: client_pb2.FetchedPartition) -> None:
-        assert poll.reading, "one read is answered once"
-        poll.reading = False
-        if not poll.over and not poll.results.add(position, result):
+        assert poll.awaits_read, "one read is answered once"
+        poll.awaits_read = False
+        if not poll.is_ended and not poll.results.add(position, result):
             poll.unread.append(position)
-        self._go_on(poll)
+        self._read_next(poll)
 
-    def _finish(self, poll: _Poll) -> None:
+    def _end_round(self, poll: _Poll) -> None:
         """All that was due is read: answer, or wait for more."""
-        self._reading.pop(poll, None)
-        if poll.over:
+        self._in_round.pop(poll, None)
+        if poll.is_ended:
             return
         enough = poll.results.final or poll.results.size_bytes >= max(poll.request.min_bytes, 1)
-        if enough or poll.expired or self._clock.now() >= poll.deadline:
+        if enough or poll.is_wait_over or self._clock.now() >= poll.deadline:
             self._answer(poll)
         elif poll.reads.due:
-            self._read_due(poll)
+            self._begin_round(poll)
         elif poll.timer is None:
             poll.timer = self._timers.at(poll.deadline, partial(self._expire, poll))
 
     def _expire(self, poll: _Poll) -> None:
-        poll.expired = True
-        if poll not in self._reading:
+        poll.is_wait_over = True
+        if poll not in self._in_round:
             self._answer(poll)
 
     def _answer(self, poll: _Poll) -> None:
         response = client_pb2.FetchResponse()
         results = poll.results.by_position
-        for position in poll.own or results:
+        for position in poll.own_positions or results:
             response.partitions.add().CopyFrom(results[position])  # the constructor would serialize and parse it
-        if not poll.own:
+        if not poll.own_positions:
             poll.reads.due = dict.fromkeys(poll.results.unfinished()) | poll.reads.due
         self._end(poll)
         poll.reply(response)
 
     def _end(self, poll: _Poll) -> None:
-        if poll.over:
+        if poll.is_ended:
             return
-        poll.over = True
+        poll.is_ended = True
         poll.reads.wake = None
-        self._reading.pop(poll, None)  # a read that has raised never finishes
+        self._in_round.pop(poll, None)  # a read that has raised never finishes
         if poll.timer is not None:
             poll.timer.cancel()
-        for position in poll.own:
+        for position in poll.own_positions:
             self._watchers.discard(position.key, position)
             poll.reads.due.pop(position, None)
-        poll.own = []
+        poll.own_positions = []
         poll.unread = []
         poll.results.by_position.clear()
 
 
 class _Poll:
-    """One fetch under way."""
+    """One fetch under way. It reads in rounds, and between them waits for its partitions to grow."""
 
     def __init__(
         self, request: client_pb2.FetchRequest, reply: Reply, reservation: Reservation, reads: ReadSet, deadline: float
@@ -205,17 +208,23 @@ class _Poll:
         self.reply = reply
         self.reservation = reservation
         self.reads = reads
+        """Its partitions, and which of them are due. A session's outlive the fetch."""
         self.deadline = deadline
         self.results = Results(min(request.max_bytes or FETCH_SIZE_BYTES_DEFAULT, FETCH_SIZE_BYTES_MAX), reservation)
-        self.own: list[Position] = []
+        self.own_positions: list[Position] = []
         """Without a session: its positions, in the order of the request."""
         self.unread: list[Position] = []
         """The positions still to read in this round; the last is next."""
         self.timer: Timer | None = None
-        self.reading = False
-        self.going = False
-        self.expired = False
-        self.over = False
+        """Set once the fetch has to wait. It fires at `deadline`."""
+        self.awaits_read = False
+        """True from asking for a partition's records until they come. A read from disk answers later."""
+        self.is_in_read_loop = False
+        """True while `_read_next` runs. A read from the cache answers within it, and must not start a second loop."""
+        self.is_wait_over = False
+        """True once the timer has fired. A round that is under way still finishes before the answer."""
+        self.is_ended = False
+        """True once it is answered or cancelled. A read that answers later is dropped."""
 
 
 def _nothing() -> None:
