@@ -263,7 +263,7 @@ bench: setup ## throughput, latency and cost per record of three nodes on this m
 compare: setup ## measure beside Kafka, RabbitMQ and NATS; takes 22 minutes; ARGS=--help lists the options
 	$(BIN)/python -m tests.bench.compare $(ARGS)
 
-compare-docs: setup ## write the results of `make compare` into the performance pages and the README's chart
+compare-docs: setup ## write the results of `make compare` into the performance page and the README's chart
 	$(BIN)/python -m tests.bench.compare.publish $(ARGS)
 
 growth: setup ## cost with 10 GB stored, freeing disks, 1,000 partitions, six nodes, idle nodes, and a company's cluster; ARGS=--help lists the options

@@ -131,10 +131,6 @@ nav:
       - Routes between teams: reference/routes.md
       - Limits: reference/limits.md
       - Performance: reference/performance.md
-      - Performance under faults: reference/performance-faults.md
-      - Performance as a cluster grows: reference/performance-growth.md
-      - The full comparison: reference/performance-comparison.md
-      - How the comparison is measured: reference/comparison.md
       - Changelog: repository/CHANGELOG.md
   - Design:
       - Core:
@@ -161,4 +157,5 @@ nav:
           - Contributing: repository/CONTRIBUTING.md
           - Threat model: repository/SECURITY.md
           - Testing: design/testing.md
+          - Benchmarks: design/benchmarks.md
           - Simulators and chaos runs: repository/chaos/README.md

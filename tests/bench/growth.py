@@ -18,10 +18,9 @@ from tests.bench import growth_disks
 from tests.bench.company import measure as company
 from tests.bench.company import rebuild
 from tests.bench.company.workload import PARTITIONS, TOPICS
-from tests.bench.compare import FOLDER, ROOT, clusters, machine, procfs
+from tests.bench.compare import FOLDER, clusters, machine, procfs
 from tests.bench.compare.drivers.timing import CpuMeter
 from tests.bench.compare.job import REPLICAS
-from tests.bench.compare.publish import replace_section
 from tests.bench.compare.results import Spread
 from tests.bench.compare.runner import log
 from tests.bench.compare.tables import cell, markdown, number
@@ -36,8 +35,6 @@ ROUNDS = 5
 ROUND_BYTES = 200_000_000
 ROUND_SECONDS_MAX = 6
 WAITING = 10
-PAGE = "docs/reference/performance-growth.md"
-NODES_PAGE = "docs/cluster/many-cores.md"
 
 
 class _Running(NamedTuple):
@@ -164,11 +161,8 @@ async def _idle(data: Path, seconds: float) -> list[list[str]]:
     return rows
 
 
-def _show(section: str, rows: list[list[str]], *, publish: bool) -> None:
-    table = markdown(rows)
-    print(table, end="\n\n", flush=True)
-    if publish:
-        replace_section(ROOT / (NODES_PAGE if section == "nodes" else PAGE), section, table)
+def _show(rows: list[list[str]]) -> None:
+    print(markdown(rows), end="\n\n", flush=True)
 
 
 def main() -> None:
@@ -189,7 +183,6 @@ def main() -> None:
         help="run only these",
     )
     add("--data", type=Path, default=FOLDER, help="where the nodes store their data (default %(default)s)")
-    add("--publish", action="store_true", help=f"also write the tables into {PAGE} and {NODES_PAGE}")
     options = parser.parse_args()
     small, large = options.stored
     if not CALL_BYTES <= small <= large / 2 or options.seconds <= 0:
@@ -213,7 +206,7 @@ def main() -> None:
     for part in parts:
         if part == "company":
             rows, by_age = company.compare(options.data, options.company, options.seconds, options.history)
-            _show("ageing", by_age, publish=options.publish)
+            _show(by_age)
         elif part == "rebuild":
             rows = asyncio.run(rebuild.measure(options.data, options.rebuild))
         elif part == "disks":
@@ -226,7 +219,7 @@ def main() -> None:
             rows = [HEADER, *asyncio.run(_by_stored(options.data, small, large))]
         else:
             rows = [HEADER, *asyncio.run(_by_partitions(options.data, options.seconds, *options.partitions))]
-        _show(part, rows, publish=options.publish)
+        _show(rows)
 
 
 if __name__ == "__main__":

@@ -79,12 +79,11 @@ def test_the_summary_names_a_winner_only_if_all_rounds_agree(ours, said):
 
 def test_publishing_again_replaces_the_table_and_the_chart(results, tmp_path):
     (tmp_path / "docs/reference").mkdir(parents=True)
-    for page in "README.md", "docs/reference/performance.md", "docs/reference/performance-comparison.md":
+    for page in "README.md", "docs/reference/performance.md":
         shutil.copy(ROOT / page, tmp_path / page)
     publish(results, tmp_path)
     publish(results, tmp_path)
     assert (tmp_path / "docs/reference/performance.md").read_text().count(summary(results)) == 1
-    assert (tmp_path / "docs/reference/performance-comparison.md").read_text().count(report(results)) == 1
     assert (tmp_path / "README.md").read_text().count("docs/reference/comparison.svg") == 1
     assert Results.load(tmp_path / "docs/reference/comparison.json") == results
     bars = ET.parse(tmp_path / "docs/reference/comparison.svg").findall("{*}g/{*}rect")

@@ -1,4 +1,4 @@
-"""Rewrite the tables of the performance pages and the README's chart from saved results."""
+"""Rewrite the table of the performance page and the README's chart from saved results."""
 
 import argparse
 from pathlib import Path
@@ -7,7 +7,6 @@ from tests.bench.compare import FOLDER, ROOT
 from tests.bench.compare.chart import chart
 from tests.bench.compare.results import Results
 from tests.bench.compare.summary import summary
-from tests.bench.compare.tables import report
 
 IMAGE = "![Throughput, latency and failover of quorumlog, Kafka, RabbitMQ and NATS](docs/reference/comparison.svg)"
 
@@ -24,7 +23,6 @@ def replace_section(page: Path, name: str, text: str) -> None:
 
 def publish(results: Results, root: Path) -> None:
     replace_section(root / "docs/reference/performance.md", "compare", summary(results))
-    replace_section(root / "docs/reference/performance-comparison.md", "compare", report(results))
     (root / "docs/reference/comparison.svg").write_text(chart(results))
     results.save(root / "docs/reference/comparison.json")
     replace_section(root / "README.md", "compare", IMAGE)

@@ -1,10 +1,11 @@
 """The main rows of the results, and what they mean, for the top of the performance page."""
 
+import re
 from typing import NamedTuple
 
 from tests.bench.compare.plan import SYSTEMS
 from tests.bench.compare.results import Results
-from tests.bench.compare.tables import ROWS, Row, figure_cell, markdown, measured, notes, number, ratio_cell
+from tests.bench.compare.tables import ROWS, Row, figure_cell, markdown, measured, number, ratio_cell
 
 NAMES = {
     "quorumlog": "With its own client",
@@ -66,7 +67,13 @@ def summary(results: Results) -> str:
             table.append([row.label, *cells])
             name = row.label.rpartition(",")[0]  # without the unit
             items.append(f"- **{name}.** {headline.meaning} {_verdict(results, row, headline)}".strip())
-    return "\n\n".join([markdown(table), "\n".join(items), *notes(results)]) + "\n"
+    return "\n\n".join([markdown(table), "\n".join(items), *_machines(results)]) + "\n"
+
+
+def _machines(results: Results) -> list[str]:
+    """Name each machine with its versions. The options of the runs stay in the JSON file."""
+    conditions = (re.sub(r"; `.*`; ", ", with ", sample.conditions) for sample in results.samples)
+    return [f"Measured on {one}." for one in dict.fromkeys(conditions)]
 
 
 def _verdict(results: Results, row: Row, headline: Headline) -> str:

@@ -125,7 +125,7 @@ def report(results: Results) -> str:
         ),
         *_section("Figures", "Each system's own measurements, over all rounds.", _figures(results)),
         "## Conditions",
-        *notes(results),
+        *_notes(results),
     ]
     if trips := [one.figures["round_trip_ms"] for one in results.samples if "round_trip_ms" in one.figures]:
         parts.append(f"Between zones, a round trip took {cell(Spread.of(trips))} ms.")
@@ -198,7 +198,7 @@ def _section(title: str, text: str, lines: Iterable[list[str]]) -> list[str]:
     return [f"## {title}", text, markdown(table)] if body else []
 
 
-def notes(results: Results) -> Iterator[str]:
+def _notes(results: Results) -> Iterator[str]:
     """Yield the conditions of the measurements, and what was skipped."""
     for place, (conditions, _) in enumerate(Counter(one.conditions for one in results.samples).most_common()):
         samples = [one for one in results.samples if one.conditions == conditions]
