@@ -1,4 +1,8 @@
-"""Before queues are deleted, the leader of `__cluster` has their leaders move the dead letters that are pending."""
+"""Drains queues before their deletion, so that no dead letter is lost with them.
+
+A rejected message stays in its queue, as *dying*, until its dead-letter queue has stored it. The leader of `__cluster`
+asks the leader of each partition to stop delivering and to finish these moves, and repeats that until none is left.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ POLL_SECONDS: Final = 0.02
 CALL_SECONDS: Final = 1.0
 RESEND_SECONDS: Final = (0.25,)
 STALL_SECONDS: Final = 8.0
-"""Longer than an election, and shorter than the time that a forwarded request has."""
+"""How long a drain may make no progress. Longer than an election, and shorter than the time of a forwarded request."""
 
 
 class QueueDrainer:
@@ -43,7 +47,7 @@ class QueueDrainer:
             return None
         clock = self._context.clock
         pause = 0.0
-        pending: dict[tuple[str, int], pb.QueueStats] = {}
+        latest: dict[tuple[str, int], pb.QueueStats] = {}  # each partition's last answer, by queue and partition
         deadline = clock.now() + STALL_SECONDS
         while clock.now() < deadline:
             answers = await self._ask_all(queues)
@@ -51,12 +55,12 @@ class QueueDrainer:
                 return None
             for key, answer in answers.items():
                 if not answer.error.code:
-                    if key not in pending or answer.dying + answer.ready < pending[key].dying + pending[key].ready:
+                    if key not in latest or _remaining(answer) < _remaining(latest[key]):
                         deadline = clock.now() + STALL_SECONDS
-                    pending[key] = answer
+                    latest[key] = answer
             await self._context.tasks.sleep(pause)
             pause = POLL_SECONDS
-        for (name, _), stats in pending.items():
+        for (name, _), stats in latest.items():
             if stats.dying:
                 why = stats.problem or "their target does not answer"
                 message = (
@@ -84,7 +88,14 @@ class QueueDrainer:
         if self._queues.has_failed(source):  # otherwise it could never be deleted
             log.warning("queue %s has failed: dead letters pending there are deleted with it", source.queue)
             reply(pb.QueueStats())
-        elif found := self._queues.find(source, lambda error: reply(pb.QueueStats(error=error))):
-            problem = found.log.problem or found.mover.problem
-            if (dying := found.guard(found.drain)) is not None:
-                reply(pb.QueueStats(dying=dying, ready=found.table.length, problem=problem))
+        elif dispatcher := self._queues.find(source, lambda error: reply(pb.QueueStats(error=error))):
+            problem = dispatcher.log.problem or dispatcher.mover.problem
+            # An exception in `drain` fails only this queue, and gives None. The next request then finds it failed.
+            dying = dispatcher.guard(dispatcher.drain)
+            if dying is not None:
+                reply(pb.QueueStats(dying=dying, ready=dispatcher.table.length, problem=problem))
+
+
+def _remaining(stats: pb.QueueStats) -> int:
+    """Ready messages count too: those that have expired become dead letters as the drain reads them."""
+    return stats.dying + stats.ready
