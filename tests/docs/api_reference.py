@@ -23,7 +23,8 @@ def page():
     yield "# Python API reference"
     yield (
         "See also the [guide](../python/python-client.md) and the [exceptions](errors.md). Signatures are those of the "
-        "blocking client. `quorumlog.aio` has the same methods, with `await` and `async for`."
+        "blocking client. `quorumlog.aio` has the same methods, with `async for`, and with `await` where a signature "
+        "is marked `# awaitable`. Unless a call says otherwise, its `timeout` is for the whole call."
     )
     yield from (blocks := list(describe_exports()))
     yield "## Type aliases"
@@ -54,7 +55,7 @@ def documented(parent):
 
 def describe_exports():
     exported = exports()
-    seen = set(exported)
+    seen = dict(exported)  # the classes and methods that have a section, and the name of each one's class
     for thing, name in exported.items():
         twin = getattr(quorumlog.aio, thing.__name__, None)
         if thing is twin and hasattr(quorumlog, thing.__name__) and name.startswith("quorumlog.aio."):
@@ -135,21 +136,23 @@ def describe_class(name, cls, twin, seen):
     short = name.removeprefix("quorumlog.")
     for member_name, method in methods.items():
         yield f"### `{short}.{member_name}`"
-        yield from describe_function(method, getattr(twin, member_name, None))
+        if (first_owner := seen.setdefault(method, short)) == short:
+            yield from describe_function(method, getattr(twin, member_name, None))
+        else:
+            yield f"As `{first_owner}.{member_name}`."
     for attribute, kind in namespaces(cls).items():
         if kind not in seen:
-            seen.add(kind)
+            seen[kind] = f"{short}.{attribute}"
             yield from describe_class(f"{short}.{attribute}", kind, twin and namespaces(twin).get(attribute), seen)
 
 
 def describe_function(function, twin):
-    yield signature(function, function.__name__)
-    if twin is not function and inspect.iscoroutinefunction(twin):
-        yield "*Awaitable* in `quorumlog.aio`."
+    is_awaitable = twin is not function and inspect.iscoroutinefunction(twin)
+    yield signature(function, function.__name__, "  # awaitable" if is_awaitable else "")
     yield from paragraphs(docstring(function, twin))
 
 
-def signature(function, name):
+def signature(function, name, remark=""):
     node = source_of(function)
     types = {one.arg: one.annotation for one in ast.walk(node.args) if isinstance(one, ast.arg)}
     parts = []
@@ -165,7 +168,7 @@ def signature(function, name):
     if len(listed) > 80:
         listed = "".join(f"\n    {part}," for part in parts) + "\n"
     returns = "" if node.name == "__init__" else f" -> {ast.unparse(node.returns)}"
-    return f"```text\n{'async ' * inspect.iscoroutinefunction(function)}{name}({listed}){returns}\n```"
+    return f"```text\n{'async ' * inspect.iscoroutinefunction(function)}{name}({listed}){returns}{remark}\n```"
 
 
 def docstring(thing, twin):
@@ -187,6 +190,10 @@ def paragraphs(text):
         if title in ("Args", "Attributes", "Raises"):
             items = (item.partition(": ") for item in re.split(r"\n(?=\S)", textwrap.dedent(body)))
             rows = [(f"`{name}`", about) if about else ("", name) for name, _, about in items]
-            yield table([title.replace("Args", "Argument"), "Meaning"], rows)
+            if title == "Raises":
+                yield "\n".join(f"- Raises {name}: {escape(' '.join(about.split()))}" for name, about in rows)
+            else:
+                rows = [row for row in rows if row != ("`timeout`", "for the whole call.")]
+                yield table([title.replace("Args", "Argument"), "Meaning"], rows)
         else:
             yield paragraph if paragraph.startswith("    ") else escape(paragraph)

@@ -18,6 +18,7 @@ from quorumlog.proto.errors import ERRORS, make_error
 from tests.docs import api_reference
 from tests.docs.markdown import NOTICE, escape, table
 
+CONNECTION_OPTIONS = {"--bootstrap", "--tls", "--user", "--password-file", "--insecure"}
 UNITS = {"s": "seconds", "By": "bytes"}
 
 
@@ -40,13 +41,34 @@ def cli():
     yield escape(root.epilog)
     commands = list(subcommands(root))
     yield table(["Command", "Purpose"], [(f"[{name}](#quorumlog-{name})", about) for name, about, _ in commands])
+    common = common_rows(root)
+    yield "## Common options"
+    yield "Each command's section says which of these it takes. *Connection* stands for `-b` to `--insecure`."
+    yield table(["Argument", "Meaning"], common.values())
     yield "Every command that takes `--user` takes these options for [single sign-on](../security/single-sign-on.md):"
     rows = [(f"`--{name} {value}`", f"`{VARIABLES[name]}`", about) for name, (value, about) in TOKEN_OPTIONS.items()]
     yield table(["Argument", "Variable", "Meaning"], rows)
     for name, about, parser in commands:
         if name in plugins:
             plugins[name].load()(parser)
-        yield from describe_command(["quorumlog", name], about, parser)
+        yield from describe_command(["quorumlog", name], about, parser, common)
+
+
+def common_rows(root):
+    """The rows of a command that has no options of its own."""
+    parser = root
+    for word in "cluster", "status":
+        [parser] = [child for name, _, child in subcommands(parser) if name == word]
+    return argument_rows(parser)
+
+
+def argument_rows(parser):
+    """By each argument's last name. Not from format_help(), whose layout depends on the terminal and on Python."""
+    hidden = (argparse._HelpAction, argparse._SubParsersAction)
+    actions = [one for one in parser._actions if not isinstance(one, hidden) and one.help != argparse.SUPPRESS]
+    actions = [one for one in actions if one.dest.removeprefix("login_") not in TOKEN_OPTIONS]
+    actions.sort(key=lambda one: bool(one.option_strings))
+    return {(one.option_strings or [one.dest])[-1]: (usage(one), (one.help or "") % vars(one)) for one in actions}
 
 
 def subcommands(parser):
@@ -56,21 +78,23 @@ def subcommands(parser):
             yield from ((name, summaries.get(name, ""), child) for name, child in action.choices.items())
 
 
-def describe_command(words, about, parser):
-    # Not format_help(): its layout depends on the terminal and on the Python version.
+def describe_command(words, about, parser, common):
     yield f"{'#' * len(words)} `{' '.join(words)}`"
     yield escape(parser.description or about)
-    hidden = (argparse._HelpAction, argparse._SubParsersAction)
-    actions = [one for one in parser._actions if not isinstance(one, hidden) and one.help != argparse.SUPPRESS]
-    actions = [one for one in actions if one.dest.removeprefix("login_") not in TOKEN_OPTIONS]
-    actions.sort(key=lambda one: bool(one.option_strings))
-    yield table(["Argument", "Meaning"], [(usage(one), (one.help or "") % vars(one)) for one in actions])
+    rows = argument_rows(parser)
+    shared = [name for name, row in rows.items() if common.get(name) == row]
+    yield table(["Argument", "Meaning"], [row for name, row in rows.items() if name not in shared])
+    names = [f"`{name}`" for name in shared]
+    if CONNECTION_OPTIONS.issubset(shared):
+        names = ["connection", *(f"`{name}`" for name in shared if name not in CONNECTION_OPTIONS)]
+    if names:
+        yield f"[Common options](#common-options): {', '.join(names)}"
     if not any(subcommands(parser)) and (examples := examples_section(" ".join(words))):
         yield f"```text{examples}```"
     if parser.epilog:
         yield f"```text\n{parser.epilog.strip()}\n```" if "\n" in parser.epilog else escape(parser.epilog)
     for name, summary, child in subcommands(parser):
-        yield from describe_command([*words, name], summary, child)
+        yield from describe_command([*words, name], summary, child, common)
 
 
 def usage(action):
