@@ -40,6 +40,8 @@ every 700 objects would only walk over them."""
 def node(parser: argparse.ArgumentParser) -> None:
     """One server process."""
     _add_settings(parser)
+    # For `dev`, which stops all its nodes together: raise the feature level to the newest before serving.
+    parser.add_argument("--newest-level", action="store_true", help=argparse.SUPPRESS)
     parser.set_defaults(run=run_node)
 
 
@@ -65,6 +67,9 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         help="the node's settings file; QUORUMLOG_* environment variables override it",
     )
     parser.add_argument("--insecure", action="store_true", help="allow listening on non-loopback addresses without TLS")
+    parser.add_argument(
+        "--migrate", action="store_true", help="accept data below feature level 13; stop all nodes first; no way back"
+    )
 
 
 def dev(parser: argparse.ArgumentParser) -> None:
@@ -114,7 +119,7 @@ def run_node(arguments: argparse.Namespace) -> int:
         )
     gc.set_threshold(GC_THRESHOLD, 20, 20)
     with private_files():
-        return uvloop.run(_serve_or_end(config), loop_factory=EventLoop)
+        return uvloop.run(_serve_or_end(config, newest_level=arguments.newest_level), loop_factory=EventLoop)
 
 
 def _load(arguments: argparse.Namespace, verb: str) -> NodeConfig:
@@ -126,15 +131,15 @@ def _load(arguments: argparse.Namespace, verb: str) -> NodeConfig:
         loaded.check_private()
     check_installed(loaded)
     check_oidc_files(loaded)
-    return loaded
+    return replace(loaded, migrate=True) if arguments.migrate else loaded
 
 
-async def _serve_or_end(config: NodeConfig) -> int:
+async def _serve_or_end(config: NodeConfig, *, newest_level: bool) -> int:
     """Run a node. One that has failed ends its process from here: the loop and the interpreter would both wait for
     their threads, and one may hang for ever in a sync of a failing disk, or have died for lack of memory."""
     error: BaseException | None
     try:
-        error = await _serve(config)
+        error = await _serve(config, newest_level=newest_level)
     except Exception as raised:  # noqa: BLE001 - whatever it is, the process has to end
         error = raised
     if error is None:
@@ -151,10 +156,11 @@ async def _serve_or_end(config: NodeConfig) -> int:
     os._exit(1 if isinstance(error, NodeError) else 70)
 
 
-async def _serve(config: NodeConfig) -> BaseException | None:
+async def _serve(config: NodeConfig, *, newest_level: bool) -> BaseException | None:
     """Run a node until it is told to stop or fails; returns why it has failed."""
     # Imported here, because `dev` needs none of it and has processes to start.
     from quorumlog.node.api.readiness import why_not_ready
+    from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
     from quorumlog.node.server import NodeServer
     from quorumlog.node.storage.startup.interrupt import Interrupted
 
@@ -169,7 +175,7 @@ async def _serve(config: NodeConfig) -> BaseException | None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, on_signal)
-    server = NodeServer(config)
+    server = NodeServer(config, level_required=NEWEST if newest_level else OLDEST_SERVED)
     loop.add_signal_handler(signal.SIGHUP, server.reload)
     try:
         await server.start()
@@ -202,6 +208,7 @@ def run_config_check(arguments: argparse.Namespace) -> int:
 
     try:
         checked = _load(arguments, "config")
+        _check_data_format(checked)
         resolver = Resolver()
         asyncio.run(resolve_own_names(checked, resolver))
         findings = list(loopback_findings(checked, resolver.addresses))
@@ -216,6 +223,20 @@ def run_config_check(arguments: argparse.Namespace) -> int:
         _complain("config", f"warning: {finding.message}; {finding.fix}", logging.WARNING)
     print(*chosen(checked, os.environ), sep="\n")
     return 0
+
+
+def _check_data_format(config: NodeConfig) -> None:
+    """Raises MigrationNeeded. Every release's `quorumlog-host` runs `config check` before it stops a node."""
+    from quorumlog.node.storage.datadir.files import DataFolder
+    from quorumlog.node.storage.datadir.identity import IDENTITY_NAME
+    from quorumlog.node.storage.datadir.old_format import MigrationNeeded, old_identity
+    from quorumlog.raft import NodeId
+
+    # The settings may be checked on another machine, or by a user who cannot read the data.
+    if not config.migrate and os.access(config.data / IDENTITY_NAME, os.R_OK):
+        files = DataFolder(config.data)
+        if old_identity(files, NodeId(config.node_id), config.cluster_id_bytes) is not None:
+            raise MigrationNeeded(files.describe())
 
 
 def run_config_explain(arguments: argparse.Namespace) -> int:

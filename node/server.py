@@ -37,7 +37,7 @@ from quorumlog.node.listeners.amqp.connection import amqp_connections
 from quorumlog.node.listeners.grpc.servers import Servers
 from quorumlog.node.listeners.kafka.connection import kafka_connections
 from quorumlog.node.listeners.mqtt.connection import mqtt_connections
-from quorumlog.node.metadata.features import NEWEST, FeatureLevel
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.node.net.tcp import TcpListeners
 from quorumlog.node.net.throttle import CostThrottle
@@ -55,6 +55,7 @@ from quorumlog.node.runtime.security import SecurityIo
 from quorumlog.node.runtime.status import member_status, missing_data, waiting_status
 from quorumlog.node.storage.datadir.database import DatabaseFolder, StorageOpener
 from quorumlog.node.storage.datadir.files import DataFolder
+from quorumlog.node.storage.datadir.old_format import require_new_format
 from quorumlog.node.storage.datadir.opened import Opened
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
@@ -91,12 +92,16 @@ class NodeServer:
     Args:
         config: its settings.
         open_storage: opens the database in a folder; RocksDB with its share of the memory, if None.
+        level_required: a cluster below this feature level is raised to it before the node serves.
 
     Raises: CertificateUnusable: the folder `tls` is not usable.
     """
 
-    def __init__(self, config: NodeConfig, open_storage: StorageOpener | None = None) -> None:
+    def __init__(
+        self, config: NodeConfig, open_storage: StorageOpener | None = None, level_required: int = OLDEST_SERVED
+    ) -> None:
         self.config = config
+        self._level_required = level_required
         self._stopping = threading.Event()
         memory = MemoryBudget(log_memtable_bytes=budgets_of(config).memtable_bytes)
         self._open_storage = interruptible(open_storage or partial(RocksStorage, memory=memory), self._stopping)
@@ -180,6 +185,9 @@ class NodeServer:
     async def start(self) -> None:
         """Open the data folder and serve. Raises NodeError: the message says what is wrong and what to do."""
         config = self.config
+        require_new_format(
+            DataFolder(config.data), NodeId(config.node_id), config.cluster_id_bytes, migrate=config.migrate
+        )
         await resolve_own_names(config, self._transport.resolver)
         self._loopback = list(loopback_findings(config, self._transport.resolver.addresses))
         for finding in self._loopback:
@@ -308,7 +316,7 @@ class NodeServer:
             on_synced=driver.on_synced,
             on_nodes_changed=self._on_nodes_changed,
             on_coordination=self._on_coordination,
-            options=ComponentOptions(observer=self.telemetry.observer),
+            options=ComponentOptions(observer=self.telemetry.observer, level_required=self._level_required),
             endpoints=(self._tcp.endpoints | self._servers.endpoints).items(),
         )
         return broker, driver
@@ -316,6 +324,7 @@ class NodeServer:
     def _run_broker(self, opened: Opened, broker: Broker, driver: Driver) -> None:
         """Hand a started broker to the event loop, the listeners and the peers."""
         self._broker = broker
+        opened.storage.enable_blob_files()  # a member's folder has a format that allows them
         self.api.access.attach(broker)
         self._admission = NodeJoin(broker, self._transport, self.wake, self._meet)
         self._known_peers = KnownPeers(broker)
@@ -535,8 +544,6 @@ class NodeServer:
         if self._broker is None or self._links is None or self._known_peers is None:
             return
         self._bootstrap.record_feature_level(self._broker.catalogue.feature_level)
-        if self._opened is not None and self._broker.catalogue.feature_level >= FeatureLevel.BLOB_FILES:
-            self._opened.storage.enable_blob_files()
         peers = self._known_peers.peers()
         self._links.set_peers(peers)
         self._servers.console_keys.keep_peers({peer.node_id for peer in peers})

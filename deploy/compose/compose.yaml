@@ -28,6 +28,7 @@ x-node-environment: &node-environment
   QUORUMLOG_KAFKA_EXTERNAL_ADDRESS: 0.0.0.0:19092 # for Kafka clients on the host
   QUORUMLOG_TLS: /etc/quorumlog/tls
   QUORUMLOG_LOGIN_REQUIRED: "true"
+  QUORUMLOG_MIGRATE: ${QUORUMLOG_MIGRATE:-false} # for volumes of an old release: see docs/cluster/upgrading.md
   OTEL_EXPORTER_OTLP_ENDPOINT: http://collector:4317
   OTEL_METRICS_EXPORTER: none # Prometheus scrapes the nodes, and so knows when one is down
 

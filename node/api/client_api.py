@@ -31,7 +31,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
 from quorumlog.node.broker.lookup.request import Lookup
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
-from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.features import MIGRATION_FIX, FeatureLevel
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
@@ -39,6 +39,8 @@ from quorumlog.proto.errors import make_error
 
 PROTOCOL_VERSION: Final = 1
 FEATURES: Final = ("fetch-sessions", "merged-batches", "current-metadata")
+WHILE_MIGRATING: Final = frozenset({"hello", "who_am_i", "metadata", "add_node", "recover"})
+"""What an operator needs while a migration waits: to examine the cluster, name new addresses, recover `__cluster`."""
 
 T = TypeVar("T")
 
@@ -90,6 +92,11 @@ class ClientApi:
             raise RequestRejected(make_error(pb.NOT_FOUNDED, f"node {self.host.node_id} belongs to no cluster yet"))
         if (reason := self.host.expelled) is not None:
             raise RequestRejected(make_error(pb.NOT_A_MEMBER, reason))
+        catalogue = broker.catalogue
+        # `is_migrating`, inlined because every request passes here.
+        if catalogue.feature_level < catalogue.level_required and operation not in WHILE_MIGRATING:
+            message = f"node {self.host.node_id} waits for the cluster's data to be migrated"
+            raise RequestRejected(make_error(pb.STARTING, message, hint=MIGRATION_FIX))
         return broker
 
     def admit_with_metadata(self, context: RequestContext, operation: str) -> Broker:

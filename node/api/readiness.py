@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.node.api.host import ApiHost
+from quorumlog.node.metadata.features import MIGRATION_FIX
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.proto import client_pb2
 
@@ -25,6 +26,8 @@ def why_not_serving(host: ApiHost, service: str | None = None) -> str | None:
         return None
     if broker is None:
         return "it belongs to no cluster yet: see `quorumlog cluster init` and `quorumlog cluster add`"
+    if host.expelled is None and broker.catalogue.is_migrating:
+        return f"it waits for the cluster's data to be migrated: {MIGRATION_FIX}"
     return host.expelled
 
 

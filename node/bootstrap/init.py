@@ -14,7 +14,7 @@ from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import NodeStopping, StorageFailed
 from quorumlog.node.metadata import decisions
-from quorumlog.node.metadata.features import NEWEST, data_format, supported_level
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, data_format, refuse_old_node, supported_level
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.bootstrap_calls import descriptor_of, identify_all, init_at, refuse_astray
 from quorumlog.node.storage.datadir.identity import Founder, Founding, FoundingRefused, save_identity
@@ -147,6 +147,9 @@ class ClusterBootstrap:
         answers = await identify_all(self._transport, peers)
         if isinstance(answers, client_pb2.Error):
             return client_pb2.InitClusterResponse(error=answers)
+        for answer in answers:
+            if old := refuse_old_node(answer.node_id, answer.features, OLDEST_SERVED):
+                return client_pb2.InitClusterResponse(error=old)
         if (
             peers
             and self._config.peer_advertised
@@ -240,7 +243,7 @@ class ClusterBootstrap:
         except FoundingRefused as error:
             return peer_pb2.FoundResponse(message=self._note_refusal(founding, admitted) or str(error))
         if self.record is None:
-            identity = identity.requiring(data_format(record.feature_level))
+            identity = identity.requiring(data_format(max(record.feature_level, OLDEST_SERVED)))
             try:
                 await asyncio.to_thread(save_identity, self._opened.files, identity)
             except StorageFailed as error:  # only a restart shows whether the record is on disk

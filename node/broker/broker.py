@@ -30,6 +30,7 @@ from quorumlog.node.containment import RequestOwner
 from quorumlog.node.coordination.view import CoordinationView
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
+from quorumlog.node.metadata.features import loaded_level
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, CLUSTER_TOPIC, RegisteredNode
 from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import CommandMachine, LogMachine
@@ -181,6 +182,7 @@ class Broker(ReplicaHooks):
             reclaim_index=lambda group_id: self._reclaims.append((Family.INDEX, *group_range(group_id))),
             opened=opened,
             session_id=session_id,
+            first_level=loaded_level(founding.feature_level),
             replicas=self.replica_manager,
             cold_reader=cold_reader,
             quarantine=quarantine,

@@ -23,6 +23,7 @@ from quorumlog.node.broker.cleanup.leftovers import Leftovers
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.cleanup.snapshot_scheduler import SnapshotScheduler
 from quorumlog.node.broker.consuming.service import Subscriptions
+from quorumlog.node.broker.controller.migration import Migration
 from quorumlog.node.broker.controller.node_admission import NodeAdmission
 from quorumlog.node.broker.controller.reassignment import Reassigner
 from quorumlog.node.broker.controller.removed_nodes import RemovedNodes
@@ -75,6 +76,7 @@ from quorumlog.node.broker.share_groups.service import ShareGroupsHandler
 from quorumlog.node.broker.transactions.participants import Participants
 from quorumlog.node.broker.transactions.service import TransactionsHandler
 from quorumlog.node.groups.settings import GroupSettings
+from quorumlog.node.metadata.features import OLDEST_SERVED
 from quorumlog.node.storage.datadir.opened import Opened
 
 
@@ -83,6 +85,8 @@ class ComponentOptions(NamedTuple):
 
     observer: WriteObserver | None = None
     group_settings: GroupSettings | None = None
+    level_required: int = OLDEST_SERVED
+    """A cluster below this feature level is raised to it before the node serves."""
 
 
 class Components:
@@ -95,6 +99,7 @@ class Components:
         reclaim_index: Callable[[int], None],
         opened: Opened,
         session_id: int,
+        first_level: int,
         replicas: ReplicaManager,
         cold_reader: ColdReader,
         quarantine: Quarantine,
@@ -117,7 +122,10 @@ class Components:
         self.in_sync = InSyncReplicas(context, session_id, self.catch_up)
         key_indexes = self.in_sync.key_indexes
 
-        self.upgrades = ClusterUpgrade(context)
+        self.upgrades = ClusterUpgrade(context, first_level)
+        if first_level < options.level_required:  # the level never falls below the first one
+            context.catalogue.level_required = options.level_required
+            add(Migration(context, self.upgrades))
         self.removed_nodes = RemovedNodes(context, opened.identity)
         self.node_admission = NodeAdmission(context, self.rollback_detector)
         self.reassigner = add(Reassigner(context, opened.identity.incarnation, key_indexes))

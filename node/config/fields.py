@@ -235,6 +235,11 @@ class NodeFields:
         "",
         example='"00112233445566778899aabbccddeeff"',
     )
+    migrate: bool = _setting(
+        "Migrate a data folder that is below feature level 13, instead of refusing it. That cannot be undone. Stop all "
+        "nodes first. It has no effect on other folders.",
+        False,
+    )
     environment: bool = _setting(
         "Let environment variables such as QUORUMLOG_RACK override the settings file. It can only be set in the file.",
         True,

@@ -14,8 +14,6 @@ class Listener(NamedTuple):
     protocol: str
     default_port: int | None
     """The port of the first node of `quorumlog dev`, which leaves the listener off if this is None."""
-    feature_level: str
-    """The name of the `FeatureLevel` that its clients need."""
 
     @property
     def address_setting(self) -> str:
@@ -28,20 +26,16 @@ class Listener(NamedTuple):
         return f"{self.name}_advertised"
 
 
-CLIENT_EXTERNAL: Final = Listener(
-    "client_external", "external gRPC", protocol="grpc", default_port=None, feature_level="KAFKA"
-)
-MQTT: Final = Listener("mqtt", "MQTT", protocol="mqtt", default_port=1883, feature_level="MQTT")
+CLIENT_EXTERNAL: Final = Listener("client_external", "external gRPC", protocol="grpc", default_port=None)
+MQTT: Final = Listener("mqtt", "MQTT", protocol="mqtt", default_port=1883)
 TCP_LISTENERS: Final = (
-    Listener("kafka", "Kafka", protocol="kafka", default_port=9092, feature_level="KAFKA"),
-    Listener("kafka_external", "external Kafka", protocol="kafka", default_port=None, feature_level="KAFKA"),
-    Listener("amqp", "AMQP", protocol="amqp", default_port=5672, feature_level="AMQP"),
+    Listener("kafka", "Kafka", protocol="kafka", default_port=9092),
+    Listener("kafka_external", "external Kafka", protocol="kafka", default_port=None),
+    Listener("amqp", "AMQP", protocol="amqp", default_port=5672),
     MQTT,
 )
 """Served by the node's own process."""
-CONSOLE: Final = Listener("console", "the web console", protocol="http", default_port=7370, feature_level="BASE")
-MANAGEMENT: Final = Listener(
-    "management", "RabbitMQ's management API", protocol="http", default_port=15672, feature_level="AMQP"
-)
+CONSOLE: Final = Listener("console", "the web console", protocol="http", default_port=7370)
+MANAGEMENT: Final = Listener("management", "RabbitMQ's management API", protocol="http", default_port=15672)
 WEB_LISTENERS: Final = (CONSOLE, MANAGEMENT)
 """Served by a child process."""

@@ -38,6 +38,8 @@ PEER_PORT_DISTANCE: Final = 100
 READY_SECONDS: Final = 60.0
 POLL_SECONDS: Final = 0.05
 STOP_SECONDS: Final = 20.0
+MIGRATION_FLAGS: Final = ("--migrate", "--newest-level")
+"""All nodes of a kept folder are stopped together, so an older release's folder is migrated without asking."""
 
 
 class DevFailed(NodeError):
@@ -101,7 +103,7 @@ class _DevNode:
     def start(self) -> None:
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "quorumlog.node", "--config", str(self.config)],
+                [sys.executable, "-m", "quorumlog.node", "--config", str(self.config), *MIGRATION_FLAGS],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -156,7 +158,7 @@ class DevCluster:
         self._first_ports = first_ports
         self._usual_ports = port is None
         self._addresses: dict[Listener, list[str]] = {}
-        """The addresses of the listeners that the cluster's feature level allows."""
+        """The addresses of the members' listeners."""
         self._ready = False
         self._data = Path(tempfile.mkdtemp(prefix="quorumlog-dev-")) if data is None else data.resolve()
         self._claims = PortClaims()
@@ -202,7 +204,8 @@ class DevCluster:
                     if addresses := self._addresses.get(listener):
                         self._say(f"{listener.name} {','.join(addresses)}")
                     else:
-                        self._advise(self._why_off(listener))
+                        step = f"restart with --{listener.name}-port {listener.default_port}"
+                        self._advise(f"{listener.title} is off: {step}")
                 urls = {one: url for one in WEB_LISTENERS if (url := self._url(one, members))}
                 for listener, url in urls.items():
                     self._say(f"{listener.name} {url}")
@@ -230,7 +233,7 @@ class DevCluster:
         asked = self._first_ports[listener]
         saved = {node: node.address_of(listener) for node in self._nodes if node.config.exists()}
         if saved and asked is None:
-            # Addresses set by hand stay. So does a file of release 0.1, which could not read the new settings.
+            # Addresses set by hand stay, and a listener that is off stays off.
             wanted = {node: _port_of(address) for node, address in saved.items() if address.startswith("localhost:")}
         else:
             first = (listener.default_port if asked is None and self._usual_ports else asked) or 0
@@ -268,15 +271,6 @@ class DevCluster:
         """The listener's URL on the first member that has it; empty if none has."""
         addresses = (node.address_of(listener) for node in self._nodes if node.node_id in members)
         return next((f"http://{one.replace('localhost:', '127.0.0.1:')}" for one in addresses if one), "")
-
-    def _why_off(self, listener: Listener) -> str:
-        """Name the steps that a folder of release 0.1 still needs."""
-        steps = []
-        if listener not in self._addresses:
-            steps.append(f"run `quorumlog cluster upgrade -b {self._nodes[0].client_address}`")
-        if not any(node.address_of(listener) for node in self._nodes):
-            steps.append(f"restart with --{listener.name}-port {listener.default_port}")
-        return f"{listener.title} is off: {', then '.join(steps)}"
 
     def _advise_of_changes(self, members: set[int]) -> None:
         """Report differences between the local nodes and the cluster's members."""
@@ -394,16 +388,9 @@ class DevCluster:
 def _ready_addresses(
     configs: list[NodeConfig], serving: Collection[StatusResponse]
 ) -> dict[Listener, list[str]] | None:
-    """The addresses of the listeners that the feature level allows; None while a node would advertise stale ones."""
-    from quorumlog.node.metadata.features import FeatureLevel  # loads protobuf, which must not delay the nodes' start
-
+    """The addresses of the listeners; None while a node would advertise stale ones."""
     ready = {}
     for listener in DEV_TCP_LISTENERS:
-        upgraded = [one for one in serving if one.feature_level >= FeatureLevel[listener.feature_level]]
-        if not upgraded:
-            continue
-        if len(upgraded) < len(serving):  # the others are about to apply the new level
-            return None
         addresses = configured_addresses(listener, configs)
         if listener.advertised_setting in FIELDS:
             expected = {one.node_id: getattr(one, listener.advertised_setting) for one in configs}

@@ -168,6 +168,12 @@ class FeatureLevel(IntEnum):
 
 NEWEST: Final = max(FeatureLevel)
 """The highest level that this version supports."""
+OLDEST_SERVED: Final = FeatureLevel.RELEASE_0_7
+"""The lowest level at which this version serves. Data of a lower one is migrated: see `controller/migration.py`."""
+MIGRATION_FIX: Final = (
+    "start a majority of the nodes with this release and --migrate, and stop those of older releases; "
+    "or, if the others run 0.7, run `quorumlog cluster upgrade` at one of them"
+)
 _PREFIX: Final = "level="
 ADVERTISED: Final = (f"{_PREFIX}{NEWEST}",)
 """The `features` that this version sends to its peers."""
@@ -190,13 +196,14 @@ def loaded_level(field: int) -> int:
 
 
 def refuse_old_node(node_id: int, features: Iterable[str], level: int) -> pb.Error | None:
-    """Return why a node with these `features` cannot be in a cluster at `level`, or None if it can."""
+    """Return why a node with these `features` cannot be this version's peer at `level`, or None if it can."""
     supported = supported_level(features)
-    if supported >= level:
+    needed = max(level, OLDEST_SERVED)
+    if supported >= needed:
         return None
     return make_error(
         pb.UNSUPPORTED_VERSION,
-        f"node {node_id} supports only feature level {supported}, but the cluster is at level {level}",
+        f"node {node_id} supports only feature level {supported}, but the other nodes need level {needed:d}",
         hint=f"install the version that the other nodes run on node {node_id}",
     )
 

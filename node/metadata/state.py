@@ -55,6 +55,8 @@ class CatalogueState:
         self.next_producer_id = 1
         self.catalogue_version = 0
         self.feature_level: int = FeatureLevel.BASE.value
+        self.level_required: int = FeatureLevel.BASE.value
+        """The feature level below which this node only replicates. Local to this process: `apply` never reads it."""
         self.voters: tuple[int, ...] = ()
         """The node ids of the target voters of `__cluster`. All other members are learners."""
         self.voters_version = 0
@@ -75,6 +77,11 @@ class CatalogueState:
         self._queues_by_topic: dict[bytes, tuple[pb.Queue, ...]] = {}
         self._names_by_id: dict[bytes, str] = {}
         self._partitions_by_group: dict[int, tuple[str, int]] = {}
+
+    @property
+    def is_migrating(self) -> bool:
+        """Whether this node must neither serve clients nor decide anything: see `broker/controller/migration.py`."""
+        return self.feature_level < self.level_required
 
     @property
     def cluster_id(self) -> bytes:

@@ -13,12 +13,12 @@ RECORDED = HERE / "recorded"
 SETTINGS = {"group_retention_seconds": 1_000_000_000, "retention_check_seconds": 0.2}
 
 
-def listen(node, listeners):
+def listen(node, listeners, **settings):
     """Turn on just these listeners. Each keeps its address, in `node.addresses`, across restarts."""
     known = vars(node).setdefault("addresses", {"client": node.client_address})
     for name in listeners:
         known.setdefault(name, f"127.0.0.1:{free_ports(1)[0]}")
-    node.configure(**SETTINGS, **{f"{name}_address": known[name] for name in listeners})
+    node.configure(**SETTINGS, **settings, **{f"{name}_address": known[name] for name in listeners})
 
 
 def unpack(kind, version, folder):
@@ -27,8 +27,9 @@ def unpack(kind, version, folder):
 
 
 def start_on_recorded_data(node, version):
+    """Start a single node on a release's data folder. This version migrates it."""
     unpack("data", version, node.folder)
-    listen(node, RELEASES[version].listeners)
+    listen(node, RELEASES[version].listeners, **({"migrate": True} if node.program is None else {}))
     start_with_login(node)
 
 

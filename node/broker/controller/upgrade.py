@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.metadata.changes import Decision
-from quorumlog.node.metadata.features import NEWEST, supported_level
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, FeatureLevel, supported_level
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
@@ -19,22 +19,35 @@ log = logging.getLogger(__name__)
 
 
 class ClusterUpgrade:
-    """Tracks the feature level that each peer supports. On the leader of `__cluster`, serves upgrade requests."""
+    """Tracks the feature level that each peer supports. On the leader of `__cluster`, serves upgrade requests.
 
-    def __init__(self, context: BrokerContext) -> None:
+    `first_level` is the one at which the cluster was bootstrapped.
+    """
+
+    def __init__(self, context: BrokerContext, first_level: int) -> None:
         self._node_id = context.node_id
         self._catalogue = context.catalogue
         self._changes = context.changes
         self._liveness = context.liveness
         self._supported: dict[int, int] = {context.node_id: NEWEST}
+        self._assumed = NEWEST if first_level >= OLDEST_SERVED else FeatureLevel.BASE
+        """What a peer counts as supporting until its hello. In a cluster that began with an old release, it may still
+        run that one, and would store entries that it misreads.
+        """
 
     def on_hello(self, hello: peer_pb2.Hello) -> None:
         """Note the level that a member's current process supports."""
         self._supported[hello.node_id] = supported_level(hello.features)
 
     def is_too_old(self, node_id: int) -> bool:
-        """Whether a peer is known to run a release that does not support the cluster's feature level."""
-        return self._supported.get(node_id, NEWEST) < self._catalogue.feature_level
+        """Whether a peer must get no packets, because its release may lack this node's feature level."""
+        supported = self._supported.get(node_id, self._assumed)
+        return supported < OLDEST_SERVED or supported < self._catalogue.feature_level
+
+    def live_older_peers(self) -> list[int]:
+        """The peers that take part with an older release."""
+        older = (node_id for node_id, level in self._supported.items() if OLDEST_SERVED <= level < NEWEST)
+        return sorted(filter(self._liveness.is_alive, older))
 
     def upgrade(self, request: pb.UpgradeClusterRequest, reply: Callable[[pb.UpgradeClusterResponse], None]) -> None:
         """Raise the cluster's feature level. Asking for the current level succeeds and changes nothing."""

@@ -238,7 +238,7 @@ class Leaders:
                 replica.await_entry(replica.tail.noop_index, lambda _: self._serve(leader))
 
     def on_metadata(self) -> None:
-        """Call `on_leader` for the leaders whose topic has now become known, or has finished restoring."""
+        """Call `on_leader` for the leaders that have waited for their topic, its restore, or a migration."""
         waiting, self._awaiting_topic = self._awaiting_topic, {}
         for leader in waiting:
             self._serve(leader)
@@ -251,8 +251,9 @@ class Leaders:
     def _serve(self, leader: LeaderTerm) -> None:
         if not leader.active:
             return
-        topic = self._router.catalogue.topic_by_id(leader.replica.descriptor.topic_id)
-        if leader.replica.partition is not None and (topic is None or topic.restoring):
+        catalogue = self._router.catalogue
+        topic = catalogue.topic_by_id(leader.replica.descriptor.topic_id)
+        if catalogue.is_migrating or (leader.replica.partition is not None and (topic is None or topic.restoring)):
             self._awaiting_topic[leader] = None
             return
         self.serving[leader.replica.group_id] = leader

@@ -23,7 +23,8 @@ class Service:
     def on_leader(self, leader: LeaderTerm) -> None:
         """This node has become the leader of a Raft group.
 
-        Called once the term's first entry is applied, and the group's topic is known and not being restored.
+        Called once the term's first entry is applied, the group's topic is known and not being restored, and the
+        cluster needs no migration.
         """
 
     def before_resigning(self, leader: LeaderTerm) -> None:

@@ -104,7 +104,7 @@ class StatusHandler:
         cluster = self._multi.replicas.get(CLUSTER_GROUP_ID)
         if cluster is None or not cluster.counting:
             return "joining"  # admitted, and not yet acquainted with the cluster
-        return "member"
+        return "migrating" if catalogue.is_migrating else "member"
 
     def _partitions_moving(self) -> Iterator[client_pb2.MovingPartition]:
         catalogue = self._router.catalogue

@@ -34,6 +34,8 @@ apply an entry.
 """
 STALLED_SECONDS: Final = 60.0
 """A node that is behind and has stored no entry for this long counts as stalled."""
+WHILE_MIGRATING: Final = ("found_cluster", "raise_feature_level")
+"""The only commands that are proposed below `Catalogue.level_required`."""
 
 Outcome = CatalogueChange | client_pb2.Error
 Reply = Callable[[Outcome], None]
@@ -92,8 +94,8 @@ class MetadataGroup:
 
     @property
     def takes_requests(self) -> bool:
-        """Whether this node `decides` and has applied the bootstrap record, without which it knows no nodes."""
-        return self.decides and bool(self._catalogue.cluster_id)
+        """Whether this node `decides`, knows the nodes from the bootstrap record, and waits for no migration."""
+        return self.decides and bool(self._catalogue.cluster_id) and not self._catalogue.is_migrating
 
     def has_parted_from(self, node_id: int) -> bool:
         """Whether the committed configuration of `__cluster` no longer has `node_id` as a voter.
@@ -140,11 +142,12 @@ class MetadataGroup:
     # ---------------------------------------------------------------------------------------------------- as leader
 
     def propose(self, command: internal_pb2.ClusterCommand, reply: Reply) -> None:
-        """Append a command to `__cluster`. Only `MetadataChanges` may call this.
+        """Append a command to `__cluster`. Only `MetadataChanges` and `Migration` may call this.
 
         `reply` gets the result of applying the command, or an error if it is not known to be committed.
         """
-        if (leader := self._leaders.deciding(self.replica)) is None:
+        is_too_early = self._catalogue.is_migrating and command.WhichOneof("command") not in WHILE_MIGRATING
+        if is_too_early or (leader := self._leaders.deciding(self.replica)) is None:
             reply(self.not_leader())
             return
 
