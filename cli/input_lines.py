@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, BinaryIO
 
 from quorumlog.cli.errors import CommandFailed
-from quorumlog.common.text import split_bom
+from quorumlog.common.text import encoding_of
 
 LINE_BYTES_MAX = 16 << 20
 """No topic accepts a larger batch. A shorter line may still be over the limit of its topic."""
@@ -40,11 +40,10 @@ def text_lines(source: BinaryIO, encoding: str = "utf-8") -> Iterator[Line]:
     first = source.readline(LINE_BYTES_MAX + 1)
     if not first:
         return
-    marked, rest = split_bom(first)
-    if rest != first:
-        encoding = marked
+    encoding = encoding_of(first, encoding)
     if encoding != "utf-8":
-        source, first = io.BufferedReader(_Transcoder(rest, getattr(source, "read1", source.read), encoding)), b""
+        source = io.BufferedReader(_Transcoder(first, getattr(source, "read1", source.read), encoding))
+        first = b""
     for number, line in raw_lines(source, first):
         # `cat a b` puts a mark at the start of a later line.
         yield number, line.removeprefix(codecs.BOM_UTF8).removesuffix(b"\r")

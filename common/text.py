@@ -1,6 +1,6 @@
 """Decodes text files as editors save them, and prepares text for terminals, logs and systemd's journal."""
 
-import codecs
+import json
 import logging
 import os
 import sys
@@ -12,15 +12,6 @@ FILE_BYTES_MAX: Final = 16 << 20
 EXAMPLES_MAX: Final = 3
 """How many names `first_few` shows."""
 
-# The mark of UTF-32-LE starts with that of UTF-16-LE, so it comes first.
-BYTE_ORDER_MARKS: Final = {
-    codecs.BOM_UTF8: "utf-8",
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
-
 _PRIORITIES: Final = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
 _DEBUG: Final = 7
 
@@ -29,12 +20,11 @@ class TextInvalid(ValueError):
     """A file is not readable text. The message gives the cause and the fix; the caller adds the file's name."""
 
 
-def split_bom(data: bytes) -> tuple[str, bytes]:
-    """Return the encoding that the byte order mark names (UTF-8 without one), and the data after the mark."""
-    for mark, encoding in BYTE_ORDER_MARKS.items():
-        if data.startswith(mark):
-            return encoding, data[len(mark) :]
-    return "utf-8", data
+def encoding_of(data: bytes, default: str = "utf-8") -> str:
+    """Return the encoding that a byte order mark names, or else `default`. Decoding keeps the mark of UTF-8."""
+    encoding = json.detect_encoding(data)
+    # Its other answers are guesses from NUL bytes, which would take binary data for text.
+    return encoding.removesuffix("-sig") if encoding in ("utf-8-sig", "utf-16", "utf-32") else default
 
 
 def decode_text(data: bytes) -> str:
@@ -43,7 +33,7 @@ def decode_text(data: bytes) -> str:
     Raises:
         TextInvalid: the data is binary, or in another encoding.
     """
-    encoding, data = split_bom(data)
+    encoding = encoding_of(data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:

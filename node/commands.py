@@ -111,6 +111,7 @@ def run_node(arguments: argparse.Namespace) -> int:
         return 2
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until there is something to reload
     log_to_stderr("%(levelname)s %(name)s: %(message)s", config.log_level.upper())
+    logging.getLogger("hpack").setLevel(logging.INFO)  # its debug lines show every header that a caller sends
     if not config.memory_bytes:
         found = memory_bytes_here(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
         config = replace(config, memory_bytes=found)

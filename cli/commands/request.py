@@ -9,7 +9,7 @@ from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_lines import LINE_BYTES_MAX
 from quorumlog.cli.output import note, print_json
 from quorumlog.cli.queue_names import add_vhost, resolve
-from quorumlog.common.text import printable, split_bom
+from quorumlog.common.text import encoding_of, printable
 from quorumlog.tools.forms.records import reply_fields
 
 
@@ -59,8 +59,7 @@ def _read_input(*, raw: bool) -> bytes:
     if raw:
         return data
     try:
-        encoding, rest = split_bom(data)
-        text = rest.decode(encoding or "utf-8")
+        text = data.decode(encoding_of(data)).removeprefix("\ufeff")
     except UnicodeDecodeError:
         raise CommandFailed("the input is not UTF-8", "save it as UTF-8, or send it as it is with --raw") from None
     return (text.removesuffix("\r\n") if text.endswith("\r\n") else text.removesuffix("\n")).encode()

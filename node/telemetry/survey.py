@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
+
+import psutil
 
 from quorumlog.node.amqp.route_permissions import ROUTE_KINDS
 from quorumlog.node.broker.broker import Broker
@@ -170,9 +171,6 @@ def survey_process(sample: Sample) -> None:
     times = os.times()
     sample.add(Metric.CPU, times.user, "user")
     sample.add(Metric.CPU, times.system, "system")
-    try:
-        status = dict(line.split(":", 1) for line in Path("/proc/self/status").read_text().splitlines())
-    except FileNotFoundError:
-        return  # not Linux
-    sample.add(Metric.MEMORY, int(status["VmRSS"].removesuffix("kB")) << 10)
-    sample.add(Metric.THREADS, int(status["Threads"]))
+    process = psutil.Process()
+    sample.add(Metric.MEMORY, process.memory_info().rss)
+    sample.add(Metric.THREADS, process.num_threads())

@@ -1,13 +1,11 @@
 """The memory that this process uses."""
 
-import resource
-from pathlib import Path
+import psutil
 
 
 def resident_bytes() -> int:
-    """The size of this process's resident memory; 0 on a system without /proc."""
+    """The size of this process's resident memory; 0 while it has no file descriptor left to ask with."""
     try:
-        resident_pages = int(Path("/proc/self/statm").read_text().split()[1])
-        return resident_pages * resource.getpagesize()
+        return psutil.Process().memory_info().rss
     except OSError:
         return 0

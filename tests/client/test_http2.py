@@ -17,17 +17,24 @@ from quorumlog.node.net.options import client_port_options
 from quorumlog.proto import hpack
 
 
-def test_headers_with_huffman_codes_and_table_references_are_decoded():
-    decoder = hpack.Decoder()  # RFC 7541, C.4
-    assert decoder.decode(bytes.fromhex("828684418cf1e3c2e5f23a6ba0ab90f4ff"))[0] == (b":method", b"GET")
-    second = decoder.decode(bytes.fromhex("828684be5886a8eb10649cbf"))
-    assert second[3:] == [(b":authority", b"www.example.com"), (b"cache-control", b"no-cache")]
+def test_credentials_stay_out_of_the_debug_log(caplog):
+    caplog.set_level("DEBUG")
+    assert b"Bearer secret" in hpack.encode([(b"authorization", b"Bearer secret")])
+    assert caplog.records
+    assert "secret" not in caplog.text
+
+
+def test_references_cannot_expand_a_block_beyond_the_limit():
+    stored = b"\x40\x01n\x64" + bytes(100)  # a literal that enters the table, where 0xBE refers to it
+    assert len(hpack.Decoder(1000).decode(stored + b"\xbe")) == 2
+    with pytest.raises(ValueError, match="1000"):
+        hpack.Decoder(1000).decode(stored + b"\xbe" * 10)
 
 
 @given(st.integers(0, 20_000))
 def test_headers_of_any_length_round_trip(length):
     headers = [(b"name", bytes(length))]
-    assert hpack.Decoder().decode(hpack.encode(headers)) == headers
+    assert hpack.Decoder(1 << 20).decode(hpack.encode(headers)) == headers
 
 
 @contextlib.asynccontextmanager

@@ -12,7 +12,12 @@ def test_marks_and_line_ends_do_not_change_the_text(encoding):
 
 @pytest.mark.parametrize(
     ("data", "cause"),
-    [(b"a\n\xe9", "line 2 is not valid UTF-8"), ("a".encode("utf-16-le"), "UTF-16 without"), (b"a" * 9, "limit of 8")],
+    [
+        (b"a\n\xe9", "line 2 is not valid UTF-8"),
+        (b"\xfe\xff\0\n\xdc\0", "line 2 is not valid UTF-16"),
+        ("a".encode("utf-16-le"), "UTF-16 without"),
+        (b"a" * 9, "limit of 8"),
+    ],
 )
 def test_an_unreadable_file_names_the_cause(tmp_path, data, cause):
     (tmp_path / "file").write_bytes(data)

@@ -109,6 +109,8 @@ THIRD_PARTY = {
     "shtab": ("cli/commands/completion.py",),
     "rich": ("cli/top/screen.py",),
     "google_crc32c": ("proto/crc32c.py",),
+    "hpack": ("proto/hpack.py",),
+    "psutil": ("node/util/resident.py", "node/telemetry/survey.py", "node/listeners/grpc/"),
     "cramjam": ("proto/compression.py",),
 }
 

@@ -52,7 +52,7 @@ class Http2Connection(asyncio.Protocol):
             h2.MAX_FRAME_SIZE: h2.DEFAULT_FRAME_BYTES,
         }
         self._capacity = asyncio.Event()
-        self._decoder = hpack.Decoder()
+        self._decoder = hpack.Decoder(_FRAME_BYTES_MAX)
         self._input = bytearray()
         self._header_block = b""
         self._header_flags = 0

@@ -9,6 +9,8 @@ import resource
 from collections.abc import Callable
 from contextlib import suppress
 
+import psutil
+
 from quorumlog.node.api.activity.operations import ActivityApi
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.listeners.grpc.service import CLOCK, ClientService
@@ -42,4 +44,4 @@ class ActivityService(ClientService):
         resources.processors = os.cpu_count() or 1
         resources.memory_used_bytes = resident_bytes()
         with suppress(OSError):
-            resources.open_files = sum(1 for _ in os.scandir("/proc/self/fd"))
+            resources.open_files = psutil.Process().num_fds()

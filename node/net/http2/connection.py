@@ -391,7 +391,7 @@ class Http2Connection(asyncio.Protocol, ABC):
             raise Http2Error("HEADERS must be one frame on a stream, without padding or priority")
         try:
             headers = self._input.decoder.decode(block)
-        except (ValueError, IndexError) as error:
+        except ValueError as error:
             raise Http2Error(f"invalid header block: {error}") from None
         self.on_headers(number, headers)
         if flags & h2.END_STREAM:
@@ -430,4 +430,4 @@ class _Input:
         """What is left of the current DATA frame."""
         self.data_stream = 0
         self.data_flags = 0
-        self.decoder = hpack.Decoder()
+        self.decoder = hpack.Decoder(CONTROL_BYTES_MAX)
