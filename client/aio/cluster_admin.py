@@ -4,7 +4,6 @@ import asyncio
 import math
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes, ask_status
@@ -12,7 +11,20 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
 from quorumlog.aio.rpc.starting import once_started
 from quorumlog.core.consumer.positions import PARTITION_MAX, text, whole_number
-from quorumlog.core.status import feature_level, moving_partitions, node_status, placement_changes, reach, unreachable
+from quorumlog.core.recovery import (
+    CLUSTER,
+    HeldReplica,
+    choose_source,
+    furthest_replica,
+    hint_without_replica,
+    is_stalled,
+    refuse_led,
+    refuse_unknown,
+    refuse_while_missing,
+    refuse_while_starting,
+    replicas_by_partition,
+)
+from quorumlog.core.status import feature_level, moving_partitions, node_status, placement_changes, unreachable
 from quorumlog.descriptions import (
     ClusterStatus,
     MovingPartition,
@@ -20,13 +32,11 @@ from quorumlog.descriptions import (
     NodeStatus,
     PlacementChange,
     Recovery,
-    ReplicaDescription,
 )
 from quorumlog.errors import (
     Fatal,
     InvalidRequest,
     NotLeader,
-    NotYetAvailable,
     Outcome,
     QuorumlogError,
     raise_if_refused,
@@ -39,16 +49,8 @@ COPYING_SECONDS_MAX = 86_400.0
 RECOVERED_AT_ONCE = 32
 """How many partitions are recovered concurrently. Each response waits for a sync and a tick on its node."""
 LOOK_AGAIN_SECONDS = 1.0
-CLUSTER = TopicPartition("__cluster", 0)
 GROUPS_TOPIC = "__groups"
 TRANSACTIONS_TOPIC = "__transactions"
-
-
-class _Held(NamedTuple):
-    """A replica on a node that has answered."""
-
-    node: NodeStatus
-    replica: ReplicaDescription
 
 
 FOUNDING_SECONDS = 30.0
@@ -352,9 +354,9 @@ class ClusterAdmin:
             raise InvalidRequest("recovering from quarantine needs a node", hint="name the node: --from NODE_ID")
         nodes = (await self.status(timeout=deadline.left())).nodes
         place = TopicPartition(topic, partition)
-        replicas = _by_partition(nodes).get(place, [])
-        _refuse_led(place, replicas)
-        if from_node is None and (undecided := _starting(nodes)) is not None:
+        replicas = replicas_by_partition(nodes).get(place, [])
+        refuse_led(place, replicas)
+        if from_node is None and (undecided := refuse_while_starting(nodes)) is not None:
             raise undecided
         held = [one for one in replicas if from_node in (None, one.node.node_id)]
         best = next((node for node in nodes if node.node_id == from_node), None)
@@ -362,14 +364,14 @@ class ClusterAdmin:
             raise InvalidRequest(f"node {from_node} is not a member", hint="quorumlog cluster status lists the members")
         if best is not None and not best.reachable:
             silent = f"node {from_node} does not answer: {best.error}"
-            raise _starting([best]) or InvalidRequest(silent, hint="start it, or name another")
+            raise refuse_while_starting([best]) or InvalidRequest(silent, hint="start it, or name another")
         if best is None or not from_quarantine:
-            best = _furthest(held).node if held else None
+            best = furthest_replica(held).node if held else None
         if best is None:
             # Use a full timeout: unreachable nodes may have used up the remaining time.
-            _refuse_unknown(place, await self._partitions(deadline.timeout))
+            refuse_unknown(place, await self._partitions(deadline.timeout))
             who = "no node that answers has a" if from_node is None else f"node {from_node} has no"
-            raise InvalidRequest(f"{who} replica of {place}", hint=_without_replica(place))
+            raise InvalidRequest(f"{who} replica of {place}", hint=hint_without_replica(place))
         request = pb.RecoverRequest(
             topic=topic,
             partition=partition,
@@ -405,7 +407,7 @@ class ClusterAdmin:
         async def recover(place: TopicPartition) -> Recovery | QuorumlogError:
             request = pb.RecoverRequest(topic=place.topic, partition=place.partition, accept_loss=accept_loss)
             try:
-                node = _source(place, lost[place])
+                node = choose_source(place, lost[place])
                 async with room:
                     return await self._recover(node, request, Deadline(seconds).remaining(ATTEMPT_SECONDS))
             except QuorumlogError as error:
@@ -430,17 +432,17 @@ class ClusterAdmin:
         topics = (await self._cluster.ask_anyone(metadata, timeout)).topics
         return {CLUSTER, *(TopicPartition(topic.name, one.partition) for topic in topics for one in topic.partitions)}
 
-    async def _stalled(self, deadline: Deadline) -> dict[TopicPartition, list[_Held]]:
+    async def _stalled(self, deadline: Deadline) -> dict[TopicPartition, list[HeldReplica]]:
         """The remaining replicas of partitions that may fail to elect, once each node has answered or is gone."""
         named = await self._partitions(deadline.left())
         while True:
             # Use a full timeout: with no time left, a healthy node would seem unreachable.
             nodes = (await self.status(timeout=deadline.timeout)).nodes
-            found = _by_partition(nodes)
+            found = replicas_by_partition(nodes)
             # The node that has named the topics may be behind.
             places = named | {place for place, held in found.items() if any(one.replica.wanted for one in held)}
-            lost = {place: held for place in sorted(places) if _is_stalled(held := found.get(place, []))}
-            undecided = _starting(nodes) or _heard_but_missing(nodes)
+            lost = {place: held for place in sorted(places) if is_stalled(held := found.get(place, []))}
+            undecided = refuse_while_starting(nodes) or refuse_while_missing(nodes)
             if not lost or undecided is None:
                 return lost
             if deadline.passed:
@@ -495,135 +497,3 @@ class ClusterAdmin:
             return await connection.admin.TransferLeadership(request, timeout=seconds)
 
         await self._cluster.ask_partition_leader(topic, partition, call, deadline.left())
-
-
-def _by_partition(nodes: Sequence[NodeStatus]) -> dict[TopicPartition, list[_Held]]:
-    """Return the replicas that these nodes have of each partition."""
-    found: dict[TopicPartition, list[_Held]] = {}
-    for node in nodes:
-        for replica in node.replicas:
-            found.setdefault(TopicPartition(replica.topic, replica.partition), []).append(_Held(node, replica))
-    for held in found.values():
-        # Keep only the newest Raft group with a target assignment. A topic that a recovered `__cluster` has forgotten
-        # may have left unassigned replicas. A lagging node may still have a deleted topic assigned, under lower ids.
-        if wanted := [one.replica.group_id for one in held if one.replica.wanted]:
-            held[:] = [one for one in held if one.replica.group_id == max(wanted)]
-    return found
-
-
-def _refuse_led(place: TopicPartition, held: Sequence[_Held]) -> None:
-    for node, replica in held:
-        if replica.role == "leader":  # not `replica.leader`: a node cut off from the leader knows of none
-            raise InvalidRequest(
-                f"{place} is led by node {node.node_id}: there is nothing to recover",
-                hint="run quorumlog doctor to see what is being repaired",
-            )
-
-
-def _refuse_unknown(place: TopicPartition, known: set[TopicPartition]) -> None:
-    if place in known or known == {CLUSTER}:  # a node that knows of no topic at all cannot tell
-        return
-    count = sum(one.topic == place.topic for one in known)
-    why = f"topic {place.topic!r} has partitions 0 to {count - 1}" if count else f"no topic {place.topic!r} is known"
-    raise InvalidRequest(
-        f"there is no {place}: {why}", hint="quorumlog cluster recover --all lists the partitions without a majority"
-    )
-
-
-def _starting(nodes: Sequence[NodeStatus]) -> NotYetAvailable | None:
-    """Return the error for a node that cannot tell yet what it has, if there is one."""
-    for node in nodes:
-        if node.state == "starting":
-            return NotYetAvailable(
-                f"{node.error}, and it may have newer records than the other nodes",
-                hint="wait until it has started, or stop it to recover without it",
-            )
-    return None
-
-
-def _heard_but_missing(nodes: Sequence[NodeStatus]) -> NotYetAvailable | None:
-    """Return the error for a node that may only be restarting, or out of reach from here, if there is one."""
-    heard = {node_id for node in nodes for node_id in node.heard_lately}
-    for node in nodes:
-        if not node.reachable and node.node_id in heard:
-            return NotYetAvailable(
-                f"node {node.node_id} does not answer ({node.error}), but other nodes heard from it recently, and it "
-                "may have newer records",
-                hint="wait until it answers or has been down for longer, or stop it to recover without it",
-            )
-    return None
-
-
-def _without_replica(place: TopicPartition) -> str:
-    return (
-        "quorumlog cluster status lists the nodes; --from NODE_ID --quarantine checks a node's quarantined "
-        "data; if no copy is left, the partition can restart empty after quorumlog cluster reassign "
-        f"{place.topic} {place.partition} --to NODE_ID --no-wait"
-    )
-
-
-def _has_majority(held: Sequence[_Held]) -> bool:
-    """Whether a majority of voters is reachable and not in repair, by the membership in the most recent log."""
-    if not held:
-        return False
-    latest = max(held, key=_reach).replica
-    whole = {node.node_id for node, replica in held if replica.counting}
-    halves = (latest.voters, latest.outgoing) if latest.outgoing else (latest.voters,)
-    return all(2 * len(whole.intersection(voters)) > len(voters) for voters in halves)
-
-
-def _is_stalled(held: Sequence[_Held]) -> bool:
-    """Whether the majority is lost, or there is no leader and damage may be the cause.
-
-    A damaged replica does not campaign, and does not vote for a candidate with a shorter log.
-    """
-    led = any(replica.role == "leader" for _, replica in held)
-    return not _has_majority(held) or (not led and any(replica.damaged_entries for _, replica in held))
-
-
-def _source(place: TopicPartition, held: Sequence[_Held]) -> NodeStatus:
-    """Choose the node to recover a partition from, if the caller named none. Raises if none is suitable."""
-    _refuse_led(place, held)
-    if not held:
-        raise InvalidRequest(f"no node that answers has a replica of {place}", hint=_without_replica(place))
-    if _has_majority(held):
-        # The replicas may be about to repair each other, in which case a recovery would lose records needlessly.
-        damaged = ", ".join(f"node {node.node_id}" for node, replica in held if replica.damaged_entries)
-        raise NotYetAvailable(
-            f"{place} has its majority but no leader, and entries are damaged on {damaged}",
-            hint="wait for the automatic repair from other replicas; if it stays leaderless, quorumlog cluster "
-            f"recover {place.topic} {place.partition} --from NODE_ID shows what each replica would keep",
-        )
-    node, replica = _furthest(held)
-    if not replica.last_index:
-        # A quarantined copy may exist, and can no longer be used once the partition has a leader.
-        raise InvalidRequest(
-            f"the reachable nodes have only an empty replica of {place}",
-            hint=f"to restart it empty, run quorumlog cluster recover {place.topic} {place.partition}; with "
-            "--from NODE_ID --quarantine it checks a node's quarantined data",
-        )
-    return node
-
-
-def _reach(held: _Held) -> tuple[int, int, bool, bool]:
-    return reach(held.replica)
-
-
-def _furthest(held: Sequence[_Held]) -> _Held:
-    """Return the replica to recover from.
-
-    Raises:
-        InvalidRequest: the most recent replica is damaged, and a shorter one is not. It is unknown which of them saves
-            more records, and what the other has beyond the chosen one is deleted.
-    """
-    best = max(held, key=_reach)
-    undamaged = [one for one in held if one.replica.last_index and not one.replica.damaged_entries]
-    sound = max(undamaged, key=_reach, default=best)
-    if sound is not best:
-        raise InvalidRequest(
-            f"the log of node {best.node.node_id} reaches furthest, to index {best.replica.last_index}, but entries of "
-            f"it are damaged ({best.replica.damaged_entries} are known); node {sound.node.node_id} knows of no damage, "
-            f"and its log ends at index {sound.replica.last_index}",
-            hint="choose with --from NODE_ID; without --accept-loss that shows what each replica would keep",
-        )
-    return best

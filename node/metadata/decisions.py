@@ -24,12 +24,15 @@ from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
 from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_direct_change, refuse_shape
 from quorumlog.node.metadata.placement import PlacementNode, place
 from quorumlog.node.metadata.queues import refuse_partitions
+from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.teams import Use, declared_as, refuse_team_growth
 from quorumlog.node.metadata.topics import (
+    CLUSTER_TOPIC,
     GROUPS_PARTITIONS,
     GROUPS_TOPIC,
     ID_BYTES,
     TRANSACTIONS_TOPIC,
+    Partition,
     RegisteredNode,
     Topic,
 )
@@ -400,3 +403,64 @@ def _bad_founding(message: str, hint: str) -> pb.Error:
 
 def _plural(noun: str, count: int) -> str:
     return noun if count == 1 else f"{noun}s"
+
+
+def admit_node(
+    catalogue: Catalogue, found: internal_pb2.NodeDescriptor, *, alive: bool
+) -> internal_pb2.AdmitNode | pb.Error | None:
+    """Return the command that admits an uninitialized node to the cluster, or None if it is already admitted.
+
+    `alive`: whether a member with this node id is running. If so, the id is taken and the result is INVALID_REQUEST.
+    """
+    known = catalogue.nodes.get(found.node_id)
+    if known is None:
+        return internal_pb2.AdmitNode(node=found)
+    if known.incarnation == found.incarnation:
+        return None
+    if alive:
+        return make_error(
+            pb.INVALID_REQUEST,
+            f"the uninitialized node at {found.peer_address} has node_id {found.node_id}, but a member with that id "
+            f"is running at {known.peer_address}",
+            hint="give every node a unique node_id",
+        )
+    return internal_pb2.AdmitNode(node=found, replaced_incarnation=known.incarnation)
+
+
+def remove_node(catalogue: Catalogue, node_id: int) -> internal_pb2.RemoveNode | pb.Error:
+    """Return the command that removes a node from the cluster for good.
+
+    Errors: INVALID_REQUEST (the node is not a member, may still hold replicas, or is a voter of `__cluster`).
+    """
+    node = catalogue.nodes.get(node_id)
+    if node is None:
+        return unknown_node(catalogue, node_id)
+    held = catalogue.held_by(node_id)
+    if in_doubt := [(topic, partition) for topic, partition in held if partition.in_doubt]:
+        return make_error(
+            pb.INVALID_REQUEST,
+            f"node {node_id} cannot be removed: it may have the only copies of partitions that are unconfirmed since "
+            f"{CLUSTER_TOPIC} was recovered ({_some(in_doubt)})",
+            hint="drain all permanently lost nodes and recover the partitions that have no leader; quorumlog "
+            "doctor lists what remains",
+        )
+    if held or node_id in catalogue.voters:
+        what = f"it holds replicas ({_some(held)})" if held else "it votes in the metadata group"
+        under_way = " and wait until it is empty" if node_id in catalogue.draining else ""
+        return make_error(
+            pb.INVALID_REQUEST,
+            f"node {node_id} cannot be removed: {what}",
+            hint=f"drain it first: quorumlog cluster drain {node_id}{under_way}",
+        )
+    return internal_pb2.RemoveNode(node_id=node_id, incarnation=node.incarnation)
+
+
+def _some(partitions: Sequence[tuple[Topic, Partition]]) -> str:
+    examples = ", ".join(f"{topic.name} partition {partition.partition}" for topic, partition in partitions[:3])
+    return examples + (f" and {len(partitions) - 3} more" if len(partitions) > 3 else "")
+
+
+def unknown_node(catalogue: CatalogueState, node_id: int) -> pb.Error:
+    """Return the error for a node that is not a member of the cluster."""
+    members = ", ".join(map(str, sorted(catalogue.nodes)))
+    return make_error(pb.INVALID_REQUEST, f"node {node_id} is not a member", hint=f"the members are {members}")

@@ -11,7 +11,7 @@ from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.repair import quarantine
-from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata import decisions, reassigning
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.storage.datadir.watermark import WATERMARK_NAME
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode
@@ -163,7 +163,7 @@ def test_a_node_with_such_a_copy_is_neither_empty_nor_removed_until_the_group_is
     world.run(3.0)
     broker = decider(world).broker
     assert broker is not None
-    refusal = reassigning.remove(broker.catalogue, node.node_id)
+    refusal = decisions.remove_node(broker.catalogue, node.node_id)
     assert isinstance(refusal, pb.Error)
     assert "t partition 0" in refusal.message
     told = " ".join(one.message for one in broker.parts.findings.look())

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from quorumlog.node.broker.admin.forwarding import encoding
 from quorumlog.node.broker.core.cluster.changes import ResponseT
 from quorumlog.node.broker.core.context import BrokerContext
-from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata import decisions, reassigning
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
@@ -50,7 +50,7 @@ class NodesHandler:
             response.node.CopyFrom(
                 pb.NodeInfo(node_id=found.node_id, address=found.client_address, host=found.host, rack=found.rack)
             )
-            decision = reassigning.admit(self._catalogue, found, alive=self._is_alive(found.node_id))
+            decision = decisions.admit_node(self._catalogue, found, alive=self._is_alive(found.node_id))
             return ClusterCommand(admit_node=decision) if isinstance(decision, internal_pb2.AdmitNode) else decision
 
         self._changes.answer(pb.AddNodeResponse, decide, reply, validate_only=validate_only)
@@ -63,7 +63,7 @@ class NodesHandler:
         """Remove a node permanently."""
 
         def decide(_: object) -> Decision:
-            if isinstance(decision := reassigning.remove(self._catalogue, request.node_id), pb.Error):
+            if isinstance(decision := decisions.remove_node(self._catalogue, request.node_id), pb.Error):
                 return decision
             if not self._cluster.has_parted_from(request.node_id):
                 # The metadata only names the target voters. The Raft group needs this node until its own configuration

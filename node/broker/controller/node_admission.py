@@ -17,7 +17,7 @@ from typing import Final
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.repair.rollback_detection import RollbackDetector
-from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.proto import client_pb2, internal_pb2
 
@@ -59,7 +59,7 @@ class NodeAdmission:
         """Request admission for an uninitialized peer that has the node id of a member that is down."""
         if found.node_id not in self._catalogue.nodes or found.incarnation in self._asked:
             return
-        decision = reassigning.admit(self._catalogue, found, alive=self._liveness.is_alive(found.node_id))
+        decision = decisions.admit_node(self._catalogue, found, alive=self._liveness.is_alive(found.node_id))
         if not isinstance(decision, internal_pb2.AdmitNode):
             return
         if self._router.leader_of(CLUSTER_GROUP_ID) is None:

@@ -15,7 +15,8 @@ from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
 from quorumlog.node.storage.kv.blob_salvage import BlobFallback
 from quorumlog.node.storage.kv.interface import RecoveryMode, Storage
 from quorumlog.node.storage.kv.memory import MemoryStorage
-from quorumlog.node.storage.kv.rocks import DAMAGED_NAME, read_listing, repair_files
+from quorumlog.node.storage.kv.rocks import DAMAGED_NAME
+from quorumlog.node.storage.kv.rocks_closed import read_listing, repair_files
 from quorumlog.node.storage.kv.wal_files import find_gap, follow
 
 DATABASE_NAME = "db"

@@ -1,4 +1,4 @@
-"""Storage in RocksDB: the only place that imports rocksdict.
+"""Storage in RocksDB.
 
 This module is built around the following behaviour, measured with rocksdict 0.3.29:
 
@@ -21,8 +21,8 @@ This module is built around the following behaviour, measured with rocksdict 0.3
 - While compaction is on, `flush` waits until compaction has caught up.
 - Each flush or compaction stores the latest sequence number in the manifest, even if that write is in no table yet. If
   the write-ahead log is then lost, RocksDB's number is too high and hides the loss, so we keep our own under
-  _SEQUENCE_KEY. After reopening, the new write-ahead log continues from RocksDB's higher number. The jump from our
-  number would look like a gap in the log, so _OPENED_KEY records where the new log begins.
+  SEQUENCE_KEY. After reopening, the new write-ahead log continues from RocksDB's higher number. The jump from our
+  number would look like a gap in the log, so OPENED_KEY records where the new log begins.
 - Under atomic_flush, all column families are flushed at the same point of the write order. Calling `flush` on one
   family is the exception: that family gets ahead, and the old write-ahead log is kept for the others. `compact_range`
   begins by flushing all families, even if there is nothing to compact.
@@ -41,15 +41,15 @@ import tempfile
 import threading
 from collections import deque
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import IO, Final, NamedTuple
 
-from rocksdict import AccessType, DBRecoveryMode, Options, Rdict, WriteOptions
+from rocksdict import DBRecoveryMode, Rdict, WriteOptions
 from rocksdict import WriteBatch as RocksBatch
 
-from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed, StorageLocked
+from quorumlog.node.errors import StorageBusy, StorageCorrupt, StorageError, StorageFailed
 from quorumlog.node.storage.kv.blob_files import (
     FILE_OVERHEAD_BYTES,
     RECORD_OVERHEAD_BYTES,
@@ -71,6 +71,7 @@ from quorumlog.node.storage.kv.interface import (
     WriteBatch,
 )
 from quorumlog.node.storage.kv.keys import NODE_WIDE, MetaRow, group_of_key, group_range, meta_key
+from quorumlog.node.storage.kv.rocks_errors import opening_error, tells_damage
 from quorumlog.node.storage.kv.rocks_options import (
     BLOB_OPTIONS,
     COMPACTION_OFF_OPTION,
@@ -86,7 +87,7 @@ from quorumlog.node.storage.kv.rocks_options import (
 )
 from quorumlog.node.storage.kv.wal_files import FOLLOWS_KEY
 
-_FAMILY_NAMES: Final = {Family.LOG: "log", Family.INDEX: "index", Family.STATE: "state", Family.META: "meta"}
+FAMILY_NAMES: Final = {Family.LOG: "log", Family.INDEX: "index", Family.STATE: "state", Family.META: "meta"}
 """Names of the column families; on disk, so they never change."""
 
 _SIZE_PROPERTIES: Final = (
@@ -102,12 +103,12 @@ DAMAGED_NAME: Final = "DAMAGED"
 Writes will keep failing, so the readable data must be copied into a new database.
 """
 
-_DATABASE_ID_KEY: Final = meta_key(NODE_WIDE, MetaRow.DATABASE_ID)
-_SEQUENCE_KEY: Final = b"sequence"
+DATABASE_ID_KEY: Final = meta_key(NODE_WIDE, MetaRow.DATABASE_ID)
+SEQUENCE_KEY: Final = b"sequence"
 """The key, in the default column family, of the last change's sequence number. It is written in the same batch as that
 change, so both survive or neither does. A database written by an earlier release lacks this key.
 """
-_OPENED_KEY: Final = b"opened"
+OPENED_KEY: Final = b"opened"
 """The key, in the default column family, of the sequence number at which the database was last opened. The write-ahead
 log continues from that number. The row is flushed as soon as it is written.
 """
@@ -144,17 +145,17 @@ class RocksStorage:
         cache = block_cache(memory)
         blob_files = any(path.glob("*.blob"))
         families = {
-            name: family_options(family, memory, cache, blob_files=blob_files) for family, name in _FAMILY_NAMES.items()
+            name: family_options(family, memory, cache, blob_files=blob_files) for family, name in FAMILY_NAMES.items()
         }
-        families["default"] = family_options(Family.META, memory, cache)  # for _SEQUENCE_KEY and _OPENED_KEY
+        families["default"] = family_options(Family.META, memory, cache)  # for SEQUENCE_KEY and OPENED_KEY
         try:
             self._database = Rdict(str(path), options, families)
         except Exception as error:
-            raise _opening_error(error, path) from error
+            raise opening_error(error, path) from error
         self._families: tuple[Rdict, ...] = tuple(
-            self._database.get_column_family(_FAMILY_NAMES[family]) for family in Family
+            self._database.get_column_family(FAMILY_NAMES[family]) for family in Family
         )
-        self._handles = [self._database.get_column_family_handle(_FAMILY_NAMES[family]) for family in Family]
+        self._handles = [self._database.get_column_family_handle(FAMILY_NAMES[family]) for family in Family]
         self._write_options = WriteOptions()
         self._write_options.no_slowdown = True
         self._pressure: Pressure | None = None
@@ -199,7 +200,7 @@ class RocksStorage:
             if self._last_used != self._last_logged:
                 put(FOLLOWS_KEY, self._last_logged.to_bytes(8, "big"))
                 sequence += 1
-            put(_SEQUENCE_KEY, sequence.to_bytes(8, "big"))
+            put(SEQUENCE_KEY, sequence.to_bytes(8, "big"))
             for kind, family, key, value in batch.changes:
                 if kind is _PUT:
                     put(key, value, handles[family])
@@ -314,9 +315,9 @@ class RocksStorage:
         memtables = 0
         pending_bytes = 0
         for family in self._families:
-            level_zero_files = max(level_zero_files, _property(family, "rocksdb.num-files-at-level0"))
-            memtables = max(memtables, _property(family, "rocksdb.num-immutable-mem-table"))
-            pending_bytes = max(pending_bytes, _property(family, "rocksdb.estimate-pending-compaction-bytes"))
+            level_zero_files = max(level_zero_files, int_property(family, "rocksdb.num-files-at-level0"))
+            memtables = max(memtables, int_property(family, "rocksdb.num-immutable-mem-table"))
+            pending_bytes = max(pending_bytes, int_property(family, "rocksdb.estimate-pending-compaction-bytes"))
         ratios = (
             level_zero_files / LEVEL_ZERO_SLOWDOWN_FILES,
             memtables / MEMTABLES_FULL_MAX,
@@ -327,7 +328,7 @@ class RocksStorage:
 
     def size_bytes(self) -> int:
         """Counts tables, blob files, and what is still in memory and in the write-ahead log."""
-        return sum(_property(family, name) for family in self._families for name in _SIZE_PROPERTIES)
+        return sum(int_property(family, name) for family in self._families for name in _SIZE_PROPERTIES)
 
     def reclaimable_bytes(self, live_bytes: int, live_entries: int) -> int:
         """RocksDB counts garbage only once it has compacted the keys, so also compare the files with what is live.
@@ -335,7 +336,7 @@ class RocksStorage:
         That difference is too low by the live entries that are in memtables or, being tiny, in tables.
         """
         sizes = self.log_sizes()
-        files = _property(self._table(Family.LOG), "rocksdb.num-blob-files")
+        files = int_property(self._table(Family.LOG), "rocksdb.num-blob-files")
         overhead_bytes = FILE_OVERHEAD_BYTES * files + RECORD_OVERHEAD_BYTES * live_entries
         return max(sizes.garbage, sizes.blobs - overhead_bytes - live_bytes)
 
@@ -390,7 +391,7 @@ class RocksStorage:
 
     def log_sizes(self) -> LogSizes:
         names = (*_SIZE_PROPERTIES, "rocksdb.live-blob-file-garbage-size")
-        return LogSizes(*(_property(self._table(Family.LOG), name) for name in names))
+        return LogSizes(*(int_property(self._table(Family.LOG), name) for name in names))
 
     def blob_files(self) -> list[BlobFile]:
         files = parse_listing(self._table(Family.LOG).property_value("rocksdb.sstables") or "")
@@ -435,7 +436,7 @@ class RocksStorage:
                 count += len(blobs)
         if sum(copied.values()) + RECORD_OVERHEAD_BYTES * len(copied) > file.live_bytes:
             self._recopied.append(_Recopied(newest_file, frozenset(copied)))
-        if _property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
+        if int_property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
             self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers
         return count
 
@@ -520,32 +521,32 @@ class RocksStorage:
 
     def _read_sequence(self) -> int:
         try:
-            stored: bytes | None = self._database.get(_SEQUENCE_KEY)
+            stored: bytes | None = self._database.get(SEQUENCE_KEY)
         except Exception as error:
-            raise _opening_error(error, self.path) from error
+            raise opening_error(error, self.path) from error
         return self._database.latest_sequence_number() if stored is None else int.from_bytes(stored, "big")
 
     def _begin_log(self) -> None:
         try:
-            self._database.put(_OPENED_KEY, (self._database.latest_sequence_number() + 1).to_bytes(8, "big"))
+            self._database.put(OPENED_KEY, (self._database.latest_sequence_number() + 1).to_bytes(8, "big"))
             self._database.flush()
         except Exception as error:
-            raise _opening_error(error, self.path) from error
+            raise opening_error(error, self.path) from error
 
     def _read_or_draw_database_id(self) -> bytes:
-        stored = self.get(Family.META, _DATABASE_ID_KEY)
+        stored = self.get(Family.META, DATABASE_ID_KEY)
         if stored is not None:
             return stored
         drawn = secrets.token_bytes(16)
         batch = self.new_batch()
-        batch.put(Family.META, _DATABASE_ID_KEY, drawn)
+        batch.put(Family.META, DATABASE_ID_KEY, drawn)
         self.write(batch)
         self.sync()
         return drawn
 
     def _failed(self, what: str, error: Exception) -> StorageFailed:
         fix = "Check the disk (space, dmesg), then start the node again"
-        if _tells_damage(str(error)):
+        if tells_damage(str(error)):
             self._leave_mark(str(error))
             fix = "Check the disk (dmesg, smartctl); the next start copies what can be read into a new database"
         return StorageFailed(f"{what} in {self.path} failed, its outcome is unknown: {error}. {fix}")
@@ -560,8 +561,8 @@ class RocksStorage:
             pass  # the caller still raises; the failure recurs after a restart, and this write is retried
 
     def _read_error(self, error: Exception, family: Family, key: bytes) -> StorageError:
-        where = f"{_FAMILY_NAMES[family]} of group {group_of_key(key)}"
-        if _tells_damage(str(error)):
+        where = f"{FAMILY_NAMES[family]} of group {group_of_key(key)}"
+        if tells_damage(str(error)):
             return StorageCorrupt(
                 f"the database in {self.path} is damaged in {where}: {error}. Check the disk; the replica must be "
                 "repaired from its peers"
@@ -571,76 +572,6 @@ class RocksStorage:
         )
 
 
-class Listing(NamedTuple):
-    """The state of a closed database according to its manifest and tables, ignoring the write-ahead log."""
-
-    tables: frozenset[str]
-    """The file names of the tables that the manifest lists."""
-    oldest_log: int
-    """The number of the oldest write-ahead log file that opening would replay. Older files only await deletion."""
-    following: int | None
-    """The sequence number at which the write-ahead log must continue; None if the tables do not record it."""
-    database_id: bytes | None
-    """None if the tables do not contain the database id."""
-
-
-def read_listing(path: Path) -> Listing:
-    """Read the `Listing` of the closed database in `path`, changing nothing. Raises StorageCorrupt, StorageFailed."""
-    options = database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time())
-    options.set_wal_dir(str(path.parent))  # a folder without log files, so that nothing is replayed
-    try:
-        families = {name: Options(raw_mode=True) for name in Rdict.list_cf(str(path), options)}
-        database = Rdict(str(path), options, families, access_type=AccessType.read_only())
-    except Exception as error:
-        raise _opening_error(error, path) from error
-    try:
-        tables = frozenset(Path(file["name"]).name for file in database.live_files())
-        oldest = _property(database, "rocksdb.min-log-number-to-keep")
-        opened, written = (database.get(key) for key in (_OPENED_KEY, _SEQUENCE_KEY))
-        database_id = None
-        with suppress(Exception), closing(database.get_column_family(_FAMILY_NAMES[Family.META])) as meta:
-            database_id = meta.get(_DATABASE_ID_KEY)
-    except Exception as error:
-        raise _opening_error(error, path) from error
-    finally:
-        database.close()
-    following = None if opened is None else int.from_bytes(max(opened, written or b""), "big") + 1
-    return Listing(tables, oldest, following, database_id)
-
-
-def repair_files(path: Path) -> None:
-    """Run RocksDB's repair, in place, on a database that does not open. This call blocks.
-
-    Afterwards, keys may have outdated values. Raises StorageCorrupt, or StorageFailed on a file system error.
-    """
-    try:
-        Rdict.repair(str(path), database_options(DEFAULT_MEMORY, DBRecoveryMode.point_in_time()))
-    except Exception as error:
-        kind = StorageFailed if str(error).startswith("IO error") and not _tells_damage(str(error)) else StorageCorrupt
-        raise kind(f"the database in {path} cannot be repaired: {error}") from error
-
-
-def _property(family: Rdict, name: str) -> int:
+def int_property(family: Rdict, name: str) -> int:
     value = family.property_int_value(name)
     return 0 if value is None else value
-
-
-def _tells_damage(text: str) -> bool:
-    """Whether a RocksDB error means that a table is corrupt, missing or on a bad sector.
-
-    Such an error recurs on every read of that place, and does not affect reads elsewhere.
-    """
-    unreadable = any(sign in text for sign in ("While pread", "While read", "No such file or directory"))
-    return text.startswith("Corruption") or (text.startswith("IO error") and unreadable)
-
-
-def _opening_error(error: Exception, path: Path) -> StorageError:
-    text = str(error)
-    if "lock hold by current process" in text or "Resource temporarily unavailable" in text:
-        return StorageLocked(
-            f"the database in {path} is in use: another node is probably running on this folder. Stop it, or give this "
-            f"node a folder of its own ({text})"
-        )
-    if _tells_damage(text):
-        return StorageCorrupt(f"the database in {path} does not open: {text}")
-    return StorageFailed(f"the database in {path} does not open: {text}. Check that the disk works and has space")

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorumlog.node.metadata import reassigning
+from quorumlog.node.metadata import decisions, reassigning
 from quorumlog.node.metadata.reassigning import ReassignmentPlan
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
@@ -373,22 +373,22 @@ class TestHealing:
 class TestAdmission:
     def test_a_new_node_is_admitted_and_one_that_is_in_already_needs_nothing(self) -> None:
         cluster = cluster_of(3)
-        assert good(reassigning.admit(cluster.catalogue, descriptor(4), alive=False)) == internal_pb2.AdmitNode(
+        assert good(decisions.admit_node(cluster.catalogue, descriptor(4), alive=False)) == internal_pb2.AdmitNode(
             node=descriptor(4)
         )
-        assert reassigning.admit(cluster.catalogue, descriptor(3), alive=True) is None
+        assert decisions.admit_node(cluster.catalogue, descriptor(3), alive=True) is None
 
     def test_a_wiped_node_takes_the_place_of_the_incarnation_that_is_known(self) -> None:
         wiped = descriptor(3)
         wiped.incarnation = ANEW
-        command = good(reassigning.admit(cluster_of(3).catalogue, wiped, alive=False))
+        command = good(decisions.admit_node(cluster_of(3).catalogue, wiped, alive=False))
         assert command is not None
         assert command.replaced_incarnation == incarnation(3)
 
     def test_of_two_nodes_with_the_same_id_the_one_that_is_alive_stays(self) -> None:
         other = descriptor(3)
         other.incarnation = ANEW
-        error = bad(reassigning.admit(cluster_of(3).catalogue, other, alive=True))
+        error = bad(decisions.admit_node(cluster_of(3).catalogue, other, alive=True))
         assert "a member with that id is running" in error.message
         assert "unique node_id" in error.hint
 
@@ -396,10 +396,10 @@ class TestAdmission:
 class TestRemoval:
     def test_a_node_that_is_in_use_is_not_removed(self) -> None:
         cluster = cluster_of(4, ("orders", 4, 3))
-        error = bad(reassigning.remove(cluster.catalogue, 1))
+        error = bad(decisions.remove_node(cluster.catalogue, 1))
         assert "partition" in error.message
         assert "drain 1" in error.hint
-        assert "not a member" in bad(reassigning.remove(cluster.catalogue, 9)).message
+        assert "not a member" in bad(decisions.remove_node(cluster.catalogue, 9)).message
 
     def test_a_node_that_was_drained_is_removed(self) -> None:
         cluster = cluster_of(4, ("orders", 4, 3))
@@ -409,7 +409,7 @@ class TestRemoval:
         change = reassigning.voters(cluster.catalogue, cluster.catalogue.voters, me=1)
         if change is not None:
             good(cluster.apply(change_voters=change))
-        good(cluster.apply(remove_node=good(reassigning.remove(cluster.catalogue, 4))))
+        good(cluster.apply(remove_node=good(decisions.remove_node(cluster.catalogue, 4))))
         assert sorted(cluster.catalogue.nodes) == [1, 2, 3]
 
 
