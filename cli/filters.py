@@ -18,32 +18,28 @@ from quorumlog.tools.forms.text import counted
 REGISTRY_VARIABLE = "QUORUMLOG_SCHEMA_REGISTRY_URL"
 
 
-class _Once(argparse.Action):
-    """Ignoring the earlier of two filters would select more than was asked for."""
-
-    def __call__(self, _: argparse.ArgumentParser, arguments: argparse.Namespace, given: Any, *__: object) -> None:
-        if getattr(arguments, self.dest) is not None:
-            raise argparse.ArgumentError(self, "give it only once")
-        setattr(arguments, self.dest, given)
-
-
 def add_filter(parser: argparse.ArgumentParser) -> None:
     """Add `--key`, `--header`, `--field`, `--text` and `--schema-registry`."""
     group = parser.add_argument_group("filter")
     for name, metavar, what in (
         ("key", "KEY", "only messages with this key"),
-        ("header", "NAME[=VALUE]", "with this header"),
-        ("field", "A.B[=VALUE]", "with this field in a JSON value"),
-        ("text", "TEXT", "with this text in key, value, headers or error"),
+        ("header", "NAME[=VALUE]", "with this header; also !=, <, <=, >, >=; repeatable"),
+        ("field", "A.B[=VALUE]", "with this field in a JSON value; also !=, <, <=, >, >=; repeatable"),
+        ("text", "TEXT", "with this text in key, value, headers or error; repeatable"),
     ):
-        group.add_argument(f"--{name}", dest=f"filter_{name}", action=_Once, metavar=metavar, help=what)
+        group.add_argument(f"--{name}", dest=f"filter_{name}", action="append", metavar=metavar, help=what)
     what = f"decode Avro and Protobuf; without URL, it is ${REGISTRY_VARIABLE}"
     group.add_argument("--schema-registry", dest="filter_registry", nargs="?", const=True, metavar="URL", help=what)
 
 
 def filter_parts(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the given flags, as keyword arguments for `Filter` and for the client's methods."""
-    return {name: given for name in PARTS if (given := getattr(arguments, f"filter_{name}")) is not None}
+    parts = {name: given for name in PARTS if (given := getattr(arguments, f"filter_{name}")) is not None}
+    if "key" in parts:
+        parts["key"], *others = set(parts["key"])
+        if others:
+            raise UsageError("a message has one key, so none can match two --key", "run the command for each key")
+    return parts
 
 
 def reader_of(arguments: argparse.Namespace) -> Reader:

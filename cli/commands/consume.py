@@ -103,7 +103,11 @@ def run_consume(arguments: argparse.Namespace) -> int:
     output = (
         parquet_file(path, columns, reader, _topics(arguments)) if path else nullcontext(printer(arguments, reader))
     )
-    with open_client(arguments) as client, _consumer(client, arguments) as consumer, exiting_on_sigterm(consumer.stop):
+    with (
+        open_client(arguments) as client,
+        _consumer(client, arguments, reader) as consumer,
+        exiting_on_sigterm(consumer.stop),
+    ):
         found, written = _batches(consumer, arguments.count, reader, to_terminal=not path and sys.stdout.isatty()), 0
         try:
             with output as write, closing(found):
@@ -156,9 +160,9 @@ def _topics(arguments: argparse.Namespace) -> list[str]:
     return list(dict.fromkeys(topic for given in arguments.topics for topic in given.split(",")))
 
 
-def _consumer(client: Client, arguments: argparse.Namespace) -> Consumer:
+def _consumer(client: Client, arguments: argparse.Namespace, reader: Reader) -> Consumer:
     topics = _topics(arguments)
-    near_end = arguments.last and not any(filter_parts(arguments).values())  # the last matches can be anywhere
+    near_end = arguments.last and not reader.filter  # the last matches can be anywhere
     begin: Position = Position(offset=-arguments.last) if near_end else arguments.offset
     until: Position = arguments.until or Position(word="latest" if arguments.last or arguments.parquet else None)
     stop = until.offset if until.offset is not None else until.word or until.time

@@ -229,8 +229,9 @@ class Queues:
             limit: at most this many.
             progress: gets a `ScanProgress` after each page, on the client's event loop.
             timeout: for the whole call; with a filter, for each step.
-            match: the filter, of which all parts must match. `key`: the whole key. `header`: "name" or "name=value".
-                `field`: "a.b" or "a.b=value" in a JSON value. `text`: in key, value, headers or error, in any case.
+            match: the filter, of which all parts must match. `key`: the whole key. `header`: "name", or a comparison
+                such as "name=value". `field`: the same in a JSON value, as in "a.b>=5". `text`: in key, value, headers
+                or error, in any case. These three also take a list.
                 `decode`: a function that returns a message's value as JSON bytes, or raises ValueError.
                 `decode_key`: the same for the bytes of a key that has a schema id.
         """

@@ -1,16 +1,20 @@
 """The filter by key, header, field and text that Python, the command line and the console share."""
 
 import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
+from quorumlog.core.conditions import Condition, JsonNumber, parse_conditions
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import DelayedMessage, Record
 from quorumlog.util.schema_frames import framed_json, schema_id_of, unquoted
 
 PARTS: Final = ("key", "header", "field", "text")
+REPEATABLE: Final = ("header", "field", "text")
+"""The parts that may be given several times. A message has only one key."""
 
+Texts = str | Sequence[str]
 Decode = Callable[[Record | DelayedMessage], bytes]
 """Returns a message's value as JSON or text. Raises ValueError if it cannot."""
 
@@ -33,50 +37,57 @@ class Filter:
 
     Args:
         key: the whole key.
-        header: `name`, or `name=value`.
-        field: `a.b`, or `a.b=value`, in a JSON value. Any element of a list may match.
+        header: conditions on headers, such as `name` or `name=value`.
+        field: conditions on a JSON value, such as `a.b` or `a.b>=5`.
         text: part of the key, the value, a header or a job's last error, in any case.
         decode: makes values readable for `field` and `text`.
         decode_key: does the same for keys with a schema id, for `key` and `text`.
+
+    Raises:
+        InvalidRequest: a condition cannot be parsed.
     """
 
     def __init__(
         self,
         *,
         key: bytes | str | None = None,
-        header: str | None = None,
-        field: str | None = None,
-        text: str | None = None,
+        header: Texts | None = None,
+        field: Texts | None = None,
+        text: Texts | None = None,
         decode: Decode = unframed,
         decode_key: Callable[[bytes], bytes] = lambda key: unquoted(_without_frame(key)),
     ) -> None:
         self.key = key.encode() if isinstance(key, str) else key
-        self.header, self.field, self.text = header, field, text and text.casefold()
+        self._headers = _conditions(header)
+        self._fields = _conditions(field)
+        self._texts = [one.casefold() for one in _listed(text) if one]
+        is_empty = {
+            "key": self.key == b"",
+            "header": _has_blank(header) or any(one.lacks_value for one in self._headers),
+            "field": _has_blank(field) or any(one.lacks_value for one in self._fields),
+            "text": _has_blank(text),
+        }
+        self._empty_parts = [name for name in PARTS if is_empty[name]]
         self._decode, self._decode_key = decode, decode_key
         self.unreadable = 0
         """How many messages might have matched, had their keys or values been readable."""
 
     def __bool__(self) -> bool:
-        return bool(self.key or self.header or self.field or self.text)
+        return bool(self.key or self._headers or self._fields or self._texts)
 
     def refuse_empty(self) -> None:
         """Call it before a change. A search ignores an empty part, but an unset variable must not select everything."""
-        for name in PARTS:
-            if (given := getattr(self, name)) is not None:
-                sides = given.split("=", 1) if name in ("header", "field") else [given]
-                if not all(side if name == "key" else side.strip() for side in sides):
-                    hint = "give it a value; to act on all messages, leave the filter out"
-                    raise InvalidRequest(f"the {name} filter has an empty value", hint=hint)
+        if self._empty_parts:
+            hint = "give it a value; to act on all messages, leave the filter out"
+            raise InvalidRequest(f"the {self._empty_parts[0]} filter has an empty value", hint=hint)
 
     def matches(self, message: Record | DelayedMessage) -> bool:
         """Whether the message is wanted."""
         if isinstance(message, DelayedMessage) and not message.readable and self:
             self.unreadable += 1
             return False
-        if self.header:
-            name, equals, value = self.header.partition("=")
-            if not any(one == name and (not equals or has == value.encode()) for one, has in message.headers):
-                return False
+        if self._headers and not all(_has_header(message, one) for one in self._headers):
+            return False
         try:
             return self._key_matches(message.key) and self._value_matches(message)
         except (ValueError, RecursionError):
@@ -90,17 +101,38 @@ class Filter:
         return bool(key and schema_id_of(key) and not schema_id_of(self.key) and self._decode_key(key) == self.key)
 
     def _value_matches(self, message: Record | DelayedMessage) -> bool:
-        if self.field and not (message.value and _has_field(self._decode(message), self.field)):
-            return False
-        if not self.text or any(_has_text(part, self.text) for part in parts_of(message)):
+        if self._fields:
+            if not message.value:
+                return False
+            document = _parse(self._decode(message))
+            if not all(_has_field(document, one) for one in self._fields):
+                return False
+        return not self._texts or all(self._text_matches(message, text) for text in self._texts)
+
+    def _text_matches(self, message: Record | DelayedMessage, text: str) -> bool:
+        if any(_has_text(part, text) for part in parts_of(message)):
             return True
-        if isinstance(message, Record) and message.state and self.text in (message.state.error or "").casefold():
+        if isinstance(message, Record) and message.state and text in (message.state.error or "").casefold():
             return True
         if message.key and schema_id_of(message.key):
             with suppress(ValueError):  # a binary number can look framed
-                if _has_text(self._decode_key(message.key), self.text):
+                if _has_text(self._decode_key(message.key), text):
                     return True
-        return bool(message.value) and (value := self._decode(message)) != message.value and _has_text(value, self.text)
+        return bool(message.value) and (value := self._decode(message)) != message.value and _has_text(value, text)
+
+
+def _listed(given: Texts | None) -> Sequence[str]:
+    if given is None:
+        return []
+    return [given] if isinstance(given, str) else given
+
+
+def _conditions(given: Texts | None) -> list[Condition]:
+    return [condition for text in _listed(given) if text.strip() for condition in parse_conditions(text)]
+
+
+def _has_blank(given: Texts | None) -> bool:
+    return given is not None and not (given and all(text.strip() for text in _listed(given)))
 
 
 def parts_of(message: Record | DelayedMessage) -> list[bytes]:
@@ -123,20 +155,36 @@ def _has_text(data: bytes, wanted: str) -> bool:
     return False
 
 
-_JSON: Final = json.JSONDecoder(parse_int=str, parse_float=str)  # numbers compare as they are written
+_JSON: Final = json.JSONDecoder(parse_int=JsonNumber, parse_float=JsonNumber)
 
 
 def _parse(value: bytes) -> object:
     return _JSON.decode(value.decode(json.detect_encoding(value), "surrogatepass"))
 
 
-def _has_field(value: bytes, condition: str) -> bool:
-    path, equals, wanted = map(str.strip, condition.partition("="))
-    found = [_parse(value)]
-    for name in path.split("."):
-        found = [one[name] for one in _flattened(found) if isinstance(one, dict) and name in one]
-    texts = (one if isinstance(one, str) else json.dumps(one) for one in _flattened(found))
-    return wanted in texts if equals else bool(found)
+def _has_header(message: Record | DelayedMessage, condition: Condition) -> bool:
+    found = [value for name, value in message.headers if name == condition.name]
+    texts = [value.decode(errors="surrogateescape") for value in found if value is not None]
+    return bool(found) and condition.accepts(texts)
+
+
+def _has_field(document: object, condition: Condition) -> bool:
+    found = _fields_at(document, condition.name)
+    texts = [one if isinstance(one, str) else json.dumps(one) for one in _flattened(found)]
+    return bool(found) and condition.accepts(texts)
+
+
+def _fields_at(value: object, path: str) -> list[object]:
+    """A dot leads into an object, or is part of a name, as in the `log.level` of many log formats."""
+    if isinstance(value, list):
+        return [found for element in value for found in _fields_at(element, path)]
+    if not isinstance(value, dict):
+        return []
+    found = [value[path]] if path in value else []
+    dot = -1
+    while (dot := path.find(".", dot + 1)) >= 0:
+        found += _fields_at(value.get(path[:dot]), path[dot + 1 :])
+    return found
 
 
 def _flattened(values: list[object]) -> Iterator[object]:

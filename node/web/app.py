@@ -19,9 +19,9 @@ from starlette.types import ASGIApp, Scope
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.web import search
 from quorumlog.node.web.accounts import Accounts
-from quorumlog.node.web.arguments import PAGE_ROWS, Arguments, Json, read_json
+from quorumlog.node.web.arguments import PAGE_ROWS, Arguments, Json, read_json, read_query
 from quorumlog.node.web.downloads import csv_response
-from quorumlog.node.web.errors import HttpError, checked_input, error_json, status_of
+from quorumlog.node.web.errors import HttpError, checked_input, error_json, invalid, status_of
 from quorumlog.node.web.guard import Guard
 from quorumlog.node.web.handlers import messages
 from quorumlog.node.web.logins import AnyLogin, Login, header_login
@@ -74,12 +74,15 @@ class _Console:
             request.state.user = account.user
             request.state.display_name = account.display_name
             request.state.monitor = account.monitor
-            given: Json = dict(request.query_params)
+            given = read_query(request)
             if endpoint.template:  # the rest of a page's query is for its script
                 given = {name: value for name, value in given.items() if name in endpoint.parameters.split()}
                 request.state.node_stale = await account.is_node_stale()
             elif endpoint.method in ("POST", "PATCH") or int(request.headers.get("content-length", 0)):
-                given |= await read_json(request)
+                body = await read_json(request)
+                if twice := [name for name in given.keys() & body.keys() if given[name] != body[name]]:
+                    raise invalid(f"{min(twice)!r:.40} is in both the query and the body", "give it in one of them")
+                given |= body
             arguments = Arguments(given, endpoint.parameters, for_page=bool(endpoint.template))
             with checked_input() if endpoint.method != "GET" else nullcontext():
                 result = await endpoint.handler(account, arguments, **request.path_params)

@@ -49,6 +49,12 @@ async def read_json(request: Request, bytes_max: int = BODY_BYTES_MAX, *, any_ty
     return document
 
 
+def read_query(request: Request) -> Json:
+    """Return the parameters. A repeated one is a list: dropping one of two filters would select too much."""
+    query = request.query_params
+    return {name: values if len(set(values := query.getlist(name))) > 1 else query[name] for name in query}
+
+
 def whole_number(name: str, given: object, least: int = 0, most: int = NUMBER_MAX) -> int:
     """Return a number, which queries and forms send as text."""
     if not re.fullmatch(r"[0-9]{1,19}", digits := str(given).strip()) or not least <= int(digits) <= most:
@@ -81,6 +87,15 @@ class Arguments:
         if not isinstance(value, str):
             raise invalid(f"{name} is required" if value is None else f"{name} must be a string")
         return value
+
+    def texts(self, name: str) -> list[str]:
+        """Return the strings of an argument that may be a list, or repeated in a query."""
+        given = self.given.get(name)
+        if not isinstance(given, list):
+            return [self.text(name, "")]
+        if not all(isinstance(one, str) for one in given):
+            raise invalid(f"{name} must be a string, or a list of strings")
+        return given
 
     def number(self, name: str, least: int = 0, most: int = NUMBER_MAX) -> int | None:
         """Return an optional whole number."""

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from quorumlog.core.filters import PARTS
+from quorumlog.core.filters import PARTS, REPEATABLE
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.records import Record
@@ -39,7 +39,11 @@ class View(Reader):
     """Call `prepare` for records before `filter` or `record_json`, which never wait for the registry."""
 
     def __init__(self, registry_url: str, arguments: Arguments) -> None:
-        parts = {name: arguments.text(name, "") for name in PARTS if name in arguments.given}
+        parts = {
+            name: arguments.texts(name) if name in REPEATABLE else arguments.text(name, "")
+            for name in PARTS
+            if name in arguments.given
+        }
         super().__init__(None, "schema_registry_url on this node", **parts)
         self.truncate = arguments.number("truncate", 1)
         self._url = registry_url

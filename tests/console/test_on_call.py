@@ -97,13 +97,17 @@ def test_a_mistake_never_selects_everything(client, http):
     redrive, purge = "POST /api/queues/careful/redrive", "POST /api/queues/careful.dead/purge"
     selection = http(redrive, {"dry_run": True, "limit": 3})["selection"]
     mistakes = [{name: ""} for name in ("key", "header", "field", "text", "error", "selection", "offset", "dry_run")]
-    mistakes += {"key": None}, {"field": "id="}, {"selection": f"{selection},0"}, {"selection": selection, "key": "a"}
+    mistakes += {"key": None}, {"field": "id="}, {"field": "id=>1"}, {"field": []}
+    mistakes += {"selection": f"{selection},0"}, {"selection": selection, "key": "a"}
     for body in mistakes:
         http(redrive, body, 400)
         http(purge, body, 400)
     http("POST /api/queues/careful/purge", {"selection": selection}, 409)
     assert http(purge, {"text": "nowhere"})["purged"] == 0
     assert [http(redrive, {"selection": selection})["redriven"] for _ in range(2)] == [3, 0]
+    http("POST /api/queues/careful/purge?field=other", {"field": "id"}, 400)
+    assert http("POST /api/queues/careful/purge?field=other&field=id", {})["purged"] == 0
+    assert http("POST /api/queues/careful/purge", {"field": ["id<0", "id"]})["purged"] == 0
     assert [http("POST /api/queues/careful/purge", {"field": "id"})["purged"] for _ in range(2)] == [3, 0]
 
 

@@ -74,6 +74,7 @@ from quorumlog.tools.mirror.kafka_batches import committed_batches
 from quorumlog.tools.mirror.properties import login_of, parse_properties
 from quorumlog.tools.mirror.source import Fetched, MirrorError
 from tests.fuzz.archive_target import archive
+from tests.fuzz.conditions_target import conditions
 from tests.fuzz.http2_targets import client_http2, peer_dialling, peer_listening
 from tests.fuzz.mqtt_target import mqtt
 from tests.fuzz.rocketmq_target import rocketmq
@@ -383,6 +384,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
         definitions,
         proxy_headers,
         selection,
+        conditions,
         amqp_method,
         amqp_message,
         peer_listening,

@@ -49,7 +49,7 @@ def test_a_redrive_takes_only_its_own_letters_that_match(run, client, name, monk
     assert client.queues.redrive(name, field="rest=0", dry_run=True, progress=seen.append) == 6
     assert (seen[-1].scanned, seen[-1].unreadable) == (20, 1)
     assert json.loads(run(f"queue redrive {name} --dry-run --output json")) == {"redriven": 18, "dry_run": True}
-    run(f"queue redrive {name} --field rest=0 --header odd=1 --text CUSTOMER")
+    run(f"queue redrive {name} --field rest<1 --field rest --header odd!=0 --text CUSTOMER")
     assert keys(client, name) == [3, 9, 15]
     places = [(one.partition, one.offset) for one in client.queues.peek(dead, field="rest=0")]
     assert client.queues.redrive(name, offsets=places, dry_run=True) == 3
@@ -76,7 +76,7 @@ def test_jobs_show_their_state_and_a_purge_spares_the_others(run, client, name):
         assert all(str(part) in rows[1]["holder"] for part in (consumer.client, consumer.host, consumer.pid))
         assert str(consumer.pid) in run(f"queue describe {name}")
 
-        for flag in ("--key=", "--text= ", "--header=odd=", "--field==1", "--partition=0"):
+        for flag in ("--key=", "--text= ", "--header=odd=", "--field==1", "--partition=0", "--field=rest=>1"):
             run(f"queue purge {name}", flag, code=2)
             run(f"queue redrive {name}", flag, code=2)
         with pytest.raises(InvalidRequest):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from typing import TypedDict, TypeVar
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.core.filters import PARTS, Decode, Filter
+from quorumlog.core.filters import PARTS, Decode, Filter, Texts
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import DelayedMessage, Record, ScanProgress
 from quorumlog.util import durations
@@ -21,11 +21,15 @@ class Match(TypedDict, total=False):
     """The keyword arguments that make a filter."""
 
     key: bytes | str
-    header: str
-    field: str
-    text: str
+    header: Texts
+    field: Texts
+    text: Texts
     decode: Decode
     decode_key: Callable[[bytes], bytes]
+
+
+def _is_texts(given: object) -> bool:
+    return isinstance(given, str) or (isinstance(given, list | tuple) and all(isinstance(one, str) for one in given))
 
 
 class Scan:
@@ -35,7 +39,7 @@ class Scan:
         self, match: Match, progress: OnProgress | None, timeout: durations.Timeout, *, long: bool = False
     ) -> None:
         for name, given in match.items():  # None too, which would select everything
-            if name in PARTS and not isinstance(given, (str, bytes) if name == "key" else str):
+            if name in PARTS and not (isinstance(given, str | bytes) if name == "key" else _is_texts(given)):
                 raise InvalidRequest(f"{name}={given!r} is not a filter", hint="give text, or leave it out")
         self.filter = Filter(**match)
         self._progress = progress

@@ -79,7 +79,8 @@ def _selects(arguments: Arguments) -> bool:
     """Whether the request is for some messages only. An unset variable in a script must not select all."""
     given = [name for name in _SELECTING if name in arguments.given]
     for name in given:
-        if not (text := arguments.text(name, "")) or (name != "key" and text.isspace()):
+        texts = arguments.texts(name)
+        if not texts or not all(text if name == "key" else text.strip() for text in texts):
             raise invalid(f"{name} is empty", "give it a value; to act on all messages, leave it out")
     if "selection" in given and (arguments.flag("dry_run") or set(given) & set(_SEARCH)):
         raise invalid("a selection takes no filter and no dry_run", "they belong in the request that counts")
