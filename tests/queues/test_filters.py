@@ -79,6 +79,7 @@ def test_jobs_show_their_state_and_a_purge_spares_the_others(run, client, name):
         for flag in ("--key=", "--text= ", "--header=odd=", "--field==1", "--partition=0", "--field=rest=>1"):
             run(f"queue purge {name}", flag, code=2)
             run(f"queue redrive {name}", flag, code=2)
+        run(f"queue purge {name} --key 0 --key 2", code=2)
         with pytest.raises(InvalidRequest):
             client.queues.purge(name, key=None)
         run(f"queue purge {name} --offset 1", code=1)
@@ -152,7 +153,7 @@ def test_abbreviations_keep_their_meaning_and_a_second_filter_is_not_dropped():
     parse = parser.parse_args
     parsed = parse(["purge", "q", "--d", "--o", "json"])
     assert (parsed.delayed, parsed.dry_run, parsed.output) == (True, False, "json")
-    for flags, code in ((["--he"], 0), (["--header", "a", "--header", "b"], 2)):
-        with pytest.raises(SystemExit) as ended:
-            parse(["purge", "q", *flags])
-        assert ended.value.code == code
+    assert parse(["purge", "q", "--header", "a", "--header", "b"]).filter_header == ["a", "b"]
+    with pytest.raises(SystemExit) as ended:
+        parse(["purge", "q", "--he"])
+    assert ended.value.code == 0
