@@ -9,24 +9,12 @@ from quorumlog.cli.errors import USAGE, UsageError, describe
 from quorumlog.cli.examples import examples_section
 from quorumlog.cli.output import note_ignored
 
-# Abbreviations of these flags worked before other flags with the same first letters were added.
-_PREFERRED_FLAGS = {
-    "backup restore": ("--queue",),
-    "bench": ("--partitions",),
-    "consume": ("--count", "--partition"),
-    "produce": ("--key-delimiter", "--partition", "--compression", "--delivery-timeout", "--tls"),
-    "queue create": ("--config", "--replicas"),
-    "queue purge": ("--delayed", "--output"),
-    "queue redrive": ("--output",),
-    "work": ("--help", "--tls"),
-}
-
 
 class Parser(argparse.ArgumentParser):
     """A parser that formats errors like the rest of the program, and requires UTF-8 in arguments without a `type`."""
 
     def __init__(self, *given: Any, **settings: Any) -> None:
-        super().__init__(*given, **settings)
+        super().__init__(*given, **settings | {"allow_abbrev": False})  # a new flag would make them ambiguous
         self.register("type", None, utf8)
         self._given: dict[argparse.Action, list[str]] = {}
 
@@ -76,15 +64,6 @@ class Parser(argparse.ArgumentParser):
         if replaces and self._given.setdefault(action, arg_strings) != arg_strings:
             note_ignored(f"the earlier {action.option_strings[-1]}", "because the option takes one value")
         return super()._get_values(action, arg_strings)
-
-    def _get_option_tuples(self, option_string: str) -> Any:
-        matches = super()._get_option_tuples(option_string)
-        # Login flags are never abbreviated: `--password SECRET` must not be taken for a file.
-        matches = [match for match in matches if not match[0].dest.startswith("login_")]
-        # The filter flags came later than the others, whose abbreviations keep their meaning.
-        matches = [match for match in matches if not match[0].dest.startswith("filter_")] or matches
-        preferred = _PREFERRED_FLAGS.get(self.prog.partition(" ")[2], ())
-        return [match for match in matches if match[1] in preferred] or matches
 
     def format_help(self) -> str:
         """Return the help, followed by the command's examples."""

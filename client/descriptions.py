@@ -37,7 +37,7 @@ class TopicDescription:
     configs: Mapping[str, str] = field(default_factory=dict)
     config_entries: tuple[ConfigEntry, ...] = ()
     created_at_ms: int = field(default=0, compare=False)
-    """When it was created or restored, in Unix milliseconds; 0 from nodes before 0.7. A full restore keeps the id."""
+    """When it was created or restored, in Unix milliseconds. A full restore keeps the id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +156,7 @@ class StorageDescription:
     """A node's disk usage, and its counts of syncs and damaged entries since it started.
 
     `scrubbed_seconds_ago` is the time since the last complete scrub, or None before the first.
-    `reclaimable_bytes` is the part of `size_bytes` that deleted records still take; None from nodes up to release 0.6.
+    `reclaimable_bytes` is the part of `size_bytes` that deleted records still take.
     """
 
     size_bytes: int
@@ -174,8 +174,8 @@ class StorageDescription:
 class Finding:
     """A result of a node's health checks. `severity` is INFO, WARNING or PROBLEM.
 
-    `code` names the cause, such as DISK_FULL, and stays the same when the wording changes. It is mostly UNKNOWN from
-    nodes older than 0.5. `node_ids` are the nodes that `subject` names.
+    `code` names the cause, such as DISK_FULL, and stays the same when the wording changes.
+    `node_ids` are the nodes that `subject` names.
     """
 
     severity: str

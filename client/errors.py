@@ -157,7 +157,7 @@ class NotAuthorized(Fatal):
     """No ACL allows the operation.
 
     `.operation`, `.resource_type` and `.resource` name the missing permission as an `Acl` does. They are empty if the
-    node names none, as below feature level 11.
+    node names none.
     """
 
     operation = ""

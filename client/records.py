@@ -88,7 +88,7 @@ class Record(NamedTuple, Generic[V, K]):
 
     @property
     def state(self) -> MessageState | None:
-        """Its state in the queue, if it comes from `Queues.peek` and a node of release 0.5 or later."""
+        """Its state in the queue, if it comes from `Queues.peek`."""
         return getattr(self, "_state", None)
 
     def __repr__(self) -> str:

@@ -10,7 +10,7 @@ from quorumlog.node.commands import node
 
 def main() -> int:
     """Run a node; returns the exit code."""
-    parser = argparse.ArgumentParser(prog="quorumlog node", description=node.__doc__)
+    parser = argparse.ArgumentParser(prog="quorumlog node", description=node.__doc__, allow_abbrev=False)
     node(parser)
     arguments = parser.parse_args()
     return int(arguments.run(arguments))

@@ -97,10 +97,7 @@ def acl_to_wire(acl: Acl) -> pb.Acl:
 
 
 def denied(resource_type: str, denial: pb.Denial) -> pb.Error:
-    """Build the error for a missing permission.
-
-    Clients up to release 0.4 parse "no OPERATION permission" and the commands, so keep their form.
-    """
+    """Build the error for a missing permission."""
     grants: dict[str, list[Acl]] = {}
     for acl in dict.fromkeys(map(acl_from_wire, denial.add)):
         grants.setdefault(acl.operation, []).append(acl)

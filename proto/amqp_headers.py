@@ -25,7 +25,7 @@ REPUBLISHED: Final = "ql-amqp-republished"
 WRAPPED: Final = "ql-amqp-wrapped"
 """Second in the dead letter of a plain record. The envelope holds only its history, and its own headers follow."""
 NOTES: Final = (BCC, REPUBLISHED, WRAPPED)
-"""Record headers after the envelope that readers do not get. From feature level 9."""
+"""Record headers after the envelope that readers do not get."""
 
 
 def split_envelope(envelope: bytes) -> tuple[bytes, bytes, bytes]:

@@ -9,7 +9,7 @@ from typing import Final
 NAME_CHARACTERS_MAX: Final = 249
 DEAD_SUFFIX: Final = ".dead"
 INTERNAL_PREFIX: Final = "__"
-"""Queue names cannot have this prefix. Users' topics can, from feature level 9."""
+"""Queue names cannot have this prefix. Users' topics can."""
 MQTT_MESSAGES: Final = "mqtt"
 MQTT_RETAINED: Final = "mqtt.retained"
 MQTT_MARK: Final = "mqtt.enable"

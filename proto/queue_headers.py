@@ -1,6 +1,6 @@
 """The record headers that queues read and write. Values are text, so a producer of any protocol can set them.
 
-They begin with `ql-`, because release 0.1 refuses to read unknown `ql.` headers.
+They begin with `ql-`.
 """
 
 from typing import Final

@@ -205,7 +205,7 @@ async def _judge_archiver(group: ArchiveGroup, named_topics: list[str], expected
     elif unreported := expected - {commit.partition.topic for commit in commits}:
         status.warnings.append(f"{unknown} for {first_few(sorted(unreported))}: group {group.name} has no reports")
     elif not all(commit.HasField("age_ms") for commit in commits):
-        status.warnings.append(f"{unknown}: its reports are mirrored, or come from a node before 0.7")
+        status.warnings.append(f"{unknown}: its reports are mirrored")
     stalled_topics: set[str] = set()
     behind_topics: set[str] = set()
     for commit in commits:

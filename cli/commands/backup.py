@@ -42,8 +42,6 @@ from quorumlog.tools.backup.upkeep import prune
 from quorumlog.tools.forms.text import counted
 from quorumlog.util.clock import wall_ms
 
-RECORDING_LEVEL = 10
-"""The feature level from which a cluster remembers its last backup."""
 LIST_COLUMNS = {
     "number": "number",
     "created_at": "created",
@@ -178,7 +176,7 @@ def run_create(arguments: argparse.Namespace) -> int:
         async with _connect(arguments) as remote:
             run = BackupRun(remote, folder, on_progress)
             created = await run.run(verify_all=arguments.verify_all)
-            if arguments.verify and created.contents.cluster.feature_level >= RECORDING_LEVEL:
+            if arguments.verify:
                 await _record(remote, folder, created, arguments.warn_after, run.notes)
             return run, created
 

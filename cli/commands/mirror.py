@@ -28,7 +28,6 @@ from quorumlog.cli.errors import FAILED, UsageError
 from quorumlog.cli.output import Cell, Progress, ServiceProgress, note, print_json, print_table
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import printable, size
-from quorumlog.core.old_wording import problem_code
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.mirrors.health import NO_STANDBY, health_of, lag_of, way_back
@@ -222,7 +221,7 @@ def _described(topic: mp.MirroredTopic, now_ms: int) -> dict[str, Any]:
             for number, (there, here) in enumerate(zip(report.source_ends, report.copied_ends, strict=False))
         ],
         "problems": [one.message + (f" ({way_back(state.name)})" if state.promoted else "") for one in health.problems],
-        "problem_codes": [problem_code(one) for one in health.problems],
+        "problem_codes": [one.code for one in health.problems],
         "warnings": [line for line in warnings if line],
         "own_configs": list(state.own_configs),
     }

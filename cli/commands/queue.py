@@ -186,12 +186,7 @@ def _list(client: Client, arguments: argparse.Namespace) -> None:
     settings = {info.name: asdict(info) for info in client.queues.list(timeout=arguments.timeout)}
     for name in client._session.call(delayed_exchanges(client._session.client.amqp, settings), None):
         settings.pop(name, None)
-    try:
-        active = {unique_name(one): one for one in client.activity.queues(timeout=arguments.timeout)}
-    except QuorumlogError as error:
-        if error.code != "UNSUPPORTED_VERSION":
-            raise
-        active = {}  # nodes of release 0.2
+    active = {unique_name(one): one for one in client.activity.queues(timeout=arguments.timeout)}
     queues = [description_fields(one, {}) | name_fields(one) for one in active.values() if not is_work_queue(one)]
     for name, info in settings.items():
         found, dead = active.get(name), active.get(info["dead_letters"])

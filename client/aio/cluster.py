@@ -240,11 +240,10 @@ class Cluster(Requests):
 
         async def look_up(connection: Connection, seconds: float) -> Topic | None:
             follows = connection.address != self.cache.cluster_leader
-            if connection.has_current_metadata or not follows:
-                describe = self._metadata_call(pb.MetadataRequest(topics=[name], current=follows))
-                with contextlib.suppress(QuorumlogError, aio.AioRpcError):
-                    await describe(connection, min(seconds, METADATA_SECONDS))
-                    return known if (known := self.cache.topics.get(name)) and known.leaders else None
+            describe = self._metadata_call(pb.MetadataRequest(topics=[name], current=follows))
+            with contextlib.suppress(QuorumlogError, aio.AioRpcError):
+                await describe(connection, min(seconds, METADATA_SECONDS))
+                return known if (known := self.cache.topics.get(name)) and known.leaders else None
             return None
 
         async def both(connection: Connection, seconds: float) -> tuple[_A, Topic | None]:

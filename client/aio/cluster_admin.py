@@ -34,7 +34,6 @@ from quorumlog.descriptions import (
     Recovery,
 )
 from quorumlog.errors import (
-    Fatal,
     InvalidRequest,
     NotLeader,
     Outcome,
@@ -143,9 +142,6 @@ class ClusterAdmin:
         request = pb.UpgradeClusterRequest(feature_level=to, validate_only=validate_only)
 
         async def call(connection: Connection, seconds: float) -> pb.UpgradeClusterResponse:
-            if not (status := await ask_status(connection, seconds)).feature_level_max:
-                message = f"cannot upgrade: node {status.node_id} supports only level 1"
-                raise Fatal(message, hint="run the new version on every node first", code="UNSUPPORTED_VERSION")
             return await connection.admin.UpgradeCluster(request, timeout=seconds)
 
         answer = await self._cluster.ask_cluster_leader(call, deadline.left())

@@ -153,12 +153,7 @@ class Users(_Calls):
     async def _salts(self, name: str, timeout: Timeout) -> Sequence[pb.ScramCredential]:
         """Fetch a user's salts. SCRAM can accept the old password too only if the new one has the same salt."""
         text("name", name, "pass the user name as a str")
-        try:
-            found = await self._describe(timeout, salts_of=name)
-        except QuorumlogError as error:
-            if error.code != "UNSUPPORTED_VERSION":  # before 0.4, nodes keep no previous password
-                raise
-            return []
+        found = await self._describe(timeout, salts_of=name)
         return [one for user in found.users if user.name == name for one in user.credentials]
 
     async def delete(self, name: str, *, if_exists: bool = False, timeout: Timeout = DEFAULT_TIMEOUT) -> None:

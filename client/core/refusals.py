@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 
-from quorumlog.core.old_wording import reword_refusal
 from quorumlog.errors import NotAuthorized, QuorumlogError, from_wire
 from quorumlog.proto.acls import denied
 
@@ -19,7 +18,7 @@ def refusal_of(operation: str, error: QuorumlogError, group: str | None = None) 
     if not isinstance(error, NotAuthorized):
         return error
     if (denial := deepcopy(error._denial)) is None:
-        return reword_refusal(operation, error, group)
+        return error
     if not (lookups := [acl for acl in denial.add if acl.operation in _LOOKUPS]):
         return error
     for acl in lookups:

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable
 
-from quorumlog.core.old_wording import parse_finding
 from quorumlog.descriptions import (
     CompactionStatus,
     Finding,
@@ -28,7 +27,7 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
         state=answer.state,
         catching_up=answer.catching_up,
         version=answer.version,
-        feature_level_max=answer.feature_level_max or 1,
+        feature_level_max=answer.feature_level_max,
         incarnation=answer.incarnation,
         replicas=tuple(_replica(replica) for replica in answer.replicas),
         findings=tuple(map(finding_of, answer.findings)),
@@ -58,8 +57,8 @@ def node_status(node: pb.NodeInfo, answer: pb.StatusResponse) -> NodeStatus:
 
 
 def feature_level(answers: Iterable[pb.StatusResponse]) -> int | None:
-    """Return the cluster's feature level; None if no member answered. Release 0.1 reports none, and is at level 1."""
-    return max((answer.feature_level or 1 for answer in answers if answer.cluster_id), default=None)
+    """Return the cluster's feature level; None if no member answered."""
+    return max((answer.feature_level for answer in answers if answer.cluster_id), default=None)
 
 
 def unreachable(node: pb.NodeInfo, error: QuorumlogError) -> NodeStatus:
@@ -78,7 +77,6 @@ def reach(replica: ReplicaDescription) -> tuple[int, int, bool, bool]:
 
 
 def finding_of(found: pb.Finding) -> Finding:
-    found = found if found.code else parse_finding(found)
     severity = _severity(found.severity)
     return Finding(severity, found.subject, found.message, found.fix, found.code, tuple(found.node_ids))
 

@@ -3,7 +3,6 @@
 from quorumlog.aio.lifetime import EXIT_SECONDS
 from quorumlog.sync.client import Callback, Client, connect
 from quorumlog.sync.consumer import Consumer
-from quorumlog.sync.portal import Portal as Portal
 from quorumlog.sync.producer import Producer
 from quorumlog.sync.queues import Worker
 from quorumlog.sync.scheduling import Checker, HalfMessage

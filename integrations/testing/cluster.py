@@ -71,13 +71,6 @@ class DevCluster:
         """The folder with a folder for each node."""
         return self.folder / "data"
 
-    def knows(self, setting: str) -> bool:
-        """Whether the nodes have this setting. Another environment may have an older release."""
-        if self._environment is None:
-            return True
-        command = self._python, "-m", "quorumlog", "config", "explain", setting
-        return not subprocess.run(command, capture_output=True, env=self._environment, check=False).returncode
-
     def configure(self, node_id: int, addresses: Mapping[str, str]) -> None:
         """Give a node its addresses before `start`. `dev` keeps a node.toml that it finds, but needs all or none."""
         own = {"node_id": node_id, "data": ".", "host": f"dev-{node_id}", "memory_bytes": _NODE_MEMORY_BYTES}

@@ -94,9 +94,8 @@ class LocalCluster:
             on_failure.callback(self._stop)
             if self._network_faults:
                 self._network = FaultyNetwork(self.nodes, self._nodes_by_pid)
-                has_mqtt = self._dev.knows("mqtt_address")
                 for node, place in zip(self.nodes, self._network.places, strict=True):
-                    self._dev.configure(node, (place if has_mqtt else place._replace(mqtt_address="")).settings)
+                    self._dev.configure(node, place.settings)
             self._dev.start()
             on_failure.pop_all()
         self._processes = [_DevProcess(self._dev, node) for node in self.nodes]
@@ -141,7 +140,7 @@ class LocalCluster:
 
     @property
     def mqtt_addresses(self) -> list[str]:
-        """The `host:port` of each node for MQTT clients. Empty for nodes before release 0.6."""
+        """The `host:port` of each node for MQTT clients."""
         proxied = [place.mqtt_for_clients for place in self._network.places] if self._network else None
         return list(self._dev.mqtt_addresses and (proxied or self._dev.mqtt_addresses))
 

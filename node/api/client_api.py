@@ -39,6 +39,7 @@ from quorumlog.proto.errors import make_error
 
 PROTOCOL_VERSION: Final = 1
 FEATURES: Final = ("fetch-sessions", "merged-batches", "current-metadata")
+"""Every supported node has these. Clients of release 0.7 use them only if Hello names them."""
 WHILE_MIGRATING: Final = frozenset({"hello", "who_am_i", "metadata", "add_node", "recover"})
 """What an operator needs while a migration waits: to examine the cluster, name new addresses, recover `__cluster`."""
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from copy import copy
 from dataclasses import replace
-from typing import Final
 
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.state import CatalogueState
@@ -17,10 +16,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import AlterTopic, TopicMirror, UpdateMirror
 from quorumlog.proto.mirrors.configs import COPIED
-from quorumlog.proto.mirrors.health import SILENT_SECONDS, suspended_retention
-
-_ALWAYS_COPIED: Final = {"max.message.bytes", "message.timestamp.type", "retention.bytes", "retention.ms"}
-"""Configs that a mirror always sets, because every source reports them even at their defaults."""
+from quorumlog.proto.mirrors.health import suspended_retention
 
 
 def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> CatalogueChange:
@@ -71,12 +67,14 @@ def alter_mirrored(
     if (mirror := topic.mirror) is None or mirror.promoted:
         return command
     own = set(mirror.own_configs)
-    # A mirror of release 0.3, whose reports have no `details`, calls AlterTopic just as an operator does. Assume that a
-    # request comes from that mirror if it sets all of _ALWAYS_COPIED at once.
-    if by_mirror or (not mirror.report.HasField("details") and _ALWAYS_COPIED.issubset(request.set)):
+    if by_mirror:
         command.configs.update({name: topic.configs[name] for name in own & topic.configs.keys()})
         command.own_configs.extend(sorted(own))
         return command
+    if not mirror.report.HasField("details"):
+        # That release calls AlterTopic as an operator does. The source's values would pass for the operator's.
+        message = f"mirror {mirror.name!r} was last run by release 0.3, so topic {topic.name!r} cannot be altered"
+        return make_error(pb.UNSUPPORTED_VERSION, message, hint="start quorumlog mirror run of this release first")
     managed = {*COPIED, *mirror.report.details.overrides}
     refused = managed.intersection(request.reset, topic.configs) - own - set(request.set)
     # When an operator resets a config, keep the current value until the mirror copies the value from the source.
@@ -94,11 +92,9 @@ def alter_mirrored(
     return command
 
 
-def refuse_more_partitions(topic: Topic, now_ms: int) -> pb.Error | None:
+def refuse_more_partitions(topic: Topic) -> pb.Error | None:
     """Refuse to add partitions to a mirrored topic: keys would map to other partitions than at the source."""
     if (mirror := topic.mirror) is None or mirror.promoted:
         return None
-    if not mirror.report.HasField("details") and now_ms - mirror.contact_ms < SILENT_SECONDS * 1000:
-        return None  # a mirror of release 0.3 is running, and its requests look the same as an operator's
     message = f"mirror {mirror.name!r} copies the partitions of topic {topic.name!r} from its source"
     return make_error(pb.INVALID_REQUEST, message, hint="add them at the source, or after quorumlog mirror promote")

@@ -38,7 +38,7 @@ def by_key(grants: pb.Grants) -> dict[GrantKey, Grant]:
 
 
 def to_wire(grants: Iterable[Grant]) -> pb.Grants | None:
-    """The grants as a sorted message. None if there are none, because nodes before 0.4 reject even an empty field."""
+    """The grants as a sorted message. None if there are none."""
     message = pb.Grants()
     for one in sorted(grants, key=key_of):
         getattr(message, key_of(one).kind).append(one)

@@ -21,5 +21,5 @@ def finding(severity: pb.Severity.ValueType, code: str, about: About, message: s
 
 
 def nodes_named(node_ids: Collection[int]) -> str:
-    """Return `node 3` or `nodes 2, 3`. Clients up to release 0.4 parse this form."""
+    """Return `node 3` or `nodes 2, 3`."""
     return f"node{'s' if len(node_ids) > 1 else ''} {', '.join(map(str, sorted(node_ids)))}"

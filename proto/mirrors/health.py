@@ -69,7 +69,7 @@ def follows_log_start(mirror: TopicMirror) -> bool:
 
 
 def suspended_retention(mirror: TopicMirror) -> frozenset[str]:
-    """The limits that came from the source, and so wait for the promotion. `run` of release 0.3 does not tell which."""
+    """The limits that came from the source, and so wait for the promotion. A report stored by 0.3 names none."""
     if mirror.promoted or not mirror.report.HasField("details"):
         return frozenset()
     return RETENTION.difference(mirror.own_configs, mirror.report.details.overrides)

@@ -7,6 +7,11 @@ from quorumlog.proto.internal_pb2 import MirrorProblem, MirrorReport
 
 LEFT_BEHIND: Final = "LEFT_BEHIND"
 """The source has grown in a partition that is already promoted."""
+LEFT_BEHIND_MESSAGE: Final = (
+    "a partition is promoted, so the source's later records cannot be copied "
+    "(save what was written only here, then delete the topic here to copy it again)"
+)
+"""Do not reword it: reports stored below feature level 11 have this sentence, and no code."""
 
 
 def problem(code: str, message: str) -> MirrorProblem:
@@ -14,12 +19,12 @@ def problem(code: str, message: str) -> MirrorProblem:
 
 
 def problems_of(report: MirrorReport) -> list[MirrorProblem]:
-    """A problem has no code below feature level 11, or if an older `mirror run` reported it.
+    """The report's problems. Those that were stored below feature level 11 get their code here.
 
-    Such a mirror replaces `problems` and leaves `coded_problems` as they were, so the two cannot be paired by position.
+    Such a report may have newer `problems` than `coded_problems`, so the two cannot be paired by position.
     """
-    codes = {one.message: one.code for one in report.coded_problems}
-    return [problem(codes.get(message, ""), message) for message in report.problems]
+    codes = {LEFT_BEHIND_MESSAGE: LEFT_BEHIND} | {one.message: one.code for one in report.coded_problems if one.code}
+    return [problem(codes.get(message, "UNKNOWN"), message) for message in report.problems]
 
 
 def set_problems(report: MirrorReport, problems: Sequence[MirrorProblem]) -> None:

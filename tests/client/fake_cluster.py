@@ -219,9 +219,7 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
         if request.cluster_id not in (b"", self.cluster.cluster_id):
             self.cluster.misled.set()
             return pb.HelloResponse(error=make_error(pb.WRONG_CLUSTER, "this is another cluster"))
-        return pb.HelloResponse(
-            protocol_version=1, cluster_id=self.cluster.cluster_id, node_id=1, features=["fetch-sessions"]
-        )
+        return pb.HelloResponse(protocol_version=1, cluster_id=self.cluster.cluster_id, node_id=1, version="0.8.0")
 
     async def Metadata(self, request: pb.MetadataRequest, context: Any) -> pb.MetadataResponse:
         cluster = self.cluster

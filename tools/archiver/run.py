@@ -216,8 +216,6 @@ class ArchiveRun:
         """Check a topic that is new to this run, and turn its retention off if the archiver is to trim it."""
         await self._check_archivable(topic)
         await decided_lives(self._store, chain_id_of(topic))  # raises if the operator must act first
-        if not topic.created_at_ms:
-            self._note(f"warning: nodes before 0.7 do not tell whether topic {topic.name!r} was restored; upgrade them")
         if self._trimmer and _has_retention(topic):
             await self._source.turn_retention_off(topic)
             self._note(

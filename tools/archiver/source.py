@@ -3,7 +3,6 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
@@ -68,7 +67,7 @@ class Source:
         if version > self._metadata_version or not self._topics.keys() >= set(names):
             failed = await self.cluster.refresh(names, self.timeout)
             for name in names:
-                self._topics[name] = failed.get(name) or self._described(name)
+                self._topics[name] = failed.get(name) or self.cluster.cache.topics[name].description
             # The descriptions may be from a node that is behind `version`. Then the next call asks again.
             self._metadata_version = min(version, self.cluster.cache.catalogue_version)
         return {name: self._topics[name] for name in names}
@@ -80,14 +79,6 @@ class Source:
         if isinstance(described, QuorumlogError):
             raise described
         return described
-
-    def _described(self, name: str) -> TopicDescription:
-        """Describe a topic from the cache. Nodes before 0.7 omit its creation time, so keep one learned earlier."""
-        topic = self.cluster.cache.topics[name].description
-        known = self._topics.get(name)
-        if not topic.created_at_ms and isinstance(known, TopicDescription) and known.topic_id == topic.topic_id:
-            return replace(topic, created_at_ms=known.created_at_ms)
-        return topic
 
     async def check_unchanged(self, log: Log) -> None:
         """Raise if the topic was restored since `log` was made. A restore keeps the id, so fetches do not notice."""
@@ -195,17 +186,6 @@ class Source:
         request = pb.DeleteRecordsRequest(
             topic_id=log.topic_id, partition=log.partition, before_offset=before_offset, copied=copied
         )
-        try:
-            return await self._delete_records(log, request)
-        except QuorumlogError as error:
-            if error.code != "UNSUPPORTED_VERSION":
-                raise
-        # A node before 0.7 cannot compare, so a fetch must show that the log has not diverged.
-        await self.batch_at(log, archived_end)
-        request.ClearField("copied")
-        return await self._delete_records(log, request)
-
-    async def _delete_records(self, log: Log, request: pb.DeleteRecordsRequest) -> int:
         response: pb.DeleteRecordsResponse = await self.cluster.ask_partition_leader(
             log.topic,
             log.partition,

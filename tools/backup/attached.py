@@ -9,8 +9,6 @@ from quorumlog.tools.backup.folder import Backup, Folder
 from quorumlog.tools.backup.remote import Remote, partitions_of
 from quorumlog.tools.backup.store import BackupError
 
-FEATURE_LEVEL = 10
-
 
 async def plan_attached(
     remote: Remote, folder: Folder, backup: Backup, target: ClusterSnapshot, notes: list[str]
@@ -25,9 +23,6 @@ async def plan_attached(
     for queue in backup.contents.cluster.queues:
         if queue.owns_topic or queue.temporary or is_share_queue(queue) or (topic := live.get(queue.topic)) is None:
             continue
-        if target.feature_level < FEATURE_LEVEL:
-            message = f"restoring queue {queue.name!r} onto a mirrored topic needs feature level {FEATURE_LEVEL}"
-            raise BackupError(message, hint="update the cluster's nodes, then run: quorumlog cluster upgrade")
         request = planned[queue.name] = _request_for(queue)
         if topic.mirror.source_topic_id == queue.topic_id:
             ends = [await remote.mirrored_end(partition) for partition in partitions_of([topic])]

@@ -21,8 +21,6 @@ from quorumlog.records import Record
 from quorumlog.tools.backup.remote import Partition, Remote, partitions_of
 from quorumlog.tools.backup.store import BackupError
 
-FEATURE_LEVEL: Final = 13
-"""The lowest level at which a cluster can seal and replace a topic."""
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _KEPT_CONFIGS: Final = {"retention.ms": "-1"}
 """The configs of a copy, which keeps its records for ever."""
@@ -48,8 +46,6 @@ def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals
     `saved` is the backup's metadata, and `target` the cluster's. `originals` are the ids of the topics that were backed
     up. Such a topic was never lost, so it is not replaced; nor is a mirror, or a topic that is being restored.
     """
-    if target.feature_level < FEATURE_LEVEL:
-        return []
     # `serves_mqtt` tells the cluster's own MQTT topics from a user's topics of the same names.
     wanted = {topic.name for topic in saved.topics if serves_mqtt(topic.name, topic.configs)}
     replaceable = {
@@ -68,8 +64,7 @@ def topics_in_the_way(saved: ClusterSnapshot, target: ClusterSnapshot, originals
 
 def has_original_retained(target: ClusterSnapshot, originals: Container[bytes]) -> bool:
     """Whether the cluster still has the very `mqtt.retained` that was backed up, and so newer data than the backup."""
-    is_there = any(topic.name == MQTT_RETAINED and topic.topic_id in originals for topic in target.topics)
-    return is_there and target.feature_level >= FEATURE_LEVEL
+    return any(topic.name == MQTT_RETAINED and topic.topic_id in originals for topic in target.topics)
 
 
 def check_names(saved: ClusterSnapshot, keeping: Keeping) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
+from quorumlog.core.versions import check_level
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import without_policy
 from quorumlog.proto.amqp.grants import by_key, to_wire
@@ -15,10 +16,11 @@ CONFLICTS_SHOWN = 10
 
 
 def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> None:
-    """Raise BackupError if the cluster is too old, or has anything that the restore would overwrite."""
+    """Raise QuorumlogError if the cluster is too old, or has anything that the restore would overwrite."""
     saved, whole = backup.contents.cluster, restore_id == backup.backup_id
+    check_level(target.feature_level, "a restore")
     if saved.feature_level > target.feature_level:
-        message = f"the backup needs feature level {saved.feature_level}; the cluster is at {target.feature_level or 1}"
+        message = f"the backup needs feature level {saved.feature_level}; the cluster is at {target.feature_level}"
         raise BackupError(message, hint="update its nodes, then run: quorumlog cluster upgrade")
     others = {topic.name for topic in target.topics if topic.restoring != restore_id}
     taken = others.intersection(topic.name for topic in saved.topics)

@@ -133,9 +133,8 @@ class RestoreRun:
         try:
             await self._import(bp.ImportClusterRequest(check=settings))
         except QuorumlogError as error:
-            if error.code != "UNSUPPORTED_VERSION":  # a node of release 0.2 checks only at the end
-                error.add_note("nothing was changed")
-                raise
+            error.add_note("nothing was changed")
+            raise
 
     async def _create_topics(
         self, topics: list[bp.ImportTopic], replaced: list[TopicState], *, validate_only: bool

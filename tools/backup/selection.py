@@ -23,8 +23,6 @@ from quorumlog.proto.names import DEAD_SUFFIX, NameInvalid, check_queue_name, st
 from quorumlog.tools.backup.folder import Backup
 from quorumlog.tools.backup.store import BackupError
 
-FEATURE_LEVEL = 9
-"""From this level on, a leader gives an imported queue a new id on request."""
 _RESTORE_ID = re.compile(rb"part:([0-9]+):[0-9a-f]{32}")
 _OFF_IN_A_COPY = ("x-message-ttl", "x-expires", "x-max-length", "x-max-age", "x-overflow", "x-dead-letter-")
 """Prefixes of queue arguments."""
@@ -66,9 +64,6 @@ def remove_streams(topology: pb.AmqpTopology, topics: Container[str]) -> None:
 
 def narrow(backup: Backup, selection: Selection, target: ClusterSnapshot, notes: list[str]) -> Backup:
     """The backup as if it had only the selection and what that needs. Raises BackupError."""
-    if target.feature_level < FEATURE_LEVEL:
-        message = f"restoring with --{selection.kind} needs feature level {FEATURE_LEVEL}"
-        raise BackupError(message, hint="update the cluster's nodes, then run: quorumlog cluster upgrade")
     part = _Part(backup.contents, target, selection.restore_id(backup), notes)
     if selection == ALL_QUEUES:
         part.add_all_queues(target)

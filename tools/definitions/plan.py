@@ -23,7 +23,6 @@ class Present:
     security: pb.SecuritySettings = field(default_factory=pb.SecuritySettings)
     topics: frozenset[str] = frozenset()
     work_queues: frozenset[str] = frozenset()
-    supports_streams: bool = True
     limits: dict[LimitOwner, int] = field(default_factory=dict)
 
 
@@ -60,8 +59,6 @@ class Plan:
     imported: Counter[str] = field(default_factory=Counter)
     existing: Counter[str] = field(default_factory=Counter)
     skipped: list[Omission] = field(default_factory=list)
-    has_streams: bool = False
-    """Whether the file has a stream, or a policy for streams."""
     refused: list[Omission] = field(default_factory=list)
     """The entries that the cluster refused while the plan was applied."""
     warnings: list[str] = field(default_factory=list)

@@ -4,8 +4,6 @@ from typing import Final
 
 from quorumlog.tools.definitions.document import LISTS, SECURITY_LISTS, VHOST_LISTS, Entry, broken
 from quorumlog.tools.definitions.limits import COMPONENT, plan_limits
-from quorumlog.tools.definitions.older_clusters import Vhost
-from quorumlog.tools.definitions.patterns import Names
 from quorumlog.tools.definitions.plan import Plan, Present
 from quorumlog.tools.definitions.topology import TopologyPlanner
 from quorumlog.tools.definitions.users import UserPlanner
@@ -36,7 +34,7 @@ def make_plan(document: Entry, present: Present, vhost: str | None = None) -> Pl
     if vhost is None:
         for entry in (*document.entries("permissions"), *document.entries("topic_permissions")):
             topology.vhost_of(entry)
-        UserPlanner(plan, present.security, document, _vhosts(topology)).run()
+        UserPlanner(plan, present.security, document).run()
     _keep_changed_limits(plan, present)
     if plan.security.ByteSize() and not present.security.enabled:
         plan.warnings.append("permissions are off, so everyone may do everything: quorumlog acl enable --admin USER")
@@ -86,11 +84,3 @@ def _select(plan: Plan, document: Entry, vhost: str | None) -> dict[str, list[En
         return lists | {"vhosts": []}
     moved = {kind: [Entry(one.place, one.fields | {"vhost": target}) for one in found] for kind, found in lists.items()}
     return moved | {"vhosts": [Entry("vhost", document.fields | {"name": target})]}
-
-
-def _vhosts(topology: TopologyPlanner) -> dict[str, Vhost]:
-    vhosts = {name: Vhost(name) for name in topology.vhosts}
-    for (vhost, name), exchange in topology.exchanges.items():
-        if name not in ("", "ql.topics") and not exchange["internal"]:
-            vhosts[vhost].exchanges.add(Names(name))
-    return vhosts

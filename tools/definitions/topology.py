@@ -88,8 +88,6 @@ class TopologyPlanner:
         if apply_to not in rules.APPLY_TO:
             self._plan.skip(entry, f"a policy cannot apply to {apply_to!r:.60}")
             return None
-        if (apply_to == "streams" or definition.keys() & rules.STREAM_ONLY_KEYS) and self._skips_stream(entry):
-            return None
         if not _fits_re2(entry, pattern):
             others = "; policies of a lower priority apply in its place" * hides_others
             self._plan.skip(entry, f"the pattern {pattern!r:.200} is too long, or not in RE2's syntax{others}")
@@ -136,8 +134,6 @@ class TopologyPlanner:
         if arguments["x-queue-type"] not in (*rules.QUEUE_TYPES, rules.STREAM):
             self._plan.skip(entry, f"the queue type {arguments['x-queue-type']!r:.60} is not supported")
             return
-        if arguments["x-queue-type"] == rules.STREAM and self._skips_stream(entry):
-            return
         with _checking(entry, "arguments"):
             known = rules.check_queue_arguments(arguments)
         if name.startswith("amq.") or (wanted["auto_delete"] and not wanted["durable"]):
@@ -148,12 +144,6 @@ class TopologyPlanner:
             if unknown := sorted(arguments.keys() - known.keys()):
                 self._plan.warnings.append(f"queue {name!r} in vhost {vhost!r}: no effect of {', '.join(unknown)}")
             self._declare("queues", self.queues, entry, wanted)
-
-    def _skips_stream(self, entry: Entry) -> bool:
-        self._plan.has_streams = True
-        if not self._present.supports_streams:
-            self._plan.skip(entry, "streams need a newer cluster: update its nodes, and run quorumlog cluster upgrade")
-        return not self._present.supports_streams
 
     def _declaration(self, entry: Entry) -> Json:
         flags = {"durable": entry.get("durable", bool, True), "auto_delete": entry.get("auto_delete", bool, False)}

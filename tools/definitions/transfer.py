@@ -1,13 +1,12 @@
 """Imports into a cluster, and exports from it, with the client's permissions. `timeout` is for each request."""
 
 from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
 
 from quorumlog.aio.client import Client
-from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, NotAuthorized, QuorumlogError
+from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.grants import RIGHTS, to_wire
 from quorumlog.tools.backup.remote import for_each
@@ -17,8 +16,6 @@ from quorumlog.tools.definitions.limits import add_limits, read_limits, store_li
 from quorumlog.tools.definitions.plan import KINDS, Omission, Plan, Present
 from quorumlog.tools.definitions.planner import make_plan
 from quorumlog.util.threads import in_thread
-
-STREAMS_LEVEL = 10
 
 
 async def export_definitions(client: Client, vhost: str | None, timeout: float) -> Json:
@@ -46,9 +43,6 @@ async def plan_import(client: Client, document: Entry, vhost: str | None, timeou
     if plan.imported["limits"] or plan.existing["limits"]:  # most files have none, and reading them needs a permission
         present = replace(present, limits=await read_limits(client, timeout))
         plan = await in_thread(partial(make_plan, document, present, vhost))
-    with suppress(NotAuthorized):  # then an older cluster refuses the streams itself
-        if plan.has_streams and ((await client.cluster.status(timeout=timeout)).feature_level or 0) < STREAMS_LEVEL:
-            return await in_thread(partial(make_plan, document, replace(present, supports_streams=False), vhost))
     return plan
 
 
@@ -83,11 +77,6 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
         except (AmqpRefused, LimitExceeded) as error:
             plan.imported[kind] -= 1
             plan.refused.append(Omission.of(entry, error.message))
-        except QuorumlogError as error:
-            if error.code != "UNSUPPORTED_VERSION" or arguments.keys().isdisjoint(("description", "tags")):
-                raise
-            await take(kind, (entry, {key: arguments[key] for key in ("name", "default_queue_type")}))
-            plan.skip(entry, f"its description and tags; {error.hint}")
 
     known = set((await amqp.describe(timeout=timeout)).vhosts) if plan.steps["vhosts"] else None
     for kind in KINDS:
@@ -102,7 +91,7 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
         try:
             await store_limit(client, owner, maximum, timeout)
         except QuorumlogError as error:
-            if error.code not in ("NOT_AUTHORIZED", "UNSUPPORTED_VERSION", "LIMIT_EXCEEDED", "INVALID_REQUEST"):
+            if error.code not in ("NOT_AUTHORIZED", "LIMIT_EXCEEDED", "INVALID_REQUEST"):
                 raise
             plan.imported["limits"] -= 1
             plan.skip(entry, f"its limit: {error.message}")

@@ -2,7 +2,6 @@
 
 from base64 import b64decode
 from collections import defaultdict
-from collections.abc import Mapping
 
 from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.proto import client_pb2 as pb
@@ -23,7 +22,6 @@ from quorumlog.proto.amqp.patterns import PERMISSION_CHARACTERS_MAX, is_malforme
 from quorumlog.proto.scram import IMPORTED_HASHES, IMPORTED_SALT_BYTES, are_valid, hash_password, matches
 from quorumlog.tools.definitions.document import ACLS, AS_WRITTEN, CREDENTIALS, Entry
 from quorumlog.tools.definitions.limits import plan_limits
-from quorumlog.tools.definitions.older_clusters import UPGRADE_HINT, Vhost, as_acls
 from quorumlog.tools.definitions.permissions import (
     RIGHTS,
     by_principal,
@@ -37,16 +35,14 @@ from quorumlog.tools.definitions.plan import Plan
 class UserPlanner:
     """Raises DefinitionsInvalid for a broken entry. Of two for the same thing the last counts, as in RabbitMQ."""
 
-    def __init__(self, plan: Plan, present: pb.SecuritySettings, document: Entry, vhosts: Mapping[str, Vhost]) -> None:
+    def __init__(self, plan: Plan, present: pb.SecuritySettings, document: Entry) -> None:
         self._plan = plan
         self._document = document
-        self._vhosts = vhosts
         self._present_users = {user.name: user for user in present.users}
         self._present_acls = set(map(acl_from_wire, present.acls))
         self._users = {entry.get("name", str): entry for entry in document.entries("users")}
         self._permissions: dict[str, dict[str, Entry]] = defaultdict(dict)
         self._present_grants = by_key(present.grants)
-        self._stores_grants = present.HasField("grants")
         self._grants: dict[GrantKey, tuple[Entry, Grant]] = {}
 
     def run(self) -> None:
@@ -63,10 +59,7 @@ class UserPlanner:
         }
         plan.acls = {acl for acl in exported if acl.deny or acl.principal == WILDCARD or acl.principal in exact}
         self._find_grants(accepted, exact)
-        if self._stores_grants:
-            self._store_grants()
-        else:
-            self._translate_grants()
+        self._store_grants()
         self._warn()
         plan.security.acls.extend(map(acl_to_wire, sorted(plan.acls - self._present_acls)))
         plan.imported.update(users=len(plan.security.users), acls=len(plan.security.acls))
@@ -117,13 +110,6 @@ class UserPlanner:
                 plan.security.users.add(name=key.user)
         plan.security.MergeFrom(pb.SecuritySettings(grants=to_wire(changed)))
 
-    def _translate_grants(self) -> None:
-        grants = [grant for _, grant in self._grants.values()]
-        for (entry, _), (acls, lacking) in zip(self._grants.values(), as_acls(grants, self._vhosts), strict=True):
-            self._plan.acls |= acls
-            for reason in lacking:
-                self._plan.skip(entry, f"{reason}; {UPGRADE_HINT}")
-
     def _warn(self) -> None:
         plan, before = self._plan, by_principal(self._present_acls, {key.user for key in self._grants})
         for key, (_, grant) in self._grants.items():
@@ -158,7 +144,7 @@ class UserPlanner:
                 plan.skip(entry, "its password: the user exists and keeps its own, but gets the file's permissions")
         elif credentials:
             plan.security.users.add(name=name, credentials=credentials)
-        elif entry.fields.get("password_hash") or not self._stores_grants:
+        elif entry.fields.get("password_hash"):
             plan.skip(entry, "it has no password that we can check; its permissions go to a certificate of that name")
         return True
 
@@ -171,10 +157,7 @@ class UserPlanner:
             for vhost in (entry.name() for entry in self._document.entries("vhosts"))
             if vhost not in stored and (patterns := shown_patterns(vhost, acls, has_grants=AS_WRITTEN in user.fields))
         }
-        # An older cluster gets a topic permission only as a part of a translated permission.
-        limited = () if self._stores_grants else self._document.entries("topic_permissions")
-        restricted = any(entry.get("user", str) == name for entry in limited)
-        if given == depicted and (has_tags or tags_of(user) == to_tags(acls)) and not restricted:
+        if given == depicted and (has_tags or tags_of(user) == to_tags(acls)):
             return True
         if any(acl.principal == name for acl in acls):
             self._plan.skip(self._users[name], f"what {ACLS} allows it, since its tags or permissions say otherwise")
@@ -194,7 +177,9 @@ def _patterns(entry: Entry) -> dict[str, str]:
 def tags_of(entry: Entry) -> list[str]:
     """The tags of a user."""
     given = entry.fields.get("tags")
-    tags = given.split(",") if isinstance(given, str) else entry.get("tags", list, [])  # a string in older releases
+    tags = (
+        given.split(",") if isinstance(given, str) else entry.get("tags", list, [])
+    )  # a string in older releases of RabbitMQ
     return [name for tag in tags if (name := str(tag).strip())]
 
 

@@ -39,5 +39,5 @@ def backup_findings(found: Examination) -> Iterator[Diagnosis]:
         fix = "read the backup job's log; if it is meant to run less often, give quorumlog backup create --warn-after"
         yield diagnosis("WARNING", "BACKUP_OVERDUE", "backup", describe_last_backup(found), fix)
     elif status.missing:
-        fix = "run quorumlog backup create on a schedule; a job older than 0.4, or with --no-verify, does not count"
+        fix = "run quorumlog backup create on a schedule; a job with --no-verify does not count"
         yield diagnosis("INFO", "BACKUP_MISSING", "backup", "the cluster knows of no verified backup", fix)

@@ -36,7 +36,7 @@ def dead_letter_findings(found: Examination) -> Iterator[Diagnosis]:
 def _held(name: str, stats: Sequence[pb.QueueStats], new_by_source: Mapping[str, int]) -> Iterator[Diagnosis]:
     if not (held := sum(one.ready + one.leased + one.delayed for one in stats)):
         return
-    # During an upgrade from release 0.3 a source's count can be missing, so also go by the age of the letters.
+    # A source's count can be missing, as after a restore, so also go by the age of the letters.
     new = held if all(one.oldest_age_ms < NEW_MS for one in stats) else min(held, sum(new_by_source.values()))
     sources = [source for source, count in new_by_source.items() if count] or list(new_by_source)
     yield diagnosis(

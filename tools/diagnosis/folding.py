@@ -5,13 +5,12 @@ from dataclasses import replace
 from typing import Final
 
 from quorumlog.common.text import EXAMPLES_MAX, first_few
-from quorumlog.core.old_wording import UNKNOWN
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.tools.diagnosis.refusals import CLIENT_REFUSED
 
 ALIKE_MAX: Final = 5
 """Up to this many findings with one severity and code are all shown."""
-_CODES_OF_MANY_CAUSES: Final = (UNKNOWN, CLIENT_REFUSED)
+_CODES_OF_MANY_CAUSES: Final = (CLIENT_REFUSED,)
 """A few findings with such a code say nothing about the rest."""
 
 

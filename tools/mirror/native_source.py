@@ -123,14 +123,9 @@ class NativeSource:
         return {key: one.offset for key, one in zip(partitions, response.offsets, strict=True) if not one.error.code}
 
     async def commits(self, topics: Collection[str], wanted: Callable[[str], bool]) -> Commits:
-        """One call to each node, and one for each group whose commits are not listed, as before release 0.4."""
+        """One call to each node, and one for each group whose commits are not listed."""
         found = Commits()
-        try:
-            answers = await self._list_groups(pb.ListGroupsRequest(commits_in=topics))
-        except QuorumlogError as error:
-            if error.code != "UNSUPPORTED_VERSION":
-                raise
-            answers = await self._list_groups(pb.ListGroupsRequest())
+        answers = await self._list_groups(pb.ListGroupsRequest(commits_in=topics))
 
         async def add(listed: pb.GroupSummary) -> None:
             try:

@@ -6,7 +6,6 @@ from collections.abc import Collection
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.core.old_wording import problem_code
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
 from quorumlog.proto.mirrors.health import health_of, lag_of, way_back
@@ -47,7 +46,7 @@ async def prove(target: Target, names: Collection[str], *, force: bool, on_wait:
             if any(one.mirror.promoting for one in response.topics):
                 error.add_note("an earlier promote is unfinished, so some partitions may already take writes")
             raise
-        if response.takes_details and not all(one.mirror.report.HasField("details") for one in topics):
+        if not all(one.mirror.report.HasField("details") for one in topics):
             message = "nothing was promoted: the running mirror is too old to compare the copy with its source"
             raise MirrorError(message, hint=f"start quorumlog mirror run of this version; {_FORCE}")
         return topics
@@ -62,8 +61,8 @@ async def prove(target: Target, names: Collection[str], *, force: bool, on_wait:
 async def promote(target: Target, topics: list[mp.MirroredTopic]) -> None:
     """Open the topics for writes. Safe to repeat after a crash."""
     left = topics
-    if (await target.describe(only_asked=True)).takes_details:  # so that an interruption shows in `status`
-        await target.update([UpdateMirror.Topic(topic_id=one.topic_id, promoting=True) for one in topics])
+    # First the intent, so that an interruption shows in `status`.
+    await target.update([UpdateMirror.Topic(topic_id=one.topic_id, promoting=True) for one in topics])
 
     async def promote_partition(item: tuple[TopicPartition, int]) -> None:
         await target.log(item[0], mp.MirrorLogRequest(group_id=item[1], promote=True))
@@ -122,7 +121,9 @@ async def _await_quiet(target: Target, names: Collection[str], on_wait: Note) ->
 
 def _would_lose(report: MirrorReport) -> bool:
     """Whether promotion would lose records even after waiting. Beside other problems, the losses may be out of date."""
-    return LEFT_BEHIND in map(problem_code, problems_of(report)) if report.problems else bool(report.details.losses)
+    return (
+        any(one.code == LEFT_BEHIND for one in problems_of(report)) if report.problems else bool(report.details.losses)
+    )
 
 
 def _copied(topics: Collection[mp.MirroredTopic]) -> int:

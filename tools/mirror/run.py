@@ -6,12 +6,11 @@ from collections.abc import Callable
 from copy import copy
 from typing import Final
 
-from quorumlog.core.old_wording import LEFT_BEHIND_MESSAGE
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
 from quorumlog.proto.mirrors.health import lag_of, way_back
-from quorumlog.proto.mirrors.problems import LEFT_BEHIND, problem, problems_of, set_problems
+from quorumlog.proto.mirrors.problems import LEFT_BEHIND, LEFT_BEHIND_MESSAGE, problem, problems_of, set_problems
 from quorumlog.records import TopicPartition
 from quorumlog.tools.mirror.commits import CommitCopier
 from quorumlog.tools.mirror.comparison import Comparison
@@ -66,7 +65,6 @@ class MirrorRun:
         self._now_ms = 0
         self._source_ends: dict[TopicPartition, int] = {}
         self._watches: dict[bytes, TombstoneWatch] = {}
-        self._takes_codes = False
         self._told: set[str] = set()
 
     async def check(self, *, dry_run: bool = False) -> Survey:
@@ -77,7 +75,7 @@ class MirrorRun:
             hint = "--topics takes a regular expression for the whole name; check the source's ACLs too"
             raise MirrorError("the source has no topic to copy", hint=hint)
         if self._here and not self._followed() and not survey.created:
-            await self._divergence.look(self._here.values(), store=self._topics.takes_details and not dry_run)
+            await self._divergence.look(self._here.values(), store=not dry_run)
             raise self._copies_nothing()
         # A restart must not fail for a topic that the running mirror would only have reported.
         if survey.problems and not self._followed():
@@ -125,7 +123,7 @@ class MirrorRun:
         while True:
             await asyncio.sleep(WATCH_SECONDS)
             with contextlib.suppress(QuorumlogError):
-                await self._divergence.look(self._here.values(), store=self._topics.takes_details)
+                await self._divergence.look(self._here.values(), store=True)
 
     async def _end_after_promotion(self) -> None:
         """A forgotten producer may still write to the source. Returns only if a topic is deleted here meanwhile."""
@@ -134,7 +132,7 @@ class MirrorRun:
         with contextlib.suppress(QuorumlogError, TimeoutError):  # the source may be gone
             async with within(LINGER_SECONDS):
                 while names <= self._here.keys() and not self._followed():
-                    await self._divergence.look(self._here.values(), store=self._topics.takes_details)
+                    await self._divergence.look(self._here.values(), store=True)
                     if self._divergence.found:
                         break
                     await asyncio.sleep(2 * POLL_SECONDS)
@@ -179,9 +177,6 @@ class MirrorRun:
         response = await self._target.describe()
         self._here, self._now_ms = {topic.name: topic for topic in response.topics}, response.now_ms
         self._known_ids |= {topic.name: topic.topic_id for topic in response.topics}
-        self._topics.takes_details = response.takes_details
-        self._topics.feature_level = response.feature_level
-        self._takes_codes = response.takes_codes
 
     def _followed(self) -> dict[str, mp.MirroredTopic]:
         return {name: topic for name, topic in self._here.items() if not topic.mirror.promoted}
@@ -218,7 +213,7 @@ class MirrorRun:
             await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)
             if self._is_left_behind(name, reports[name]):  # after `fill`, which skips a report with problems
                 set_problems(reports[name], [problem(LEFT_BEHIND, LEFT_BEHIND_MESSAGE), *problems_of(reports[name])])
-        await self._publish(reports, survey, promoting)
+        await self._publish(reports, survey)
         ended = all(name in live or isinstance(survey.problems.get(name), MirrorError) for name in followed)
         if followed and ended and all(partition.stopped for partition in self._records.partitions.values()):
             hint = f"see quorumlog mirror status {self._target.name}"
@@ -246,7 +241,7 @@ class MirrorRun:
     async def _drop_old_overrides(self) -> None:
         """Run before configs are copied, or the source's retention would pass for the operator's and delete records."""
         updates = []
-        for topic in self._followed().values() if self._topics.takes_details else ():
+        for topic in self._followed().values():
             report = copy(topic.mirror.report)
             report.details.SetInParent()
             known = report.details.overrides if topic.mirror.report.HasField("details") else self._overrides
@@ -255,26 +250,21 @@ class MirrorRun:
                 updates.append(UpdateMirror.Topic(topic_id=topic.topic_id, report=report))
         await self._target.update(updates)
 
-    async def _publish(self, reports: dict[str, MirrorReport], survey: Survey, promoting: set[str]) -> None:
-        """Store the reports. A target older than release 0.4 gets the dangerous differences as problems."""
-        followed, takes_details = self._followed(), self._topics.takes_details
+    async def _publish(self, reports: dict[str, MirrorReport], survey: Survey) -> None:
+        """Store the reports."""
+        followed = self._followed()
         lines = [f"topic {name!r} is not copied: {why}" for name, why in survey.problems.items() if name not in reports]
         diverged = [
             f"topic {name!r} is promoted, but its source has changed ({way_back(self._target.name)})"
             for name in sorted(self._divergence.found)
         ]
-        not_copied = (lines if takes_details else lines + diverged)[:PROBLEMS_MAX]
+        not_copied = lines[:PROBLEMS_MAX]
         lines += [f"{name}: promoted, so it is not copied" for name in sorted(self._here.keys() - followed)] + diverged
         for number, name in enumerate(sorted(reports)):
             reports[name].topics_not_copied[:] = () if number else not_copied
         updates = []
         for name, report in reports.items():
             lines += [f"{name}: {line}" for line in (*report.problems, *warnings_of(report))]
-            if not takes_details:
-                report.problems.extend(report.details.losses[:PROBLEMS_MAX] if name in promoting else ())
-                report.ClearField("details")
-            if not self._takes_codes:
-                report.ClearField("coded_problems")
             changed = report if report != followed[name].mirror.report else None
             contact = name in survey.there
             updates.append(UpdateMirror.Topic(topic_id=followed[name].topic_id, report=changed, contact=contact))
@@ -332,8 +322,6 @@ class MirrorRun:
         for topic in self._followed().values():
             report = copy(topic.mirror.report)
             set_problems(report, [problem(code, str(error))])
-            if not self._takes_codes:
-                report.ClearField("coded_problems")
             report.answers = topic.mirror.asked
             if report != topic.mirror.report:
                 updates.append(UpdateMirror.Topic(topic_id=topic.topic_id, report=report))

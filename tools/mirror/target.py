@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.coordinator import Coordinator
+from quorumlog.core.versions import check_level
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import UpdateMirror
@@ -42,9 +43,11 @@ class Target:
     async def describe(self, *, only_asked: bool = False) -> mp.DescribeMirrorResponse:
         """The mirror's topics."""
         request = mp.DescribeMirrorRequest(name=self.name, only_asked=only_asked)
-        return await self.cluster.ask_anyone(
+        response: mp.DescribeMirrorResponse = await self.cluster.ask_anyone(
             lambda to, t: MirrorStub(to.calls).DescribeMirror(request, timeout=t), self.timeout
         )
+        check_level(response.feature_level, "mirroring")
+        return response
 
     async def change(self, request: mp.ChangeMirrorRequest) -> None:
         """Change the cluster metadata."""
@@ -72,11 +75,10 @@ class Target:
         )
 
     async def commit_batches(self, offsets: Mapping[str, Sequence[pb.OffsetAndEpoch]]) -> list[CommitBatch]:
-        """Batch commits by partition of `__groups`: its groups share a coordinator and, since release 0.4, one call."""
+        """Batch commits by partition of `__groups`: its groups share a coordinator and one call."""
         listed: pb.ListGroupsResponse = await self.cluster.ask_anyone(
             lambda to, t: to.groups.ListGroups(pb.ListGroupsRequest(), timeout=t), self.timeout
         )
-        groups_max = REQUEST_GROUPS if (await self.describe(only_asked=True)).takes_details else 1
         by_partition, batches = defaultdict[int, list[pb.CommitOffsetsRequest]](list), []
         for group, commits in offsets.items():
             by_partition[partition_for_key(group.encode(), listed.partition_count)] += [
@@ -88,19 +90,13 @@ class Target:
             batches.append(batch := CommitBatch(coordinator, []))
             for request in requests:
                 items = sum(len(one.offsets) for one in (*batch.groups, request))
-                if len(batch.groups) == groups_max or items > REQUEST_ITEMS:
+                if len(batch.groups) == REQUEST_GROUPS or items > REQUEST_ITEMS:
                     batches.append(batch := CommitBatch(coordinator, []))
                 batch.groups.append(request)
         return batches
 
     async def commit(self, batch: CommitBatch) -> Mapping[str, pb.Error]:
         """Store commits. Returns the groups of which an offset was refused."""
-        if len(batch.groups) == 1:  # release 0.3 has only this call
-            single: pb.CommitOffsetsResponse = await batch.coordinator.ask(
-                lambda to, t: MirrorStub(to.calls).MirrorOffsets(batch.groups[0], timeout=t), self.timeout
-            )
-            refusals = [one.error for one in single.results if one.error.code]
-            return {batch.groups[0].group: refusals[0]} if refusals else {}
         request = mp.MirrorGroupsRequest(groups=batch.groups)
         response: mp.MirrorGroupsResponse = await batch.coordinator.ask(
             lambda to, t: MirrorStub(to.calls).MirrorGroups(request, timeout=t), self.timeout

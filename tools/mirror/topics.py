@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from quorumlog.aio.admin import Topics
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
@@ -44,10 +43,6 @@ class TopicCopier:
     """A topic that the mirror has is followed until its promotion, whatever the options select."""
 
     def __init__(self, source: Source, target: Target, options: Options) -> None:
-        self.takes_details = False
-        """Whether the target is upgraded to release 0.4."""
-        self.feature_level = 0
-        """Of the target; 0 if its nodes are older than release 0.7, and do not tell it."""
         self._source = source
         self._target = target
         self._options = options
@@ -79,7 +74,7 @@ class TopicCopier:
             if isinstance(described, QuorumlogError):
                 survey.problems[name] = described
                 continue
-            configs, survey.configs_not_copied[name] = translate(described, self.feature_level)
+            configs, survey.configs_not_copied[name] = translate(described)
             configs.update(self._options.configs)
             try:
                 if name not in here:
@@ -104,9 +99,8 @@ class TopicCopier:
                 source_topic_id=topic.topic_id,
             ),
         )
-        if self.takes_details:
-            create.mirror.report.details.SetInParent()
-            create.mirror.report.details.overrides.extend(sorted(self._options.configs))
+        create.mirror.report.details.SetInParent()
+        create.mirror.report.details.overrides.extend(sorted(self._options.configs))
         await self._target.change(mp.ChangeMirrorRequest(create=create))
 
     async def _alter(self, topic: mp.MirroredTopic, partitions: int, configs: dict[str, str]) -> None:
@@ -123,15 +117,9 @@ class TopicCopier:
             self._altered.pop(topic.topic_id, None)
 
     async def _add_partitions(self, topic: mp.MirroredTopic, total: int) -> None:
-        if self.takes_details:
-            request = pb.AddPartitionsRequest(name=topic.name, topic_id=topic.topic_id, total=total)
-            await self._target.change(mp.ChangeMirrorRequest(add_partitions=request))
-        else:
-            await Topics(self._target.cluster).add_partitions(topic.name, total=total, timeout=self._target.timeout)
+        request = pb.AddPartitionsRequest(name=topic.name, topic_id=topic.topic_id, total=total)
+        await self._target.change(mp.ChangeMirrorRequest(add_partitions=request))
 
     async def _set_configs(self, topic: mp.MirroredTopic, configs: dict[str, str], reset: list[str]) -> None:
-        if self.takes_details:
-            request = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, set=configs, reset=reset)
-            await self._target.change(mp.ChangeMirrorRequest(alter=request))
-        else:
-            await Topics(self._target.cluster).alter(topic.name, set=configs, reset=reset, timeout=self._target.timeout)
+        request = pb.AlterTopicRequest(name=topic.name, topic_id=topic.topic_id, set=configs, reset=reset)
+        await self._target.change(mp.ChangeMirrorRequest(alter=request))

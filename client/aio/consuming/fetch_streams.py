@@ -29,7 +29,7 @@ class _Stream:
     async def fetch(self, fetch: Fetch, settings: FetchSettings) -> pb.FetchResponse:
         """Raises QuorumlogError."""
         message = self.session.request(fetch, settings)
-        _fit_to_node(message.fetch.request, self.connection)
+        _ask_for_merging(message.fetch.request)
         try:
             async with within(None) as scope:
                 self._count_down(scope, fetch.timeout(settings))
@@ -72,7 +72,7 @@ class FetchStreams:
 
     async def fetch(self, connection: Connection, fetch: Fetch, settings: FetchSettings) -> pb.FetchResponse:
         """Return the response, which may leave quiet partitions out. Raises QuorumlogError or AioRpcError."""
-        if connection in self._working and connection.has_fetch_sessions and not settings.any_replica:
+        if connection in self._working and not settings.any_replica:
             try:
                 return await self._on_stream(connection, fetch, settings)
             except QuorumlogError as error:
@@ -81,9 +81,9 @@ class FetchStreams:
                     self._close(stream)
                 if error.retriable:
                     raise
-                # A unary call may still succeed: it logs in again, and a downgraded node supports it.
-                connection.has_fetch_sessions &= error.code != "UNSUPPORTED_VERSION"
-        response = await _unary_fetch(connection, fetch.request(settings), fetch.timeout(settings))
+                # A unary call may still succeed: it logs in again.
+        _ask_for_merging(request := fetch.request(settings))
+        response = await connection.log.Fetch(request, timeout=fetch.timeout(settings))
         self._working.add(connection)
         return response
 
@@ -115,25 +115,7 @@ class FetchStreams:
             self._close(stream)
 
 
-async def _unary_fetch(connection: Connection, request: pb.FetchRequest, seconds: float) -> pb.FetchResponse:
-    """If the node refuses a field, as an older release does, try again without the newest one."""
-    while True:
-        _fit_to_node(request, connection)
-        merging = connection.merges_batches
-        try:
-            return await connection.log.Fetch(request, timeout=seconds)
-        except aio.AioRpcError as error:
-            if rpc_failed(connection.address, error).code != "UNSUPPORTED_VERSION":
-                raise
-            if merging:
-                connection.merges_batches = False  # it was downgraded after its Hello
-            elif request.kafka_batches:
-                connection.refuses_kafka_batches = True  # release 0.1, which stores no such batches
-            else:
-                raise
-
-
-def _fit_to_node(request: pb.FetchRequest, connection: Connection) -> None:
-    request.kafka_batches &= not connection.refuses_kafka_batches
+def _ask_for_merging(request: pb.FetchRequest) -> None:
+    """Let the node merge small batches, which are costly to decode one by one."""
     for wanted in request.partitions:
-        wanted.merging = pb.MERGE_SMALL if connection.merges_batches else pb.MERGE_NONE
+        wanted.merging = pb.MERGE_SMALL

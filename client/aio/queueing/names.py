@@ -27,7 +27,7 @@ async def find_queue(
     try:
         found = await activity.queues(name, vhost=vhost, timeout=timeout)
     except QuorumlogError as error:
-        if vhost is None and (error.retriable or error.code == "UNSUPPORTED_VERSION"):  # stored names need no lookup
+        if vhost is None and error.retriable:  # stored names need no lookup
             return None
         raise
     if not found and vhost is None and name.startswith("/"):

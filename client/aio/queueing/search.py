@@ -30,9 +30,9 @@ def record_of(topic: str, partition: int, row: pb.Record, state: MessageState | 
 
 
 def records_of(topic: str, partition: int, peeked: pb.Deliveries) -> list[Record]:
-    """Return peeked messages with their states. Nodes before release 0.5 send none."""
-    states, default = {one.offset: _state_of(one) for one in peeked.states}, _WAITING if peeked.end_offset else None
-    return [record_of(topic, partition, row, states.get(row.offset, default)) for row in peeked.records]
+    """Return peeked messages with their states."""
+    states = {one.offset: _state_of(one) for one in peeked.states}
+    return [record_of(topic, partition, row, states.get(row.offset, _WAITING)) for row in peeked.records]
 
 
 def _state_of(state: pb.MessageState) -> MessageState:
@@ -51,10 +51,10 @@ def by_partition(queue: RemoteQueue, offsets: object) -> dict[int, list[int]]:
     return {partition: sorted(found[partition]) for partition in sorted(found)}
 
 
-async def end_of(queue: RemoteQueue, partition: int, scan: Scan) -> int | None:
-    """The offset that a partition's next message will get; None from nodes before release 0.5."""
+async def end_of(queue: RemoteQueue, partition: int, scan: Scan) -> int:
+    """The offset that a partition's next message will get."""
     peeked = await queue.peek(partition, OFFSET_MAX, 1, scan.deadline())
-    return peeked.end_offset if peeked.HasField("end_offset") else None
+    return peeked.end_offset
 
 
 async def pages(
@@ -66,7 +66,7 @@ async def pages(
         peeked = await queue.peek(partition, offset, size, scan.deadline())
         if not (records := records_of(queue.queue.topic, partition, peeked)):
             return
-        offset, end = records[-1].offset + 1, end or peeked.end_offset or OFFSET_MAX
+        offset, end = records[-1].offset + 1, end or peeked.end_offset
         yield [record for record in records if record.offset < end]
 
 

@@ -38,7 +38,7 @@ class Selection:
         return count
 
     async def check(self) -> None:
-        """Send no offsets, so that a missing permission, target or feature level shows before a long scan."""
+        """Send no offsets, so that a missing permission or target shows before a long scan."""
         await self._queue.redrive(self._request_for(min(self._offsets or [0]), []), self._scan.deadline())
 
     async def apply(self, redrive: Redrive) -> int:

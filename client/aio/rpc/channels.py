@@ -17,6 +17,7 @@ from quorumlog.aio.rpc.dialing import AS_ADVERTISED, ChannelWithMetadata, Dialin
 from quorumlog.aio.rpc.renewal import TokenRenewal
 from quorumlog.aio.rpc.tls import ClientTls, lack_of_tls
 from quorumlog.aio.rpc.trouble import TroubleLog
+from quorumlog.core.versions import check_release
 from quorumlog.errors import (
     Closed,
     ConnectionFailed,
@@ -141,11 +142,7 @@ class Connection:
         self._client_id = client_id
         self._greeting: asyncio.Task[None] | None = None
         self.was_greeted = False
-        self.refuses_kafka_batches = False
-        self.has_fetch_sessions = False
-        self.merges_batches = False
         self.is_external_port = False
-        self.has_current_metadata = False
         self.nodes: pb.MetadataResponse | None = None
         """The list of nodes, if it came with the answer to Hello."""
 
@@ -157,7 +154,7 @@ class Connection:
             timeout: in seconds.
 
         Raises:
-            QuorumlogError: the node does not answer, speaks another protocol or belongs to another cluster.
+            QuorumlogError: the node does not answer, is too old, or belongs to another cluster.
         """
         if self._greeting is None or (self._greeting.done() and not (_succeeded(self._greeting) and self.connected)):
             self._greeting = asyncio.ensure_future(self._greet(cluster_id))
@@ -199,12 +196,9 @@ class Connection:
             raise failed from error.with_traceback(None)
         if answer.HasField("error") and answer.error.code != pb.OK:
             raise from_wire(answer.error)
+        check_release(self.address, answer.version)
         self.was_greeted = True
-        self.refuses_kafka_batches = False  # it may have been upgraded
-        self.has_fetch_sessions = "fetch-sessions" in answer.features
-        self.merges_batches = "merged-batches" in answer.features
         self.is_external_port = "external-port" in answer.features
-        self.has_current_metadata = "current-metadata" in answer.features
         self.nodes = answer.metadata if answer.HasField("metadata") else None
 
     def _may_be_of_tls(self, error: aio.AioRpcError) -> bool:

@@ -97,8 +97,6 @@ class WorkSession:
         """The number of the latest request that asked for a confirmation. It keeps rising across streams."""
         self._woken = False
         """Whether a settlement has called `wake` since the last `next_request`. Further ones then need not."""
-        self._node_cooperates = False
-        """Whether the node is known to run a release after 0.2. Release 0.2 refuses requests with newer fields."""
 
         # Jobs and their settlements.
         self.held: dict[int, Job] = {}
@@ -292,7 +290,6 @@ class WorkSession:
         self.stream += 1
         self._announced.clear()
         self.wanted = 0
-        self._node_cooperates = False
         for job in [job for job in self.held.values() if job._start in (Start.UNANNOUNCED, Start.ANNOUNCED)]:
             if job.redelivered:
                 del self.held[job.offset]
@@ -351,9 +348,6 @@ class WorkSession:
                 acks.append(job.offset)
             else:
                 request.settlements.add(lease=job._lease()).MergeFrom(job._settlement or pb.Settlement())
-        for settlement in () if self._node_cooperates else request.settlements:
-            settlement.interrupted = False
-            settlement.unseen = False
         request.acks.extend(acks)
         self._unsettled -= len(jobs)
         request.release_all = self._draining and not self._last_sequence and not self._outbox
@@ -380,7 +374,7 @@ class WorkSession:
         elif self.pending < UNCONFIRMED_MAX and not (self.stopped or self._withdrawal):
             request.credit = max(0, self._limit - self._occupied - self._credit)
             self._credit += request.credit
-        if self.cooperative and self._node_cooperates and (request.credit or self.held):
+        if self.cooperative and (request.credit or self.held):
             request.cooperative = True
         return request if renew or request.sequence or request.credit or request.starting else None
 
@@ -407,7 +401,6 @@ class WorkSession:
         """Handle a response without an error, and return the new jobs."""
         if response.lease_ms:
             self.lease_seconds = min(response.lease_ms, self._shortest_ms) / 1000
-            self._node_cooperates |= response.cooperative
         for offset in response.lost:
             if (job := self.held.pop(offset, None)) is not None:
                 job.lost = True

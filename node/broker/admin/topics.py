@@ -144,8 +144,7 @@ class AdminHandler:
             if isinstance(decision, pb.Error):
                 return decision
             topic = self._catalogue.topics[decision.name]
-            now_ms = self._clock.wall_ms()
-            if decision.placements and not by_mirror and (refusal := refuse_more_partitions(topic, now_ms)):
+            if decision.placements and not by_mirror and (refusal := refuse_more_partitions(topic)):
                 return refusal
             response.topic.CopyFrom(self.topic_metadata(topic))
             for placement in decision.placements:

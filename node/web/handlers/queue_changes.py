@@ -110,7 +110,7 @@ async def _change(
     if given := arguments.text("selection", ""):
         counted = Counted.parse(given, queue_id, queue.partitions)
     # All ends first: a redriven message may die again into another partition.
-    ends = {one: await end_of(queue, one, scan) or 0 for one in (counted.runs if given else range(queue.partitions))}
+    ends = {one: await end_of(queue, one, scan) for one in (counted.runs if given else range(queue.partitions))}
     moving = Redrive(queue, TIMEOUT, limit)
     more = True
     while more:

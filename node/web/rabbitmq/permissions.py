@@ -5,18 +5,15 @@ from functools import partial
 from starlette.responses import Response
 
 from quorumlog.aio.security import user_names
-from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import HttpError, invalid
 from quorumlog.node.web.rabbitmq.call import GUEST, ManagementCall, deleted, first, not_found, put
 from quorumlog.node.web.rabbitmq.users import change, list_users, security_state
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_command, acl_to_wire
+from quorumlog.proto.acls import acl_command
 from quorumlog.proto.amqp.grants import RIGHTS, as_dict, by_key, key_of, to_wire
 from quorumlog.tools.definitions.changes import allowing_acls, clear_permission, set_permission
-from quorumlog.tools.definitions.document import Entry
 from quorumlog.tools.definitions.permissions import is_within, names_in, permissions_json
-from quorumlog.tools.definitions.transfer import plan_import
 from quorumlog.util.threads import in_thread
 
 
@@ -56,12 +53,6 @@ async def put_permission(call: ManagementCall, vhost: str, user: str) -> Respons
     body = await call.body()
     wanted = pb.VhostPermission(user=user, vhost=vhost, **{right: body.present(right) for right in RIGHTS})
     request = set_permission(state, wanted)
-    if not state.HasField("grants"):  # the cluster is not upgraded yet, so an import makes ACLs
-        _refuse_wider_acls(state, vhost, user)
-        plan = await plan_import(call.client, Entry("", {"permissions": [as_dict(wanted)]}), None, TIMEOUT)
-        if plan.skipped:
-            raise invalid(plan.skipped[0].reason)
-        request = pb.AlterSecurityRequest(add_acls=map(acl_to_wire, plan.acls), remove_acls=request.remove_acls)
     await change(call, request)
     return put(not request.remove_acls and key_of(wanted) not in by_key(state.grants))
 

@@ -17,12 +17,11 @@ from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.rabbitmq.call import ManagementCall, first, not_found, put
 from quorumlog.node.web.rabbitmq.limits import USER_LIMITS
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, acl_from_wire, acl_to_wire
+from quorumlog.proto.acls import WILDCARD, acl_from_wire
 from quorumlog.proto.scram import IMPORTED_HASHES, PASSWORD_BYTES_MAX, hash_password, matches
 from quorumlog.tools.definitions.changes import set_tags
 from quorumlog.tools.definitions.document import Entry
 from quorumlog.tools.definitions.export import hash_json
-from quorumlog.tools.definitions.older_clusters import UPGRADE_HINT, tag_acls
 from quorumlog.tools.definitions.users import credentials_of, tags_of
 from quorumlog.util.threads import in_thread
 
@@ -84,27 +83,15 @@ async def put_user(call: ManagementCall, name: str) -> Response:
     creates = current is None and bool(credentials or not is_sign_on_name(name))  # token users have no login here
     updates = current is not None and current != user
     if "tags" in entry.fields:
-        request = _set_tags(state, pb.UserTags(user=name, tags=tags_of(entry)))
+        request = set_tags(state, pb.UserTags(user=name, tags=tags_of(entry)))
     elif is_new or ((creates or updates) and not credentials):
         stored = next((one for one in state.grants.tags if one.user == name), pb.UserTags(user=name))
-        request = _set_tags(state, stored)
+        request = set_tags(state, stored)
         request.ClearField("remove_acls")
-    if (is_new or updates) and not credentials and not state.HasField("grants"):
-        raise invalid("a user needs a password or a password_hash", "or first run quorumlog cluster upgrade")
     if creates or updates:
         (request.create_users if creates else request.update_users).append(user)
     await change(call, request)
     return put(is_new)
-
-
-def _set_tags(state: pb.SecuritySettings, tags: pb.UserTags) -> pb.AlterSecurityRequest:
-    request = set_tags(state, tags)
-    if state.HasField("grants"):
-        return request
-    acls, lacking = tag_acls(tags)
-    if lacking and not acls:
-        raise invalid(lacking[0], UPGRADE_HINT)
-    return pb.AlterSecurityRequest(add_acls=map(acl_to_wire, acls), remove_acls=request.remove_acls)
 
 
 def _credentials(entry: Entry, current: Sequence[pb.ScramCredential]) -> Sequence[pb.ScramCredential]:

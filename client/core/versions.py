@@ -1,0 +1,31 @@
+"""Refuses nodes and clusters that are too old for this client. They would ignore parts of its requests."""
+
+import re
+from typing import Final
+
+from quorumlog.errors import Fatal
+
+OLDEST_RELEASE: Final = (0, 7)
+OLDEST_LEVEL: Final = 13
+"""The highest feature level of OLDEST_RELEASE."""
+
+
+def check_release(address: str, version: str) -> None:
+    """Raise Fatal unless this client supports a node that reports `version`."""
+    if tuple(map(int, re.findall(r"\d{1,9}", version))) < OLDEST_RELEASE:
+        oldest = ".".join(map(str, OLDEST_RELEASE))
+        raise Fatal(
+            f"the node at {address} runs release {version[:40] or 'unknown'}, and this client needs {oldest} or later",
+            hint="upgrade the nodes first, or use the client of their release",
+            code="UNSUPPORTED_VERSION",
+        )
+
+
+def check_level(level: int, action: str) -> None:
+    """Raise Fatal if a cluster at feature level `level` is too old for `action`, such as "a restore"."""
+    if level < OLDEST_LEVEL:
+        raise Fatal(
+            f"{action} needs cluster feature level {OLDEST_LEVEL}, but the cluster is at level {level or 1}",
+            hint="run quorumlog cluster upgrade, or use the client of the nodes' release",
+            code="UNSUPPORTED_VERSION",
+        )
