@@ -198,6 +198,8 @@ class Queue(_message.Message):
     POLICY_DEFINITION_FIELD_NUMBER: _builtins.int
     TOPIC_FIELD_NUMBER: _builtins.int
     MAX_ATTEMPTS_FIELD_NUMBER: _builtins.int
+    LETTERS_OF_FIELD_NUMBER: _builtins.int
+    KEEPS_EXHAUSTED_FIELD_NUMBER: _builtins.int
     declared: _builtins.bool
     """false: it was created through gRPC"""
     partitions: _builtins.int
@@ -207,6 +209,10 @@ class Queue(_message.Message):
     """empty for a transient queue"""
     max_attempts: _builtins.int
     """of a work queue; 0: no limit; from release 0.5"""
+    letters_of: _builtins.str
+    """of an implicit dead-letter queue: the stored name of its source"""
+    keeps_exhausted: _builtins.bool
+    """it has such a dead-letter queue, or gets one at first use"""
     @_builtins.property
     def definition(self) -> _client_pb2.AmqpQueue:
         """as AMQP clients see it"""
@@ -223,10 +229,12 @@ class Queue(_message.Message):
         policy_definition: _builtins.bytes = ...,
         topic: _builtins.str = ...,
         max_attempts: _builtins.int | None = ...,
+        letters_of: _builtins.str = ...,
+        keeps_exhausted: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_max_attempts", b"_max_attempts", "definition", b"definition", "max_attempts", b"max_attempts"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_attempts", b"_max_attempts", "declared", b"declared", "definition", b"definition", "led", b"led", "max_attempts", b"max_attempts", "partitions", b"partitions", "policy_definition", b"policy_definition", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_attempts", b"_max_attempts", "declared", b"declared", "definition", b"definition", "keeps_exhausted", b"keeps_exhausted", "led", b"led", "letters_of", b"letters_of", "max_attempts", b"max_attempts", "partitions", b"partitions", "policy_definition", b"policy_definition", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__max_attempts: _TypeAlias = _typing.Literal["max_attempts"]  # noqa: Y015
     _WhichOneofArgType__max_attempts: _TypeAlias = _typing.Literal["_max_attempts", b"_max_attempts"]  # noqa: Y015

@@ -4920,6 +4920,9 @@ class Queue(_message.Message):
     TEMPORARY_FIELD_NUMBER: _builtins.int
     TAGS_VERSION_FIELD_NUMBER: _builtins.int
     FIRST_TAGS_FIELD_NUMBER: _builtins.int
+    IMPLICIT_DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    DROPS_EXHAUSTED_FIELD_NUMBER: _builtins.int
+    LETTERS_OF_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     queue_id: _builtins.int
     """never reused"""
@@ -4945,6 +4948,12 @@ class Queue(_message.Message):
     """it is deleted once its group has no Consume stream; from level 13"""
     tags_version: _builtins.int
     """how often its tags were altered"""
+    implicit_dead_letters: _builtins.bool
+    """These three are from level 14. Without a dead-letter route, share groups and AMQP queues keep exhausted messages.
+    the node has added `policy.dead_letters`, which takes only such messages
+    """
+    drops_exhausted: _builtins.bool
+    """a user has chosen to have no dead-letter queue"""
     @_builtins.property
     def policy(self) -> Global___QueuePolicy: ...
     @_builtins.property
@@ -4952,6 +4961,10 @@ class Queue(_message.Message):
     @_builtins.property
     def first_tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """once they are altered: those of version 0, which partitions do not store"""
+
+    @_builtins.property
+    def letters_of(self) -> Global___LetterSource:
+        """set if this is an implicit dead-letter queue"""
 
     def __init__(
         self,
@@ -4973,14 +4986,47 @@ class Queue(_message.Message):
         temporary: _builtins.bool = ...,
         tags_version: _builtins.int = ...,
         first_tags: _abc.Iterable[_builtins.str] | None = ...,
+        implicit_dead_letters: _builtins.bool = ...,
+        drops_exhausted: _builtins.bool = ...,
+        letters_of: Global___LetterSource | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["letters_of", b"letters_of", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "creator", b"creator", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "keeps_restored", b"keeps_restored", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "temporary", b"temporary", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_administrator", b"by_administrator", "creator", b"creator", "drops_exhausted", b"drops_exhausted", "first_tags", b"first_tags", "group", b"group", "group_type", b"group_type", "implicit_dead_letters", b"implicit_dead_letters", "keeps_restored", b"keeps_restored", "letters_of", b"letters_of", "maker", b"maker", "maker_only_creates", b"maker_only_creates", "name", b"name", "owns_topic", b"owns_topic", "policy", b"policy", "queue_id", b"queue_id", "start_offsets", b"start_offsets", "tags_version", b"tags_version", "temporary", b"temporary", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Queue: _TypeAlias = Queue  # noqa: Y015
+
+@_typing.final
+class LetterSource(_message.Message):
+    """The queue whose exhausted messages an implicit dead-letter queue holds. It may have been deleted since."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    VHOST_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    """its stored name"""
+    name: _builtins.str
+    """whose permissions apply to the letters: its AMQP name, or else its topic"""
+    vhost: _builtins.str
+    """empty unless it is an AMQP queue"""
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        name: _builtins.str = ...,
+        vhost: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "queue", b"queue", "vhost", b"vhost"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LetterSource: _TypeAlias = LetterSource  # noqa: Y015
 
 @_typing.final
 class CreateQueueRequest(_message.Message):

@@ -5111,6 +5111,30 @@ class GroupConfigs(_message.Message):
 Global___GroupConfigs: _TypeAlias = GroupConfigs  # noqa: Y015
 
 @_typing.final
+class KeepLettersRequest(_message.Message):
+    """Asks the leader of __cluster to give a queue its implicit dead-letter queue."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    QUEUE_ID_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    queue_id: _builtins.int
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        queue_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["queue", b"queue", "queue_id", b"queue_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeepLettersRequest: _TypeAlias = KeepLettersRequest  # noqa: Y015
+
+@_typing.final
 class ShareGroupRequest(_message.Message):
     """For the leader of __cluster: changes a group's configs, or with `topic_id` starts it on that topic."""
 

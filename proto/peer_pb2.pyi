@@ -914,6 +914,8 @@ class AdminRequest(_message.Message):
         """no request; the answer is a client ReplicaStatus; from level 9"""
         SHARE_GROUP: AdminRequest._Kind.ValueType  # 80
         """internal.ShareGroupRequest; from level 9"""
+        KEEP_LETTERS: AdminRequest._Kind.ValueType  # 81
+        """internal.KeepLettersRequest; from level 14"""
         ALTER_SECURITY: AdminRequest._Kind.ValueType  # 90
         """internal.SecurityRequest; from level 10"""
 
@@ -934,6 +936,8 @@ class AdminRequest(_message.Message):
     """no request; the answer is a client ReplicaStatus; from level 9"""
     SHARE_GROUP: AdminRequest.Kind.ValueType  # 80
     """internal.ShareGroupRequest; from level 9"""
+    KEEP_LETTERS: AdminRequest.Kind.ValueType  # 81
+    """internal.KeepLettersRequest; from level 14"""
     ALTER_SECURITY: AdminRequest.Kind.ValueType  # 90
     """internal.SecurityRequest; from level 10"""
 

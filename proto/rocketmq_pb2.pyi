@@ -3,7 +3,7 @@
 isort:skip_file
 The part of RocketMQ 5's gRPC protocol that `quorumlog bridge rocketmq` uses.
 Only numbers and types are on the wire, so calls of the same shape share a message.
-The method paths are in client/bridges/rocketmq/service.py. A test compares both with the real client's descriptors.
+The method paths are in tools/bridges/rocketmq/service.py. A test compares both with the real client's descriptors.
 """
 
 from collections import abc as _abc

@@ -233,6 +233,8 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
             rows["note"] = "AMQP and MQTT consumers have no lease, and retry at once, without the backoff"
     if found["follow_retention"]:
         rows |= {"follow-retention": "yes", "group": _setting(found["group"])}
+    if queue is not None and queue.keeps_exhausted:
+        rows["dead-letters"] = f"{found['dead_letters'] or 'a queue added at first use'}, only after the last attempt"
     if queue is not None and queue.amqp is not None:
         if (exchange := queue.amqp.arguments.get("x-dead-letter-exchange")) is not None:
             rows["dead-letters"] = f"exchange {exchange!r}"

@@ -59,12 +59,21 @@ class Delay(RouteTarget):
 
 
 def find_definition(catalogue: CatalogueState, vhost: str, name: str) -> pb.AmqpQueue | None:
-    """A queue that was created through gRPC appears as a durable queue of the default virtual host."""
+    """A queue that was created through gRPC appears as a durable queue of the default virtual host.
+
+    An implicit dead-letter queue does not, because RabbitMQ has none.
+    """
     if (declared := catalogue.amqp.queues.get((vhost, name))) is not None:
         return None if name.startswith(DELAYED_PREFIX) else declared
     if vhost != DEFAULT_VHOST or name not in catalogue.queues or name in catalogue.amqp.replicated:
         return None
-    return pb.AmqpQueue(vhost=vhost, name=name, durable=True, queue_id=catalogue.queues[name].queue_id, stored_as=name)
+    return None if name in catalogue.letter_sources else native_definition(catalogue.queues[name])
+
+
+def native_definition(queue: pb.Queue) -> pb.AmqpQueue:
+    """Describe a queue that was not declared over AMQP."""
+    name = queue.name
+    return pb.AmqpQueue(vhost=DEFAULT_VHOST, name=name, durable=True, queue_id=queue.queue_id, stored_as=name)
 
 
 class Routes:

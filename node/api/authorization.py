@@ -360,7 +360,8 @@ class Authorizer(Service):
             need = topic_need(catalogue, needs, name)
             # Only an AMQP publish has its routing keys checked.
             unchecked = need.amqp and needs == "write" and not isinstance(name, AmqpResource)
-            if unchecked and RoutePermissions(catalogue).lends_acls(catalogue.amqp.replicated[name]):
+            declared = catalogue.amqp.replicated.get(name) if unchecked else None
+            if declared is not None and RoutePermissions(catalogue).lends_acls(declared):
                 return need._replace(operation=WRITE_ANY_KEY)
             return need
         return Need(needs, kind, WILDCARD if kind == "cluster" else name)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from quorumlog.node.api.client_api import ClientApi, Reply
@@ -52,6 +52,12 @@ def serves_any_topic(api: ClientApi) -> bool:
     assert api.host.broker is not None, "the request was admitted"
     topics = api.host.broker.catalogue.topics.values()
     return any(contact_of(api).can_serve(one.topic_id) for one in topics if not one.internal)
+
+
+def listed_for_kafka(api: ClientApi, topics: Iterable[pb.TopicMetadata]) -> list[pb.TopicMetadata]:
+    """Leave the implicit dead-letter queues out of a listing of all topics, because Kafka has none."""
+    assert api.host.broker is not None, "the request was admitted"
+    return [topic for topic in topics if topic.name not in api.host.broker.catalogue.letter_sources]
 
 
 def stale_view(api: ClientApi) -> RequestRejected:

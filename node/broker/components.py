@@ -60,6 +60,7 @@ from quorumlog.node.broker.produce.publishing import PublishHandler
 from quorumlog.node.broker.produce.receipt_expiry import ReceiptExpiry
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.broker.queues.deletion import QueueDrainer
+from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.redrive import RedriveHandler
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
@@ -167,7 +168,7 @@ class Components:
         self.transactions = add(TransactionsHandler(context, Participants(context, self.groups)))
 
         self.queue_admin = QueueAdminHandler(context, self.admin.place_topic)
-        self.queues = add(QueuesHandler(context, self.internal_producer))
+        self.queues = add(QueuesHandler(context, LetterRoutes(context, self.internal_producer, self.queue_admin)))
         QueueDrainer(context, self.queues)
         self.redrives = RedriveHandler(context, self.queues, self.internal_producer)
         positions = PositionCalls(context, self.offsets, self.queues)

@@ -49,8 +49,9 @@ class CatalogueTopics:
         return _view(self._catalogue.topic_by_id(topic_id))
 
     def names(self) -> Iterable[str]:
-        """The topics that consumers may read."""
-        return (name for name, topic in self._catalogue.topics.items() if not topic.internal)
+        """The topics that a pattern may match. Kafka has no implicit dead-letter queues."""
+        unlisted = self._catalogue.letter_sources
+        return (name for name, topic in self._catalogue.topics.items() if not topic.internal and name not in unlisted)
 
 
 def _view(topic: Topic | None) -> TopicView | None:

@@ -403,6 +403,7 @@ class Catalogue(CatalogueState):
         self.queues = {}
         self._queues_by_topic = {}
         self.dead_letter_sources = {}
+        self.letter_sources = {}
         for queue in state.queues:
             self.set_queue(queue)
 

@@ -164,6 +164,8 @@ class FeatureLevel(IntEnum):
     """The consumer group of an archiver does not expire."""
 
     RELEASE_0_8 = 14
+    EXHAUSTED_LETTERS = 14
+    """Share groups and AMQP queues without a dead-letter route keep the messages that have used up their attempts."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -38,7 +38,14 @@ class Need(NamedTuple):
 
 
 def topic_need(catalogue: CatalogueState, operation: str, name: str) -> Need:
-    """Return the permission needed on a topic. A topic that stores an AMQP queue uses that queue's permissions."""
+    """Return the permission needed on a topic. A topic that stores an AMQP queue uses that queue's permissions.
+
+    An implicit dead-letter queue uses those of its source: nobody has chosen its name, or granted anything on it.
+    """
+    if name in catalogue.letter_sources:
+        source = catalogue.letter_sources[name]
+        resource = amqp_resource(source.vhost, source.name) if source.vhost else source.name
+        return Need(operation, "topic", resource, amqp=bool(source.vhost))
     if (queue := catalogue.amqp.replicated.get(name)) is not None:
         return Need(operation, "topic", amqp_resource(queue.vhost, queue.name), amqp=True)
     amqp = isinstance(name, AmqpResource) and name not in catalogue.topics and name not in catalogue.queues
@@ -47,6 +54,8 @@ def topic_need(catalogue: CatalogueState, operation: str, name: str) -> Need:
 
 def queue_names(catalogue: CatalogueState, name: str) -> tuple[str, ...]:
     """Return the names that a user needs permission on to use a queue: the queue's, and its topic's if different."""
+    if name in catalogue.letter_sources and not catalogue.letter_sources[name].vhost:
+        return catalogue.letter_sources[name].queue, name  # a group's letters are not for every reader of its topic
     queue = catalogue.queues.get(name)
     return (name,) if queue is None or queue.topic == name else (name, queue.topic)
 
@@ -98,7 +107,7 @@ def dead_letter_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error 
 
     A user who has lost read permission on the topic must not keep receiving its records as dead letters.
     """
-    if not catalogue.security.enabled or queue.by_administrator:
+    if not catalogue.security.enabled or queue.by_administrator or queue.implicit_dead_letters:
         return None
     if not (queue.maker or queue.policy.follows_retention):  # no maker was recorded, as for all queues of release 0.2
         return None

@@ -13,6 +13,7 @@ from typing import Final
 from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
@@ -90,7 +91,7 @@ def create_queue(
         return make_error(pb.QUEUE_EXISTS, f"queue {request.name!r} already exists")
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version)
     error = _add(catalogue, change, request, place) or _check_delivery_limits(catalogue, change)
-    return error or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change, declared)
+    return error or add_dead_letters(catalogue, change, place) or within_limits(catalogue, change, declared)
 
 
 def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place: PlaceTopic) -> Decision:
@@ -108,6 +109,9 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
         change.put[0].maker = request.maker
         change.put[0].maker_only_creates = request.maker_only_creates
         change.put[0].by_administrator = request.by_administrator
+        change.put[0].implicit_dead_letters = False
+        to_none = not with_defaults(request.name, request.policy).dead_letters
+        change.put[0].drops_exhausted = to_none and catalogue.feature_level >= FeatureLevel.EXHAUSTED_LETTERS
     for name in request.fields:
         policy.ClearField(name)  # type: ignore[arg-type] # checked above
     given = [field.name for field, _ in request.policy.ListFields() if field.name in request.fields]
@@ -122,7 +126,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
     error = _check_policy(policy) or _check_key_filters(policy) or _check_delivery_limits(catalogue, change)
     if error is None and "dead_letters" not in request.fields:
         error = _refuse_new_drops(current, policy)
-    return error or _add_dead_letters(catalogue, change, place) or _within_limits(catalogue, change)
+    return error or add_dead_letters(catalogue, change, place) or within_limits(catalogue, change)
 
 
 def _refuse_new_drops(queue: pb.Queue, policy: pb.QueuePolicy) -> pb.Error | None:
@@ -207,7 +211,8 @@ def _check_kind(request: pb.CreateQueueRequest) -> pb.Error | None:
     return None
 
 
-def _within_limits(catalogue: CatalogueState, change: ChangeQueues, declared: pb.AmqpQueue | None = None) -> Decision:
+def within_limits(catalogue: CatalogueState, change: ChangeQueues, declared: pb.AmqpQueue | None = None) -> Decision:
+    """Return `change`, or the error for a limit that its new queues would exceed."""
     added = [Use(QUEUES, 1, queue.name) for queue in change.put if queue.name not in catalogue.queues]
     added += [Use(PARTITIONS, len(topic.placements), topic.name) for topic in change.topics]
     if declared is not None:
@@ -311,7 +316,8 @@ def _check_readers_limit(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error
     return _invalid(message, f"delete an unused queue or group, or {refusal(catalogue, user, [alter]).hint}")
 
 
-def _add_dead_letters(catalogue: CatalogueState, change: ChangeQueues, place: PlaceTopic) -> pb.Error | None:
+def add_dead_letters(catalogue: CatalogueState, change: ChangeQueues, place: PlaceTopic) -> pb.Error | None:
+    """Check the dead-letter queue of `change.put[0]`, and add its creation to `change` if it is missing."""
     queue = change.put[0]
     name = queue.policy.dead_letters
     target = catalogue.queues.get(name)

@@ -186,6 +186,8 @@ def _configure(catalogue: CatalogueState, request: ShareGroupRequest, place: que
             return altered
         if altered.topics:
             return queues.no_queue(catalogue, altered.topics[0].name)
+        # Kafka's empty config is the default, and no choice to drop.
+        altered.put[0].drops_exhausted &= queue.drops_exhausted
         change.put.extend(altered.put)
     return change
 

@@ -74,6 +74,8 @@ class CatalogueState:
         """Rises whenever the whole state is replaced, to signal that anything may differ. Local to this process."""
         self.dead_letter_sources: dict[str, set[str]] = {}
         """Maps each dead-letter queue to the queues that send dead letters to it."""
+        self.letter_sources: dict[str, pb.LetterSource] = {}
+        """By name of an implicit dead-letter queue, which is also that of its topic: whose letters it holds."""
         self._queues_by_topic: dict[bytes, tuple[pb.Queue, ...]] = {}
         self._names_by_id: dict[bytes, str] = {}
         self._partitions_by_group: dict[int, tuple[str, int]] = {}
@@ -263,6 +265,8 @@ class CatalogueState:
         """Add a queue, or replace the one of its name."""
         self._unlist_queue(queue.name)
         self.queues[queue.name] = queue
+        if queue.HasField("letters_of"):
+            self.letter_sources[queue.name] = queue.letters_of
         self.dead_letter_sources.setdefault(queue.policy.dead_letters, set()).add(queue.name)
         self._queues_by_topic[queue.topic_id] = (*self.queues_of(queue.topic_id), queue)
 
@@ -275,6 +279,7 @@ class CatalogueState:
     def _unlist_queue(self, name: str) -> None:
         if (queue := self.queues.pop(name, None)) is None:
             return
+        self.letter_sources.pop(name, None)
         sources = self.dead_letter_sources[queue.policy.dead_letters]
         sources.remove(name)
         if not sources:

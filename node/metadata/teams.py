@@ -28,8 +28,10 @@ class Use(NamedTuple):
 def declared_as(catalogue: CatalogueState, stored_name: str) -> tuple[str, str, str]:
     """Return a topic's or queue's client-visible name, virtual host and maker (the user recorded on an AMQP queue).
 
-    An AMQP queue may be stored under another name.
+    An AMQP queue may be stored under another name. Its implicit dead-letter queue counts as the queue itself does.
     """
+    if stored_name in catalogue.letter_sources and (source := catalogue.letter_sources[stored_name]).vhost:
+        return source.name, source.vhost, ""
     queue = catalogue.amqp.replicated.get(stored_name)
     return (stored_name, DEFAULT_VHOST, "") if queue is None else (queue.name, queue.vhost, queue.maker)
 

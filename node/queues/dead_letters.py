@@ -12,7 +12,7 @@ from typing import Final
 from quorumlog.node.clock import Clock
 from quorumlog.node.queues.log import NO_RECORD, QueueLog
 from quorumlog.node.queues.moves import MoveId
-from quorumlog.node.queues.replicated.message import QueueMessage, Status
+from quorumlog.node.queues.replicated.message import REASONS, QueueMessage, Status
 from quorumlog.node.queues.replicated.recent_letters import MINUTE_MS, RecentLetters
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.node.util.drops import Drop
@@ -54,6 +54,34 @@ class LetterProgress:
 
 Route = Callable[[pb.Record, QueueMessage, LetterProgress, Callable[[pb.Error | None], None]], None]
 """Stores a dead letter, then calls back once. After an error it is asked again. It must not change the record."""
+
+
+@dataclass(frozen=True, slots=True)
+class ExhaustedOnly:
+    """A route for messages that have used up their attempts. Its queue drops those that die for other reasons."""
+
+    route: Route
+
+    def __call__(
+        self,
+        record: pb.Record,
+        message: QueueMessage,
+        progress: LetterProgress,
+        done: Callable[[pb.Error | None], None],
+    ) -> None:
+        self.route(record, message, progress, done)
+
+
+def names_dead_letters(queue: pb.Queue) -> bool:
+    """Whether the queue has a dead-letter queue for all its dead letters, and not just an implicit one."""
+    return bool(queue.policy.dead_letters) and not queue.implicit_dead_letters
+
+
+def kept_reasons(route: Route | None) -> frozenset[str]:
+    """The reasons for which a dying message is passed to the route."""
+    if route is None:
+        return frozenset()
+    return frozenset([Drop.MAX_ATTEMPTS.value] if isinstance(route, ExhaustedOnly) else filter(None, REASONS))
 
 
 def dead_letter(
@@ -119,11 +147,13 @@ class DeadLetterMover:
         self._failed.pop(message, None)
         self._table.settle(message)
 
-    def count_new(self, update: QueueUpdate, policy: pb.QueuePolicy) -> None:
+    def count_new(self, update: QueueUpdate, queue: pb.Queue) -> None:
         """Add the number of messages that have died since the previous update."""
         totals = self._table.totals
-        count = totals[Drop.REJECTED] + totals[Drop.MAX_ATTEMPTS] + totals[Drop.OVERFLOW]
-        if policy.dead_letters:  # expiring into an exchange is no failure: AMQP programs delay messages that way
+        count = totals[Drop.MAX_ATTEMPTS]
+        if Drop.REJECTED in self._table.kept_reasons:
+            count += totals[Drop.REJECTED] + totals[Drop.OVERFLOW]
+        if names_dead_letters(queue):  # expiring into an exchange is no failure: AMQP programs delay messages that way
             count += totals[Drop.EXPIRED]
         if count and self.route is not None:
             minute = self._clock.wall_ms() // MINUTE_MS

@@ -23,7 +23,7 @@ from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.capacity import FULL_RETRY_SECONDS, NodeUsage, TableCapacity
 from quorumlog.node.queues.chooser import Chooser, Stop
-from quorumlog.node.queues.dead_letters import DeadLetterMover, Route
+from quorumlog.node.queues.dead_letters import DeadLetterMover, Route, kept_reasons, names_dead_letters
 from quorumlog.node.queues.eviction import Eviction
 from quorumlog.node.queues.key_scan import KeyMatches
 from quorumlog.node.queues.leases import Leases
@@ -224,7 +224,7 @@ class Dispatcher:
         self.leases.policy = policy
         self._scanner.policy = policy
         self.mover.route = route
-        self.table.keeps_dead_letters = route is not None
+        self.table.kept_reasons = kept_reasons(route)
         self._eviction.configure(queue)
         self._throttle.configure(policy)
         self._limits.configure(queue)
@@ -488,7 +488,7 @@ class Dispatcher:
 
     def _revive_below(self) -> int:
         """A restored copy of an AMQP queue has no dead-letter route, so it would drop its pending dead letters."""
-        return self.log.restored_end if self.queue.keeps_restored and not self.queue.policy.dead_letters else 0
+        return self.log.restored_end if self.queue.keeps_restored and not names_dead_letters(self.queue) else 0
 
     def _drop(self, now_ms: int) -> None:
         if self.table.covered.ends and not self._drop_covered():
@@ -567,7 +567,7 @@ class Dispatcher:
             update.resignation.shared_end = self._shared_end
             self.leases.write_resignation(update.resignation)
         self.workers.write_changes(update)
-        self.mover.count_new(update, self.queue.policy)
+        self.mover.count_new(update, self.queue)
         self._usage.outcomes[self.queue.name].update(self.table.totals)
         actions = self.table.write_changes(update)
         self._commit_at = inf

@@ -57,8 +57,8 @@ class MessageTable:
         """By status: how many messages have it. BLOCKED includes the packed ones. That of SETTLED means nothing."""
         self.sizes = [0] * len(Status)
         """By status: the bytes of the values of those messages."""
-        self.keeps_dead_letters = False
-        """Whether the queue has a route for dead letters. Otherwise `kill` drops them."""
+        self.kept_reasons = frozenset[str]()
+        """The reasons of the dead letters for which the queue has a route. `kill` drops the others."""
         self.dying: deque[QueueMessage] = deque()
         """Committed as dying, and not yet on their way."""
         self.totals: Counter[str] = Counter()
@@ -493,9 +493,9 @@ class MessageTable:
         self._enqueue_after_commit(message, Status.DELAYED if not_before_ms else Status.RETURNING)
 
     def kill(self, message: QueueMessage, reason: str, error: str = "") -> None:
-        """Dead-letter it, or drop it if the queue keeps no dead letters."""
+        """Dead-letter it, or drop it if the queue keeps no such dead letters."""
         self.totals[reason] += 1
-        if self.keeps_dead_letters:
+        if reason in self.kept_reasons:
             whole = self.counts[Status.DYING] < LONG_ERRORS_MAX
             error = cut_error(error) if whole else error[:SHORT_ERROR_CHARACTERS]
             message.reason = reason

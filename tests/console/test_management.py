@@ -177,6 +177,28 @@ def test_what_nservicebus_checks_before_it_starts(cluster, http):
         http(f"DELETE /api/{path}", status=204)
 
 
+def test_kept_letters_of_a_quorum_queue_show_only_in_our_own_tools(http, cluster):
+    arguments = {"x-queue-type": "quorum", "x-delivery-limit": 0}
+    http("PUT /api/queues/%2F/poisoned", DURABLE | {"arguments": arguments}, 201)
+    listed = [one["name"] for one in http("GET /api/queues")]
+    with connect(cluster, 1) as connection, quorumlog.connect(cluster.bootstrap) as client:
+        channel = connection.channel()
+        channel.basic_publish("", "poisoned", b"poison")
+        channel.basic_reject(next(channel.consume("poisoned"))[0].delivery_tag, requeue=True)
+        channel.cancel()
+        until(lambda: client.queues.describe("poisoned").dead_letters, "the queue has a place for letters")
+        letters = client.queues.describe("poisoned").dead_letters
+        until(lambda: [one.value for one in client.queues.peek(letters)] == [b"poison"], "the letter is kept")
+        assert [one.letters_of for one in client.activity.queues(letters)] == ["poisoned"]
+        assert [one["name"] for one in http("GET /api/queues")] == listed
+        assert http("GET /api/overview")["object_totals"]["queues"] == len(listed)
+        http(f"GET /api/queues/%2F/{letters}", status=404)
+        assert client.queues.redrive("poisoned") == 1
+        assert next(channel.consume("poisoned", auto_ack=True))[2] == b"poison"
+        http("DELETE /api/queues/%2F/poisoned", status=204)
+        client.queues.delete(letters)
+
+
 def test_a_fixture_grants_guest_a_virtual_host_and_nothing_is_stored(cluster, http):
     path, before = "/api/permissions/nameko/guest", http("GET /api/users")
     http(f"PUT {path}", EVERYTHING, 400)

@@ -24,6 +24,8 @@ async def plan_attached(
         if queue.owns_topic or queue.temporary or is_share_queue(queue) or (topic := live.get(queue.topic)) is None:
             continue
         request = planned[queue.name] = _request_for(queue)
+        if queue.implicit_dead_letters:
+            request.policy.dead_letters = ""  # it finds its letters again at first use
         if topic.mirror.source_topic_id == queue.topic_id:
             ends = [await remote.mirrored_end(partition) for partition in partitions_of([topic])]
             # The backup may be newer than the copy, whose later offsets then belong to other records.

@@ -218,11 +218,16 @@ class _Part:
         queue = copy(queue)
         queue.name = queue.topic = name
         queue.keeps_restored = True
+        if queue.implicit_dead_letters and declared is not None:
+            queue.policy.dead_letters = ""  # the copy gets its own at first use
+        has_dead_letters = bool(queue.policy.dead_letters or (queue.group and queue.policy.max_attempts))
+        queue.implicit_dead_letters = False
+        queue.ClearField("letters_of")
         queue.group = queue.group_type = ""
         for field in ("ttl_ms", "max_length", "max_bytes"):
             queue.policy.ClearField(field)
         self._notes.append("the copy has no length limit or time-to-live, and its restored messages never expire")
-        if queue.policy.dead_letters:
+        if has_dead_letters:
             queue.policy.dead_letters, queue.maker = name + DEAD_SUFFIX, ""
             if not self._uses_live(queue):
                 self._add_empty_dead_letters(queue.policy.dead_letters, topic)

@@ -52,6 +52,8 @@ def _queue(queue: ap.Queue, led: list[tuple[int, ap.Partition]]) -> QueueActivit
         problem=next((one.problem for one in stats if one.problem), None),
         limited_by=next((one.limited_by for one in stats if one.limited_by), None),
         max_attempts=queue.max_attempts if queue.HasField("max_attempts") else None,
+        letters_of=queue.letters_of or None,
+        keeps_exhausted=queue.keeps_exhausted,
         policy_definition=decode_table(queue.policy_definition),
     )
 

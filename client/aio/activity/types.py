@@ -12,6 +12,9 @@ class QueueActivity:
     `stored_as` is None for a transient queue, and `amqp` for one that was created through gRPC. `nodes` are its
     leaders; unless it is `complete`, one is missing and the counts are too low. `published` and `totals` count from
     the queue's creation, and `delivered` from the latest change of leader.
+
+    A queue that `keeps_exhausted` has no dead-letter queue of your choice. The cluster adds one at first use, for
+    messages that use up their attempts, and that one has the queue's name in `letters_of`.
     """
 
     vhost: str
@@ -39,6 +42,8 @@ class QueueActivity:
     topic: str | None
     limited_by: str | None = None
     max_attempts: int | None = None
+    letters_of: str | None = None
+    keeps_exhausted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from quorumlog.node.amqp.route_permissions import hide_maker
-from quorumlog.node.amqp.routing import find_definition
+from quorumlog.node.amqp.routing import find_definition, native_definition
 from quorumlog.node.broker.amqp.streams.server import LedStream
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
+from quorumlog.node.metadata.exhausted_letters import keeps_exhausted
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.replicated.message import Status
@@ -33,10 +34,14 @@ def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue
     """The queue, with the partitions that this node leads. This does not count as a use for `x-expires`."""
     catalogue = broker.catalogue
     server = broker.parts.amqp.server
-    if (definition := find_definition(catalogue, *name)) is None:
+    vhost, own = name
+    source = catalogue.letter_sources.get(own) if vhost == DEFAULT_VHOST else None
+    definition = find_definition(catalogue, *name) if source is None else native_definition(catalogue.queues[own])
+    if definition is None:
         return None
     queue = ap.Queue(definition=definition, declared=name in catalogue.amqp.queues, partitions=1)
     hide_maker(queue.definition)
+    queue.letters_of = "" if source is None else source.queue
     if definition.policy and (policy := catalogue.amqp.policies_of(definition.vhost).get(definition.policy)):
         queue.policy_definition = policy.definition
     if definition.stream:
@@ -47,6 +52,7 @@ def describe_queue(broker: Broker, name: QueueName, *, counts: bool) -> ap.Queue
     if definition.stored_as:
         queue.topic = catalogue.queues[definition.stored_as].topic
         queue.max_attempts = catalogue.queues[definition.stored_as].policy.max_attempts
+        queue.keeps_exhausted = keeps_exhausted(catalogue, catalogue.queues[definition.stored_as])
         partitions = catalogue.topics[queue.topic].partitions
         queue.partitions = len(partitions)
         dispatchers = [broker.parts.queues.running(one.group_id, definition.queue_id) for one in partitions]

@@ -34,11 +34,13 @@ class KafkaClusterApi:
     context: RequestContext
 
     def partitions(self) -> dict[tuple[str, int], Partition]:
-        """The partitions of the user topics that the caller may describe."""
+        """The partitions of the user topics that the caller may describe, without implicit dead-letter queues."""
+        catalogue = self.api.admit(self.context, "metadata").catalogue
         return {
             (name, partition.partition): partition
-            for name, topic in self.api.admit(self.context, "metadata").catalogue.topics.items()
-            if not topic.internal and self.api.access.allows(self.context, "metadata", name)
+            for name, topic in catalogue.topics.items()
+            if not (topic.internal or name in catalogue.letter_sources)
+            and self.api.access.allows(self.context, "metadata", name)
             for partition in topic.partitions
         }
 

@@ -10,6 +10,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.messaging.source import invalid
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.metadata.queues import no_queue
+from quorumlog.node.queues.dead_letters import names_dead_letters
 from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import DEAD_SUFFIX
@@ -23,7 +24,7 @@ def takes_rejects(stored: pb.Queue, routed: Queue) -> bool:
 
     `stored` is the queue's definition, and `routed` its entry in AMQP's routing table.
     """
-    return bool(stored.policy.dead_letters or stored.temporary or "x-dead-letter-exchange" in routed.arguments)
+    return names_dead_letters(stored) or stored.temporary or "x-dead-letter-exchange" in routed.arguments
 
 
 async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Broker, name: str) -> None:
@@ -35,7 +36,7 @@ async def add_dead_letters(api: ClientApi, context: RequestContext, broker: Brok
     queue = broker.catalogue.queues.get(name)
     if queue is None:
         raise Refused(no_queue(broker.catalogue, name))
-    if queue.policy.dead_letters:
+    if names_dead_letters(queue):
         return
     if not queue.group or _drops_by_choice(queue.policy):
         raise _reject_refused(queue, "there is no dead-letter queue")

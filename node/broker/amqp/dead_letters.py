@@ -25,6 +25,7 @@ from quorumlog.proto.errors import RECORD_ERRORS, make_error
 REFUSALS: Final = (pb.QUEUE_FULL, *RECORD_ERRORS)
 """The target does not want the letter. After any other error it could not be asked, so the letter waits."""
 
+Keep = Callable[[Done], None]
 Results = list[tuple[RouteTarget, pb.Error | None]]
 Write = Callable[
     [list[RouteTarget], pb.Record, MoveId | None, Callable[[RouteTarget], Exempt], Callable[[Results], None]], None
@@ -38,11 +39,24 @@ class DeadLetterRouter:
         self._cluster = cluster
         self._write = write
 
-    def send(self, queue: Queue, record: pb.Record, reason: str, progress: LetterProgress, done: Done) -> None:
-        """Store the letter in the targets that do not have it yet. After an error it must be sent again."""
-        self._cluster.answer(lambda error: error, self._send(queue, record, reason, progress), done)
+    def send(
+        self,
+        queue: Queue,
+        record: pb.Record,
+        reason: str,
+        progress: LetterProgress,
+        done: Done,
+        keep: Keep | None = None,
+    ) -> None:
+        """Store the letter in the targets that do not have it yet. After an error it must be sent again.
 
-    async def _send(self, queue: Queue, record: pb.Record, reason: str, progress: LetterProgress) -> pb.Error | None:
+        A letter without any target goes to `keep`, if it would be dropped otherwise.
+        """
+        self._cluster.answer(lambda error: error, self._send(queue, record, reason, progress, keep), done)
+
+    async def _send(
+        self, queue: Queue, record: pb.Record, reason: str, progress: LetterProgress, keep: Keep | None = None
+    ) -> pb.Error | None:
         cluster = self._cluster
         message = from_record(record, queue.name.encode())
         visited = make_dead_letter(message, queue, reason, cluster.clock.wall_ms())
@@ -55,6 +69,8 @@ class DeadLetterRouter:
             text = f"exchange {to_text(message.exchange)!r} has {'only a cycle' if routed else 'no route'} for them"
             check = "check the permissions of the route's user, " * cluster.catalogue.security.enabled
             return make_error(pb.UNKNOWN_QUEUE, text, hint=f"declare and bind a queue, {check}or purge this one")
+        if keep is not None and not (targets or progress.finished):
+            return await Callback[pb.Error | None](keep)
         if not (routed or progress.finished):
             cluster.drops[Drop.DEAD_LETTER_UNROUTABLE] += 1
         can_wait = held and not progress.last_chance

@@ -18,6 +18,7 @@ from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.queues.dead_letters import LetterProgress, Route
 from quorumlog.node.queues.moves import MoveId
+from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.murmur2 import partition_for_key
@@ -94,13 +95,17 @@ class AmqpPublisher:
         topic = self._cluster.catalogue.topic_by_id(target.topic_id)
         return Exempt.SIZE if topic and size_limit(topic) == MESSAGE_BYTES_MAX else _headroom(drained, target)
 
-    def dead_letter_route(self, queue: Queue) -> Route | None:
-        """The route for a queue's dispatcher; None without a dead-letter exchange."""
-        if "x-dead-letter-exchange" not in queue.arguments:
-            return None
-        return lambda record, dying, progress, done: self._dead_letters.send(
-            queue, record, dying.reason, progress, done
-        )
+    def dead_letter_route(self, queue: Queue, keep: Route | None = None) -> Route | None:
+        """The route for a queue's dispatcher; None without a dead-letter exchange.
+
+        `keep` takes the exhausted messages that the exchange routes to no queue.
+        """
+
+        def route(record: pb.Record, dying: QueueMessage, progress: LetterProgress, done: Done) -> None:
+            otherwise = partial(keep, record, dying, progress) if keep and dying.reason == Drop.MAX_ATTEMPTS else None
+            self._dead_letters.send(queue, record, dying.reason, progress, done, otherwise)
+
+        return route if "x-dead-letter-exchange" in queue.arguments else None
 
     def _move(
         self,

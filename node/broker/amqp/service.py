@@ -62,6 +62,7 @@ class AmqpService(Service):
         """Serves the consumers of every protocol. It is created here because it needs the transient queues."""
         self.server = AmqpServer(cluster, self.consumers, queues, self._transient, streams)
         self._subscriptions = subscriptions
+        self._letter_routes = queues.letter_routes
         self.stream_fetches: dict[ReadPosition, SharedFetch] = {}
         self.refuses_until = 0.0
         """See `CutOffGuard`."""
@@ -76,7 +77,7 @@ class AmqpService(Service):
             return self.publisher.delayed.route_for(definition)
         if definition is None or not (queue := self.cluster.routes.current(definition)):
             return None
-        return self.publisher.dead_letter_route(queue)
+        return self.publisher.dead_letter_route(queue, self._letter_routes.implicit(native, partition))
 
     def findings(self) -> Iterable[pb.Finding]:
         """This node's consumers and transient queues, and suspended routes, which one node reports for all."""

@@ -15,6 +15,7 @@ from typing import Final
 
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.clock import Clock
+from quorumlog.node.queues.dead_letters import names_dead_letters
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.replicated.message import Status
@@ -191,7 +192,7 @@ class ServedConsumer:
     def _keep_early_rejects(self, request: Consume) -> None:
         """A `Consume` stream rejects only once its group has a dead-letter queue, but this node may not know it yet."""
         queue = self.served.dispatcher.queue
-        if not queue.group or queue.temporary or queue.policy.dead_letters:
+        if not queue.group or queue.temporary or names_dead_letters(queue):
             return
         for settlement in request.work.settlements:
             if settlement.action == pb.Settlement.REJECT:

@@ -48,6 +48,6 @@ class Registry:
         self.batch_stores: dict[str, BatchStore] = {}
         """Handlers for batches that become visible later, such as delayed ones, by `PartitionBatch` field name."""
         self.dead_letter_routes: list[Callable[[pb.Queue, int], Route | None]] = []
-        """Functions that find where a queue partition's dead letters go. The first route returned is used."""
+        """Functions that find a route for a queue partition whose user has named no dead-letter queue."""
         self.before_queue_deletion: BeforeDeletion = lambda _: Callback(lambda done: done(None))
         """A hook that the leader of `__cluster` awaits before any queue deletion. An error cancels the deletion."""

@@ -9,7 +9,7 @@ from quorumlog.node.broker.admin.forwarding import encoding, forward
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
-from quorumlog.node.metadata import queues, share_groups
+from quorumlog.node.metadata import exhausted_letters, queues, share_groups
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
@@ -17,7 +17,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.peer_pb2 import AdminRequest
 
 QueueChange = pb.CreateQueueRequest | pb.AlterQueueRequest | pb.DeleteQueueRequest
-Change = QueueChange | internal_pb2.ShareGroupRequest
+Change = QueueChange | internal_pb2.ShareGroupRequest | internal_pb2.KeepLettersRequest
 Reply = Callable[[pb.QueueResponse], None]
 
 REQUEST_TYPES: Final[dict[AdminRequest.Kind.ValueType, type[Change]]] = {
@@ -25,6 +25,7 @@ REQUEST_TYPES: Final[dict[AdminRequest.Kind.ValueType, type[Change]]] = {
     AdminRequest.ALTER_QUEUE: pb.AlterQueueRequest,
     AdminRequest.DELETE_QUEUE: pb.DeleteQueueRequest,
     AdminRequest.SHARE_GROUP: internal_pb2.ShareGroupRequest,
+    AdminRequest.KEEP_LETTERS: internal_pb2.KeepLettersRequest,
 }
 
 
@@ -69,6 +70,8 @@ class QueueAdminHandler:
             decision = queues.alter_queue(self._catalogue, request, self._place)
         elif isinstance(request, internal_pb2.ShareGroupRequest):
             decision = share_groups.decide(self._catalogue, request, self._place)
+        elif isinstance(request, internal_pb2.KeepLettersRequest):
+            decision = exhausted_letters.decide(self._catalogue, request, self._place)
         else:
             decision = queues.delete_queue(self._catalogue, request)
         if isinstance(decision, pb.Error):

@@ -13,6 +13,7 @@ from typing import Final
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.queues.service import QueuesHandler
+from quorumlog.node.queues.dead_letters import ExhaustedOnly
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
@@ -42,7 +43,7 @@ class QueueDrainer:
 
     async def drain(self, queues: Sequence[pb.Queue]) -> pb.Error | None:
         """Wait until the queues may be deleted, or return the reason why not."""
-        queues = [queue for queue in queues if self._queues.route_for(queue, 0) is not None]
+        queues = list(filter(self._has_target, queues))
         if not queues:
             return None
         clock = self._context.clock
@@ -72,6 +73,11 @@ class QueueDrainer:
             "topic %s has a partition without a leader: dead letters pending there are deleted", queues[0].topic
         )
         return None
+
+    def _has_target(self, queue: pb.Queue) -> bool:
+        """An implicit dead-letter queue that is still missing cannot be created while the deletion waits."""
+        route = self._queues.route_for(queue, 0)
+        return bool(queue.policy.dead_letters) if isinstance(route, ExhaustedOnly) else route is not None
 
     async def _ask_all(self, queues: Sequence[pb.Queue]) -> dict[tuple[str, int], pb.QueueStats]:
         catalogue = self._context.catalogue

@@ -16,32 +16,27 @@ from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Part
-from quorumlog.node.broker.produce.exemptions import Exempt, size_exemption, size_limit
-from quorumlog.node.broker.produce.internal_producer import InternalProducer
-from quorumlog.node.broker.produce.writes import Done
 from quorumlog.node.broker.queues.cache import RecordCache
 from quorumlog.node.broker.queues.findings import queue_findings
+from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.capacity import NodeUsage
-from quorumlog.node.queues.dead_letters import LetterProgress, Route, dead_letter
+from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.queues.key_scan import KeyMatches, KeyScan, can_share_scan
 from quorumlog.node.queues.limits import is_bounded, rejects_when_full
-from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.queues.scanner import SCAN_AT_ONCE
 from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.replica.replica import Replica
-from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.errors import RECORD_ERRORS, make_error
+from quorumlog.proto.errors import make_error
 from quorumlog.proto.rows import batch_to_rows
 
 log = logging.getLogger(__name__)
@@ -86,12 +81,12 @@ class _LedPartition:
 class QueuesHandler(Service):
     """The queues that this node serves."""
 
-    def __init__(self, context: BrokerContext, producer: InternalProducer) -> None:
+    def __init__(self, context: BrokerContext, letter_routes: LetterRoutes) -> None:
         self._context = context
         self._router = context.router
         self._catalogue = context.router.catalogue
         self._serving = context.leaders.serving
-        self._producer = producer
+        self.letter_routes = letter_routes
         self._catch_up = context.cluster.catch_up
         self._clock = context.clock
         self._timers = context.timers
@@ -112,7 +107,6 @@ class QueuesHandler(Service):
         self._rejecting: dict[bytes, tuple[tuple[pb.Queue, ...], list[pb.Queue]]] = {}
         """By id of a topic with many queues: all its queues, and those that refuse producers when they are full."""
         context.registry.produce_checks.append(self._refusal)
-        context.registry.dead_letter_routes.append(self._route_to_queue)
 
     def on_metadata(self, change: CatalogueChange) -> None:
         """Note created, altered and deleted queues, and topics that may have become compacted."""
@@ -440,36 +434,8 @@ class QueuesHandler(Service):
 
     def route_for(self, queue: pb.Queue, partition: int) -> Route | None:
         """Where the queue's dead letters go, if anywhere."""
-        return next(filter(None, (find(queue, partition) for find in self._context.registry.dead_letter_routes)), None)
-
-    def _route_to_queue(self, queue: pb.Queue, partition: int) -> Route | None:
-        def route(record: pb.Record, message: QueueMessage, progress: LetterProgress, done: Done) -> None:
-            def on_stored(error: pb.Error | None) -> None:
-                if (
-                    error is not None
-                    and last_chance
-                    and error.code in (pb.UNKNOWN_QUEUE, pb.NOT_AUTHORIZED, *RECORD_ERRORS)
-                ):
-                    self._context.drops[Drop.QUEUE_DELETED] += 1
-                    error = None
-                done(error)
-
-            catalogue = self._catalogue
-            last_chance = progress.last_chance
-            if (target := catalogue.queues.get(queue.policy.dead_letters)) is None:
-                on_stored(no_queue(catalogue, queue.policy.dead_letters))
-                return
-            if (refusal := dead_letter_refusal(catalogue, queue)) is not None:
-                on_stored(refusal)
-                return
-            topic = catalogue.topics[target.topic]
-            limit = size_limit(catalogue.topic_by_id(queue.topic_id))
-            letter = dead_letter(queue, partition, record, message, limit)
-            exempt = Exempt.ALL if last_chance else Exempt.DISK | size_exemption(topic, limit)
-            to_partition = partition % len(topic.partitions)
-            self._producer.send(topic.topic_id, to_partition, letter, on_stored, exempt, write_id=progress.move)
-
-        return route if queue.policy.dead_letters else None
+        finders = (self.letter_routes.named, *self._context.registry.dead_letter_routes, self.letter_routes.implicit)
+        return next(filter(None, (find(queue, partition) for find in finders)), None)
 
 
 def _only_grows(dispatcher: Dispatcher) -> bool:

@@ -15,6 +15,7 @@ from quorumlog.node.api.discovery import (
     confirmed_epoch,
     contact_of,
     has_connected,
+    listed_for_kafka,
     replica_sets,
     serves_any_topic,
     stale_view,
@@ -127,6 +128,10 @@ class _Lookup:
         if found.error.code:
             raise RequestRejected(found.error)
         call = self._call
+        if not self._query.topics:
+            listed_topics = listed_for_kafka(call.api, found.topics)
+            del found.topics[:]
+            found.topics.extend(listed_topics)
         brokers = self._call.brokers()
         contact = contact_of(self._call.api)
         settling = contact.is_settling and call.node.clock.now() < call.began + SETTLING_WAIT_SECONDS

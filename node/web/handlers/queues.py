@@ -106,6 +106,7 @@ async def describe(account: Account, arguments: Arguments, name: str) -> Json:
         "consumers": queue.consumers if queue and queue.complete else result["workers"],
         "features": _features(queue) if queue else [],
         "nodes": queue.nodes if queue else [],
+        "keeps_exhausted": queue is not None and queue.keeps_exhausted,
         "amqp": amqp.plain(queue.amqp) if queue and queue.amqp else None,
         "history": account.rates.points(queue) if queue else [],
     }

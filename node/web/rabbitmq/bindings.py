@@ -24,7 +24,7 @@ async def list_bindings(call: ManagementCall, vhost: str | None = None) -> list[
 async def of_queue(call: ManagementCall, vhost: str, name: str) -> list[Json]:
     """The bindings to a queue."""
     if not (rows := await _matching(call, vhost, destination_type="queue", destination=name)):
-        first(await call.client.activity.queues(name, vhost=vhost, timeout=TIMEOUT))
+        first(await call.queues(name, vhost))
     return rows
 
 

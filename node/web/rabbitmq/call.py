@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 from starlette.requests import Request
 from starlette.responses import Response
 
+from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.amqp import AmqpTopology
 from quorumlog.aio.client import Client
 from quorumlog.aio.rpc.channels import Connection
@@ -86,6 +87,10 @@ class ManagementCall:
         if vhost is not None and vhost not in topology.vhosts:
             raise not_found()
         return topology
+
+    async def queues(self, name: str | None = None, vhost: str | None = None) -> list[QueueActivity]:
+        """Return the queues, and sample their rates. Implicit dead-letter queues are left out: RabbitMQ has none."""
+        return [one for one in await self.account.rates.sample(name, vhost) if one.letters_of is None]
 
     async def ask_own_node(self, request: ap.ActivityRequest) -> ap.ActivityResponse:
         """Ask the node that serves this API, and no other."""

@@ -24,7 +24,7 @@ async def overview(call: ManagementCall) -> Json:
     """The sums of what the user may see."""
     topology = await call.topology()
     connections = await list_connections(call)
-    queues = await call.account.rates.sample()
+    queues = await call.queues()
     node = node_name(call.options.node_id)
     totals = figures(queues, call.account.rates)
     return {

@@ -172,7 +172,7 @@ async def leaders(call: ManagementCall, vhost: str | None = None, pattern: str =
         matches = compile_pattern(pattern).search
     except ValueError as error:
         raise invalid(f"the pattern is not valid: {error}", "use RE2 syntax, which has no look-around") from None
-    queues = await call.client.activity.queues(vhost=vhost, timeout=TIMEOUT)
+    queues = await call.queues(vhost=vhost)
     if vhost is not None and not queues:
         await call.topology(vhost)
     if down := [one for one in queues if one.stored_as and not one.complete and matches(one.name)]:

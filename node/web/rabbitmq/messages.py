@@ -58,7 +58,7 @@ async def get(call: ManagementCall, vhost: str, name: str) -> list[Json]:
         raise invalid("count is required")
     encoding = body.choice("encoding", ("auto", "base64"), "auto")
     truncate = body.number("truncate")
-    queue = first(await call.client.activity.queues(name, vhost=vhost, timeout=TIMEOUT))
+    queue = first(await call.queues(name, vhost))
     if queue.stored_as is None:
         raise invalid(f"queue {name!r} is transient, so it can be read only over AMQP")
     if is_stream(queue):

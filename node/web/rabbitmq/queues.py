@@ -24,7 +24,7 @@ LEADER_WAIT_SECONDS: Final = 2.0
 async def list_queues(call: ManagementCall, vhost: str | None = None) -> list[Json]:
     """All queues, or those of a virtual host."""
     if (matches := name_filter(call.query)) is None:
-        queues = await call.account.rates.sample(vhost=vhost)
+        queues = await call.queues(vhost=vhost)
     else:
         queues = await _measure(call, vhost, None, matches)
     if vhost is not None and not queues:
@@ -45,7 +45,7 @@ async def _measure(
     rates = call.account.rates
     deadline = monotonic() + LEADER_WAIT_SECONDS
     while True:
-        queues = await rates.sample(name, vhost)
+        queues = await call.queues(name, vhost)
         unknown = [one for one in queues if rates.of(one) is None and wanted(one.name)]
         if not unknown or monotonic() >= deadline:
             break

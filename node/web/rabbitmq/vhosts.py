@@ -22,7 +22,7 @@ async def list_vhosts(call: ManagementCall, only: str | None = None) -> list[Jso
     """The virtual hosts, with the sums of their queues."""
     topology = await call.topology(only)
     queues = defaultdict(list)
-    for queue in await call.account.rates.sample(vhost=only):
+    for queue in await call.queues(vhost=only):
         queues[queue.vhost].append(queue)
     live = (await call.ask_own_node(ap.ActivityRequest())).live_nodes
     states = {node_name(one): "running" if one in live else "nodedown" for one in call.account.cluster.cache.nodes}

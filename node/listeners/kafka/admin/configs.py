@@ -10,7 +10,7 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.api.context import ITEM_BYTES, RequestRejected
-from quorumlog.node.api.discovery import contact_of, stale_view
+from quorumlog.node.api.discovery import contact_of, listed_for_kafka, stale_view
 from quorumlog.node.api.kafka.share_groups import ShareGroupsApi
 from quorumlog.node.listeners.kafka.admin.batch import ItemFailed, as_task, ask, check, run_batch
 from quorumlog.node.listeners.kafka.admin.broker_configs import GROUP_CONFIGS, THROTTLES, broker_configs
@@ -210,7 +210,8 @@ async def _list_resources(call: Call) -> None:
         raise RequestRejected(cluster.error)
     if cluster.stale:
         raise stale_view(call.api)
-    names = {_Resource.TOPIC: [one.name for one in cluster.topics], _Resource.BROKER: list(map(str, call.brokers()))}
+    topics = [one.name for one in listed_for_kafka(call.api, cluster.topics)]
+    names = {_Resource.TOPIC: topics, _Resource.BROKER: list(map(str, call.brokers()))}
     names[_Resource.GROUP] = ShareGroupsApi(call.api, call.context).configured_groups()
     kinds = [kind for kind in names if call.version and kind in (call.request["resource_types"] or names)]
     call.reply(

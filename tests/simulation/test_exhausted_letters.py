@@ -1,0 +1,182 @@
+"""Share groups and quorum queues keep what has used up its attempts, out of their clients' sight."""
+
+import random
+
+import pytest
+
+from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT, REJECT, RELEASE
+from quorumlog.node.api.context import RequestContext
+from quorumlog.node.listeners.amqp.codec import Method
+from quorumlog.node.metadata import share_groups as shares
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.util.drops import Drop
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.helpers.amqp import set_policy, with_queue
+from tests.simulation.helpers.kafka import EARLIEST, alter_queue, started
+from tests.simulation.helpers.queues import call
+from tests.simulation.helpers.security import change_security
+from tests.simulation.scenes import leader, restart, values_on
+from tests.simulation.share_client import GROUP
+
+pytestmark = pytest.mark.slow
+
+ONE_ATTEMPT = {"x-queue-type": "quorum", "x-delivery-limit": 0}
+TWO_ATTEMPTS = EARLIEST | {shares.DELIVERY_LIMIT: "2"}
+
+
+def letters_queue(world):
+    [name] = leader(world).broker.catalogue.letter_sources
+    return name
+
+
+def letters(world):
+    world.run(3)
+    name = letters_queue(world)
+    return values_on(world, leader(world, topic=name), topic=name)
+
+
+def dropped(world, reason):
+    return sum(node.broker.context.drops[reason] for node in world.nodes.values())
+
+
+def fail(client, *bodies, requeue=True):
+    """Publish messages, and reject each on its first delivery."""
+    seen = len(client.deliveries)
+    client.publish(*bodies)
+    client.bodies(seen + len(bodies))
+    for tag, _, _ in client.deliveries[seen:]:
+        client.send(Method.BASIC_REJECT, tag, requeue)
+    client.world.run(0.5)
+
+
+def redrive(world, queue):
+    node = leader(world, topic=letters_queue(world))
+    response = call(world, node, "redrive_queue", pb.RedriveQueueRequest(queue=queue))
+    assert not response.error.code
+    return response.moved
+
+
+def exhaust_first_record(client):
+    assert client.fetch() == [(0, 2, 1)]
+    assert client.fetch((0, 2, RELEASE, REJECT, ACCEPT)) == [(0, 0, 2)]
+    assert client.fetch((0, 0, RELEASE)) == []
+
+
+@pytest.mark.main_path
+def test_a_share_group_moves_on_as_on_kafka_and_a_redrive_brings_the_record_back():
+    world, admin, a, _ = started(3, configs=TWO_ATTEMPTS)
+    exhaust_first_record(a)
+    assert letters(world) == [b"v"]
+    assert (admin.offsets(), dropped(world, Drop.MAX_ATTEMPTS), dropped(world, Drop.REJECTED)) == ([(3, 0)], 0, 1)
+    assert [topic["name"] for topic in admin.call("Metadata", topics=None)["topics"]] == ["t"]
+    assert list(admin.broker.parts.groups.topics.names()) == ["t"]
+
+    [queue] = shares.all_queues(admin.broker.catalogue, GROUP)
+    assert redrive(world, queue.name) == 1
+    assert a.fetch() == [(0, 0, 1)]
+
+
+def test_only_an_explicit_choice_makes_a_share_group_drop():
+    world, admin, a, _ = started(3, configs=TWO_ATTEMPTS | {shares.DEAD_LETTERS: "dlq"})
+    assert not admin.configure({shares.DEAD_LETTERS: None})
+    [queue] = shares.all_queues(admin.broker.catalogue, GROUP)
+    assert not queue.drops_exhausted
+    alter_queue(admin, dead_letters="")
+    exhaust_first_record(a)
+    world.run(2)
+    assert (dropped(world, Drop.MAX_ATTEMPTS), admin.broker.catalogue.letter_sources) == (1, {})
+
+
+def test_a_quorum_queue_keeps_only_exhausted_messages_and_amqp_clients_cannot_tell():
+    world, client, other = with_queue(arguments=ONE_ATTEMPT)
+    client.consume()
+    fail(client, b"poison")
+    fail(client, b"unwanted", requeue=False)
+    assert letters(world) == [b"poison"]
+    assert other.declare(arguments=ONE_ATTEMPT).message_count == 0
+    assert other.declare("t.dead", arguments={"x-max-length": 5}).message_count == 0
+    assert other.declare(letters_queue(world), passive=True).reply_code == 404
+    assert redrive(world, "t") == 1
+    assert client.bodies(3)[-1] == b"poison"
+
+
+def test_letters_outlive_their_queue_and_its_successor_adds_to_them():
+    world, client, other = with_queue(arguments=ONE_ATTEMPT)
+    client.consume()
+    fail(client, b"first")
+    assert letters(world) == [b"first"]
+    assert other.call(Method.QUEUE_DELETE, "t", False, False, False).name == "Queue.DeleteOk"
+    other.declare(arguments=ONE_ATTEMPT)
+    other.consume()
+    fail(other, b"second")
+    assert letters(world) == [b"first", b"second"]
+
+
+def test_a_dead_letter_exchange_comes_first_unless_it_routes_nowhere():
+    world, client, other = with_queue(arguments=ONE_ATTEMPT)
+    client.consume()
+    assert not set_policy(other, {"dead-letter-exchange": "", "dead-letter-routing-key": "parked"})
+    fail(client, b"unroutable")
+    assert letters(world) == [b"unroutable"]
+    other.declare("parked")
+    fail(client, b"routed")
+    assert letters(world) == [b"unroutable"]
+    assert other.declare("parked").message_count == 1
+    assert dropped(world, Drop.DEAD_LETTER_UNROUTABLE) == 0
+
+
+def test_below_its_feature_level_a_letter_waits():
+    world, client, other = with_queue(arguments=ONE_ATTEMPT)
+    for node in world.nodes.values():
+        node.broker.catalogue.feature_level = FeatureLevel.EXHAUSTED_LETTERS - 1
+    client.consume()
+    fail(client, b"poison")
+    world.run(3)
+    assert (list(client.broker.catalogue.queues), other.declare(arguments=ONE_ATTEMPT).message_count) == (["t"], 0)
+    for node in world.nodes.values():
+        node.broker.catalogue.feature_level = FeatureLevel.EXHAUSTED_LETTERS
+    assert letters(world) == [b"poison"]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_each_letter_is_kept_once_whenever_a_node_crashes(seed):
+    rng = random.Random(seed)
+    world, client, _ = with_queue(seed, arguments=ONE_ATTEMPT)
+    bodies = [b"%d" % number for number in range(8)]
+    client.consume()
+    client.publish(*bodies)
+    client.bodies(len(bodies))
+    world.run(0.3)
+    client.send(Method.BASIC_NACK, 0, True, True)
+    world.run(rng.choice([0.001, 0.005, 0.02, 0.05, 0.2]))
+    restart(world, rng.choice(list(world.nodes.values())))
+    world.run(10)
+    survivor = AmqpClient(world, leader(world)).open()
+    survivor.consume()
+    world.run(2)
+    survivor.close()  # which fails what the crash has returned
+    world.run(10)
+    kept = letters(world)
+    waiting = AmqpClient(world, leader(world)).open()
+    waiting.consume()
+    world.run(2)
+    assert sorted(kept + waiting.bodies(0)) == bodies
+
+
+def test_a_groups_letters_need_the_permissions_of_its_own_queue():
+    def acl(user, kind, name, **more):
+        return pb.Acl(principal=user, operation="read", resource_type=kind, name=name, **more)
+
+    def may_peek(user):
+        access = admin.node.api.access
+        context = RequestContext("test", user)
+        steps = access.queue_steps(context, "peek_queue", letters_queue(world))
+        return all(access.allows(context, *step) for step in steps)
+
+    world, admin, a, _ = started(3, configs=TWO_ATTEMPTS)
+    exhaust_first_record(a)
+    assert letters(world)
+    acls = [acl("member", "topic", "t"), acl("member", "group", GROUP), acl("reader", "topic", "t")]
+    change_security(world, {"acls": [*acls, acl("namesake", "topic", GROUP, prefixed=True)]})
+    assert list(filter(may_peek, ("member", "reader", "namesake"))) == ["member"]
