@@ -166,6 +166,10 @@ class FeatureLevel(IntEnum):
     RELEASE_0_8 = 14
     EXHAUSTED_LETTERS = 14
     """Share groups and AMQP queues without a dead-letter route keep the messages that have used up their attempts."""
+    MQTT_RESERVED_IDS = 14
+    """An MQTT session stores the packet ids of unacknowledged messages that it may not send again."""
+    MQTT_KEPT_BACKLOGS = 14
+    """MQTT sessions store when they began and whether they were resumed. One of 3.1.1 stays while it is owed any."""
 
 
 NEWEST: Final = max(FeatureLevel)

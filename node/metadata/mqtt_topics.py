@@ -7,7 +7,7 @@ Each `refuse_` function returns the error that forbids something, or None if it 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from quorumlog.node.metadata.configs import is_compacted
@@ -15,7 +15,7 @@ from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.mqtt_shares import is_share_queue
-from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
+from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED, NAME_CHARACTERS_MAX, serves_mqtt
 
 _COMMON: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}
 """For both topics. The size limit is 64 KiB above the largest packet, whose batch is slightly larger."""
@@ -25,6 +25,8 @@ NEW_CONFIGS: Final = {MQTT_RETAINED: _COMMON | _COMPACTED, MQTT_MESSAGES: _COMMO
 """By the name of each of the two topics: the configs with which it is created."""
 SHARES_MAX: Final = 1000
 """The most shared subscriptions in a cluster."""
+LONG_FILTERS_BYTES_MAX: Final = 4 << 20
+"""For all shared filters together that are longer than other queues' tags. They are part of the cluster metadata."""
 
 
 def new_topic(name: str) -> pb.CreateTopicRequest:
@@ -46,6 +48,21 @@ def is_marked(topic: Topic) -> bool:
 def with_default_configs(topic: Topic) -> Mapping[str, str]:
     """A topic's configs. An `mqtt.retained` that release 0.6 stored gets the compaction settings of a new one."""
     return {**_COMPACTED, **topic.configs} if topic.name == MQTT_RETAINED and is_marked(topic) else topic.configs
+
+
+def refuse_share(queue: pb.Queue, others: Sequence[pb.Queue]) -> pb.Error | None:
+    """Forbid a new shared subscription's queue if the `others` have left no room for it."""
+    if len(others) >= SHARES_MAX:
+        message = f"the cluster already has {SHARES_MAX} shared subscriptions"
+        return make_error(pb.INVALID_CONFIG, message, hint="end some, or use wildcards")
+    if _long_tags_bytes(queue) and sum(map(_long_tags_bytes, (queue, *others))) > LONG_FILTERS_BYTES_MAX:
+        message = f"the long filters of shared subscriptions would take over {LONG_FILTERS_BYTES_MAX >> 20} MiB"
+        return make_error(pb.INVALID_CONFIG, message, hint="end some, or shorten the filter with wildcards")
+    return None
+
+
+def _long_tags_bytes(queue: pb.Queue) -> int:
+    return sum(len(tag.encode()) for tag in queue.policy.tags if len(tag) > NAME_CHARACTERS_MAX)
 
 
 def refuse_share_deletion(queue: pb.Queue) -> pb.Error | None:

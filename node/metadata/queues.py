@@ -14,7 +14,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
+from quorumlog.node.metadata.mqtt_topics import refuse_share
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
@@ -123,7 +123,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
             change.put[0].first_tags.extend(current.policy.tags)
         if (error := _check_new_tags(catalogue, current)) is not None:
             return error
-    error = _check_policy(policy) or _check_key_filters(policy) or _check_delivery_limits(catalogue, change)
+    error = _check_policy(change.put[0]) or _check_key_filters(policy) or _check_delivery_limits(catalogue, change)
     if error is None and "dead_letters" not in request.fields:
         error = _refuse_new_drops(current, policy)
     return error or add_dead_letters(catalogue, change, place) or within_limits(catalogue, change)
@@ -249,7 +249,7 @@ def _add(
         group=request.group,
         group_type=request.group_type,
     )
-    if (error := _check_policy(queue.policy) or _check_key_filters(queue.policy)) is not None:
+    if (error := _check_policy(queue) or _check_key_filters(queue.policy)) is not None:
         return error
     if request.topic:
         return _attach(catalogue, queue, request)
@@ -293,8 +293,7 @@ def _check_topic_limit(catalogue: CatalogueState, queue: pb.Queue, topic_id: byt
     if queue.topic == MQTT_MESSAGES:
         others = tuple(other for other in others if is_share_queue(other) == is_share_queue(queue))
         if is_share_queue(queue):
-            full = _invalid(f"the cluster already has {SHARES_MAX} shared subscriptions", "end some, or use wildcards")
-            return full if len(others) >= SHARES_MAX else None
+            return refuse_share(queue, others)
     # Queues that follow retention and ordinary queues each have their own limit. Otherwise users who may only read the
     # topic could use up the limit with queues that follow retention, and nobody could attach an ordinary queue.
     kinds = [other.policy.follows_retention for other in others]
@@ -349,7 +348,8 @@ def _check_key_filters(policy: pb.QueuePolicy) -> pb.Error | None:
     return None
 
 
-def _check_policy(policy: pb.QueuePolicy) -> pb.Error | None:
+def _check_policy(queue: pb.Queue) -> pb.Error | None:
+    policy = queue.policy
     if not LEASE_MS_MIN <= policy.lease_ms <= DURATION_MS_MAX:
         return _invalid(f"a lease of {policy.lease_ms} ms is out of range", f"use {LEASE_MS_MIN} ms to one year")
     if not policy.backoff_min_ms <= policy.backoff_max_ms <= DURATION_MS_MAX:
@@ -359,7 +359,10 @@ def _check_policy(policy: pb.QueuePolicy) -> pb.Error | None:
         return _invalid(f"priorities={policy.max_priority} is out of range", f"use at most {PRIORITY_MAX}")
     if policy.max_priority and policy.ordered_by_key:
         return _invalid("priorities and ordering by key exclude each other", "use one of them, or two queues")
-    if len(policy.tags) > TAGS_MAX or not all(0 < len(tag) <= NAME_CHARACTERS_MAX for tag in policy.tags):
+    # A shared subscription's filter may be as long as MQTT allows. `refuse_share` limits their sum.
+    may_be_long = is_share_queue(queue) and not queue.tags_version
+    are_sized = all(tag and (may_be_long or len(tag) <= NAME_CHARACTERS_MAX) for tag in policy.tags)
+    if len(policy.tags) > TAGS_MAX or not are_sized:
         return _invalid(
             "the tags are not valid", f"use up to {TAGS_MAX}, of 1 to {NAME_CHARACTERS_MAX} characters each"
         )

@@ -10,19 +10,22 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from quorumlog.node.mqtt.messages import MqttMessage
 from quorumlog.node.util.range_set import RangeSet
 from quorumlog.proto import mqtt_pb2 as mq
 
 WINDOW_MAX: Final = 16_384
-"""The most unacknowledged messages of one client, whatever it asks for. It leaves three packet ids in four free."""
+"""The most unacknowledged messages of one client, whatever it asks for. So some packet ids are always free."""
 NARROW_WINDOW: Final = 100
 """The most unacknowledged messages of one client while the node is short of memory."""
 FLIGHT_BYTES: Final = 300
 """About the memory of one unacknowledged message. Its payload is not kept."""
 RETAINED_TOPICS_BYTES_MAX: Final = 64 << 10
 """A session stores the topics of unacknowledged retained messages. Once they take this much, no more are sent."""
+OLD_RESERVED_MAX: Final = 256
+"""How many reserved ids a connection passes on to the next, besides those of its own messages."""
 PACKET_IDS: Final = 65_535
 """Packet ids run from 1 to this number."""
 NOT_IN_LOG: Final = -1
@@ -45,6 +48,8 @@ class MqttDelivery:
     """Settles a message of a shared subscription in its queue."""
     retained: mq.SentRetained | None = None
     """What a persistent session stores of a retained message, so that it can be sent again."""
+    share_token: int = 0
+    """For a message of a shared subscription, its `share_token`. Otherwise 0."""
 
 
 class Flight(NamedTuple):
@@ -54,6 +59,7 @@ class Flight(NamedTuple):
     qos: int
     on_done: Callable[[], None] | None = None
     retained: mq.SentRetained | None = None
+    share_token: int = 0
 
 
 def usual_id(offset: int) -> int:
@@ -61,11 +67,19 @@ def usual_id(offset: int) -> int:
     return offset % PACKET_IDS + 1
 
 
+def share_token(name: bytes, offset: int) -> int:
+    """Identifies the message at `offset` as a delivery of the shared subscription `name`. Never 0."""
+    return (crc32(name) << 31) + offset + 1
+
+
 class Flights:
     """Chooses packet ids, and knows which messages the client has finished with.
 
+    A client may acknowledge a message on a later connection than it got it on. So an id is not given to another message
+    before its acknowledgement, even if its own message has expired or gone to another member of a shared subscription.
+
     Invariants:
-    - A packet id is in at most one of `_unacked`, `inherited` and `releasing`.
+    - A packet id is in at most one of `_unacked`, `inherited`, `releasing` and `_reserved`.
     - Messages of the log are begun in the order of their offsets. So the client has finished with every offset below
       the next one to send, except those in `_unacked`.
     """
@@ -74,6 +88,8 @@ class Flights:
         "_done_earlier",
         "_inherited_ids",
         "_last_id",
+        "_reserved",
+        "_reserved_ids",
         "_topics_bytes",
         "_unacked",
         "_window",
@@ -82,8 +98,8 @@ class Flights:
         "releasing",
     )
 
-    def __init__(self, window: int, stored: mq.Progress) -> None:
-        """Continue from a session's `stored` progress."""
+    def __init__(self, window: int, stored: mq.Progress, last_id: int = 0) -> None:
+        """Continue from a session's `stored` progress. Retained messages get the ids after `last_id`."""
         self._window = min(window, WINDOW_MAX)
         """How many messages may be in `_unacked` and `releasing` together."""
         self.is_narrowed = False
@@ -103,8 +119,14 @@ class Flights:
         self._done_earlier = RangeSet.of(stored.done)  # only progress that was stored at level 12 has `done`
         """The offsets above the stored cursor that earlier connections have finished with."""
         self._done_earlier.update(zip(stored.done_bounds[::2], stored.done_bounds[1::2], strict=True))
-        self._last_id = 0
-        """The last packet id given to a message without an offset. The search for a free id continues after it."""
+        self._reserved = dict(zip(stored.reserved_ids, stored.reserved_for, strict=True))
+        """By packet id, oldest first: the `share_token` or 0 of a message with QoS 1 that an earlier connection has
+        left unacknowledged, and that this one may never send again. It takes no place in the window.
+        """
+        self._reserved_ids = dict(zip(stored.reserved_for, stored.reserved_ids, strict=True))
+        """The ids that `_reserved` had at first, by token."""
+        self._last_id = last_id
+        """The last packet id given to a retained message. The search for a free id continues after it."""
 
     @property
     def room(self) -> int:
@@ -141,6 +163,8 @@ class Flights:
             return delivery.retained.packet_id  # a resend keeps its id
         if delivery.retained is not None and self._topics_bytes >= RETAINED_TOPICS_BYTES_MAX:
             return 0
+        if delivery.share_token:
+            return self._shared_id(delivery.share_token)
         if delivery.offset == NOT_IN_LOG:
             self._last_id = self._free_id_after(self._last_id)
             return self._last_id
@@ -152,6 +176,15 @@ class Flights:
         # Choose an id far away. A near one would be the usual id of one of the next messages.
         return self._free_id_after(packet_id + PACKET_IDS // 2)
 
+    def _shared_id(self, token: int) -> int:
+        """The id for a message of a shared subscription. One that comes back to this client keeps its id."""
+        earlier_id = self._reserved_ids.get(token)
+        if earlier_id is not None and self._reserved.get(earlier_id) == token:
+            return earlier_id
+        # The id follows from the message, in case the previous connection's node died before it stored its ids.
+        packet_id = usual_id(token)
+        return self._free_id_after(packet_id + PACKET_IDS // 2) if self.is_in_use(packet_id) else packet_id
+
     def _free_id_after(self, packet_id: int) -> int:
         while True:
             packet_id = packet_id % PACKET_IDS + 1
@@ -160,16 +193,21 @@ class Flights:
 
     def is_in_use(self, packet_id: int) -> bool:
         """Whether an exchange with this id is under way, also one that an earlier connection has begun."""
-        return packet_id in self._unacked or packet_id in self.releasing or packet_id in self.inherited
+        is_of_this_connection = packet_id in self._unacked or packet_id in self.releasing
+        return is_of_this_connection or packet_id in self.inherited or packet_id in self._reserved
 
     def begin(self, packet_id: int, delivery: MqttDelivery) -> None:
         """Note that a message is sent, with the id from `choose_id`."""
         if packet_id in self.inherited:
             self._take_inherited(packet_id)
+        elif packet_id in self._reserved:
+            del self._reserved[packet_id]
         if delivery.retained is not None:
             delivery.retained.packet_id = packet_id
             self._topics_bytes += len(delivery.retained.topic)
-        self._unacked[packet_id] = Flight(delivery.offset, delivery.qos, delivery.on_done, delivery.retained)
+        self._unacked[packet_id] = Flight(
+            delivery.offset, delivery.qos, delivery.on_done, delivery.retained, delivery.share_token
+        )
 
     def _take_inherited(self, packet_id: int) -> Flight:
         flight = self.inherited.pop(packet_id)
@@ -187,6 +225,7 @@ class Flights:
         """
         flight = self._unacked.get(packet_id)
         if flight is None:
+            self._reserved.pop(packet_id, None)
             return False
         del self._unacked[packet_id]
         if flight.retained is not None:
@@ -204,7 +243,7 @@ class Flights:
     def abandon(self, retained: mq.SentRetained) -> None:
         """Note that an earlier connection's retained message will not be resent, unless it has been already.
 
-        The next `give_up_below` then frees its packet id.
+        The next `give_up_below` then forgets it.
         """
         flight = self.inherited.get(retained.packet_id)
         if flight is not None:
@@ -214,7 +253,7 @@ class Flights:
         """Forget the inherited messages below `offset`, which can no longer be resent.
 
         Returns the packet ids of those with QoS 2. The caller must send PUBREL for each, or the client would drop the
-        next message with that id as a repeat.
+        next message with that id as a repeat. The ids of the others stay reserved.
         """
         # NOT_IN_LOG is below every offset. A retained message is still kept until `abandon` is called for it.
         gone = [
@@ -228,21 +267,32 @@ class Flights:
             if flight.qos == 2:
                 self.releasing[packet_id] = None
                 to_release.append(packet_id)
+            else:
+                self._reserved[packet_id] = 0
         return to_release
 
-    def progress(self, next_offset: int) -> mq.Progress:
-        """What the session must store. `next_offset` is the first that may still have to be sent."""
+    def progress(self, next_offset: int, *, is_final: bool = False) -> mq.Progress:
+        """What the session must store. `next_offset` is the first that may still have to be sent.
+
+        A connection's final progress has every id. The frequent ones before leave out those that follow from an offset.
+        """
         unacked_offsets = list(self._unacked_offsets())
         cursor = min(unacked_offsets, default=next_offset)
         progress = mq.Progress(cursor=cursor, releasing=self.releasing)
         flights = self._unacked | self.inherited
-        # `sending` has every packet id of QoS 2. `displaced`, below, has those of QoS 1 that are not the usual id.
+        old_count = OLD_RESERVED_MAX if is_final else WINDOW_MAX
+        reserved = dict(list(self._reserved.items())[-old_count:])
+        # `sending` has every packet id of QoS 2. `displaced`, below, has those of QoS 1.
         progress.sending.update({packet_id: one.offset for packet_id, one in flights.items() if one.qos == 2})
         for packet_id, flight in flights.items():
             if flight.retained is not None:
                 progress.retained.append(flight.retained)
-            elif flight.qos == 1 and flight.offset != NOT_IN_LOG and packet_id != usual_id(flight.offset):
+            elif flight.qos == 1 and flight.offset == NOT_IN_LOG:
+                reserved[packet_id] = flight.share_token
+            elif flight.qos == 1 and (is_final or packet_id != usual_id(flight.offset)):
                 progress.displaced[packet_id] = flight.offset
+        progress.reserved_ids.extend(reserved)
+        progress.reserved_for.extend(reserved.values())
         # The client has finished with the gaps between unacknowledged messages, and with what earlier connections
         # finished further ahead. `done_bounds` stores these ranges as start, end, start, end and so on.
         done = RangeSet((start, stop) for start, stop in self._done_earlier if stop > next_offset)

@@ -206,7 +206,8 @@ def test_a_takeover_puts_the_old_will_before_the_new_connections_messages(fleet,
     if not is_reachable:
         old.send("state", b"late")
         fleet.world.cut.clear()
-    assert old.ended() == Reason.SESSION_TAKEN_OVER
+    # A node that cannot be reached is waited for until it is given up.
+    assert old.ended() == (Reason.SESSION_TAKEN_OVER if is_reachable else Reason.SERVER_BUSY)
     assert watcher.take_payloads(5) == [b"offline", b"online"]
 
 

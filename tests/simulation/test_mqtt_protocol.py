@@ -6,7 +6,7 @@ from paho.mqtt.packettypes import PacketTypes
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
 from quorumlog.node.listeners.mqtt import connection
-from quorumlog.node.mqtt.packets import CONNACK, CONNECT, PINGREQ, PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
+from quorumlog.node.mqtt.packets import CONNACK, CONNECT, NO_LOCAL, PINGREQ, PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
 from quorumlog.node.mqtt.wire import V5, V31, V311, Property, Reason, encode_property, sized
 from quorumlog.node.security.mqtt_rights import rights_of
 from quorumlog.node.security.policy import Policy
@@ -171,6 +171,25 @@ def test_mqtt_3_1_connects_with_the_flags_that_it_allows(fleet):
     assert client.take_payloads() == [b"x"]
     for protocol, level in (b"MQTT", V31), (b"MQIsdp", V311), (b"MQTT", V5 | BRIDGE):
         assert connect_as(fleet, protocol, level).connack == UNSUPPORTED_VERSION
+
+
+@pytest.mark.parametrize("level", [V311 | BRIDGE, V5], ids=["bridge", "no-local"])
+def test_a_bridge_does_not_get_its_own_will_back(fleet, level):
+    def connect_site():
+        site = fleet.client(0, version=5 if level == V5 else 3)
+        will = client_packets.Will(b"site/state", b"offline", retain=True)
+        properties = encode_properties(PacketTypes.CONNECT, SessionExpiryInterval=60) if level == V5 else None
+        packet = client_packets.connect(b"site", properties, clean=False, will=will)
+        site.feed(packet.replace(b"MQTT\4", b"MQTT" + bytes([level])))
+        site.next(CONNACK)
+        assert site.try_subscribe("site/#", 1 | NO_LOCAL if level == V5 else 1) == 1
+        return site
+
+    office = fleet.client(1).connect().subscribe("site/#")
+    connect_site().drop()
+    assert office.take_payloads() == [b"offline"]
+    office.publish("site/valve", b"close")
+    assert connect_site().take_payloads() == [b"close"]
 
 
 def test_a_bridge_gets_retain_flags_and_none_of_its_own_messages(fleet):

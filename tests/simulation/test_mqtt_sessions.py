@@ -71,7 +71,7 @@ def test_a_returning_device_does_not_scan_what_the_keeper_is_about_to_match(flee
 
 @pytest.mark.parametrize("by_force", [False, True])
 def test_a_connection_that_is_taken_over_before_its_connack_leaves_nothing_behind(fleet, monkeypatch, by_force):
-    if by_force:  # the first connection waits so long that the second takes the session by force
+    if by_force:  # the first connection waits so long that the second asks to take the session by force
         monkeypatch.setattr(hub, "MATCH_WAIT_SECONDS", 2 * hub.FORCE_SECONDS)
     watcher = fleet.client(2).connect().subscribe("gone")
     fleet.client(0).resume("a").subscribe("a").disconnect()
@@ -84,8 +84,7 @@ def test_a_connection_that_is_taken_over_before_its_connack_leaves_nothing_behin
     assert fleet.client(1).resume("a").session_present
     assert first.closed
     assert not any(one.evicted for one in keeper.state.hubs.values())
-    if not by_force:
-        assert watcher.take_payloads(2) == []
+    assert watcher.take_payloads(2) == []
 
 
 def test_the_wills_of_a_restarted_node_come_as_soon_as_those_of_a_dead_one(fleet):

@@ -5,6 +5,8 @@ from random import Random
 import pytest
 
 from quorumlog.node.api.queues import QueuesApi
+from quorumlog.node.metadata import mqtt_topics
+from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.queues import key_scan
 from quorumlog.node.queues.backlog import OptionReader
 from quorumlog.node.queues.dispatcher import Dispatcher
@@ -115,3 +117,14 @@ def test_a_subscription_is_granted_although_the_cluster_is_busy_at_first(fleet, 
 
     monkeypatch.setattr(admin, "change", refuse_once)
     assert fleet.client(0).connect().try_subscribe("$share/g/a") == 1  # the granted QoS
+
+
+def test_a_shared_filter_may_be_as_long_as_mqtt_allows(fleet, monkeypatch):
+    monkeypatch.setattr(mqtt_topics, "LONG_FILTERS_BYTES_MAX", 100_000)
+    member = fleet.client(0).connect()
+    for topic in "é" * 243, "a" * (65_535 - len("$share/g/")):
+        member.subscribe(f"$share/g/{topic}")
+        fleet.produce(pb.Record(key=topic.encode(), value=b"wanted"), pb.Record(key=topic[:-1].encode(), value=b"x"))
+        assert member.take_payloads() == [b"wanted"]
+    assert member.try_subscribe("$share/g/" + "b" * 50_000) == Reason.QUOTA_EXCEEDED
+    member.subscribe("$share/g/short")

@@ -18,7 +18,8 @@ from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.mqtt.shares import SharedSubscriber
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
-from quorumlog.node.mqtt.flights import Flights, MqttDelivery
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.mqtt.flights import PACKET_IDS, Flights, MqttDelivery
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Ack
 from quorumlog.node.mqtt.walks import WALK_BYTES
 from quorumlog.node.mqtt.wire import V5, protocol_error, unknown_packet_id
@@ -49,7 +50,9 @@ class Deliverer:
     """
 
     def __init__(self, client: MqttClientState, window: int, progress: mq.Progress) -> None:
-        self.flights = Flights(window, progress)
+        # A node that dies may not have stored its last ids. So a session's connections begin at different ones.
+        last_id = client.hub.context.rng.randrange(PACKET_IDS) if client.is_persistent else 0
+        self.flights = Flights(window, progress, last_id)
         """The messages that are sent, and not yet fully acknowledged."""
         self.subscriber = Subscriber(client.hub, client.key, self.flights, client.wake)
         """Supplies the messages for its unshared subscriptions. `owed_bytes` is the memory of those that wait."""
@@ -86,7 +89,8 @@ class Deliverer:
             walk_mark = self.subscriber.walk_mark  # how far the sending of retained messages has come
             flights.is_narrowed = self._is_short_of_memory()
             sent_bytes = self._send_some()
-            if self.subscriber.walk_mark is not walk_mark:
+            if self.subscriber.walk_mark is not walk_mark or self.subscriber.has_skipped:
+                self.subscriber.has_skipped = False
                 self._note_progress()
             if limiter is not None:
                 limiter.charge(FETCH_BYTES, sent_bytes)
@@ -156,6 +160,8 @@ class Deliverer:
         # If no ack will come, the message is done now. `on_done` settles a shared subscription's message in its queue.
         if packet and packet_id:
             self.flights.begin(packet_id, delivery)
+            if delivery.share_token:
+                self._note_progress()
         elif delivery.on_done is not None:
             delivery.on_done()
         else:
@@ -244,12 +250,14 @@ class Deliverer:
         else:
             self._awaiting_report += pending
 
-    def _progress(self) -> mq.Progress:
+    def _progress(self, *, is_final: bool = False) -> mq.Progress:
         if self._final_progress is not None:
             return self._final_progress
         if not self._client.is_persistent:
             return mq.Progress()
-        progress = self.flights.progress(self.subscriber.next_offset)
+        progress = self.flights.progress(self.subscriber.next_offset, is_final=is_final)
+        if self._client.hub.context.catalogue.feature_level < FeatureLevel.MQTT_RESERVED_IDS:
+            del progress.reserved_ids[:], progress.reserved_for[:]
         progress.walk = self.subscriber.walk_mark.number
         progress.walk_topic = self.subscriber.walk_mark.topic
         progress.released.extend(self._released)
@@ -259,7 +267,7 @@ class Deliverer:
     def close(self) -> mq.Progress:
         """Stop, and return the final progress."""
         self._client.hub.progress_callbacks.pop(self._save, None)
-        self._final_progress = self._progress()
+        self._final_progress = self._progress(is_final=True)
         self.subscriber.close()
         while self.members:
             _, member = self.members.popitem()

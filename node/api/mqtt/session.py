@@ -27,7 +27,7 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.mqtt import packets
 from quorumlog.node.mqtt.filter_memory import FREE_FILTERS, FilterRoom
-from quorumlog.node.mqtt.messages import to_record
+from quorumlog.node.mqtt.messages import sender_tag, to_record
 from quorumlog.node.mqtt.packets import (
     BASE_PACKET_BYTES_MAX,
     NO_LOCAL,
@@ -163,6 +163,11 @@ class MqttSession:
         if (error := self.client.error) is not None:
             raise error
 
+    async def _reach(self, offset: int) -> None:
+        """Wait until this node has read the log up to `offset`. Raises MqttError, also if the connection is evicted."""
+        await self.client.hub.reach(offset, self.client.number)
+        self._raise_if_ended()
+
     async def open(self, connect: Connect, is_wanted: Callable[[], bool]) -> None:
         """Claim the session, and put CONNACK into the output. Raises MqttError.
 
@@ -200,12 +205,11 @@ class MqttSession:
         self._is_claimed = answer.outcome in (mq.DONE, mq.RESUMED)
         if not self._is_claimed:
             raise client.error or (_no_room_error() if answer.outcome == mq.FULL else taken_over())
-        self._raise_if_ended()  # the next wait could keep a connection that takes over from getting the session
+        self._raise_if_ended()
         stored = answer.session
         if stored is not None:
             # A resumed session refers to offsets of the log, which this node may not have read yet.
-            await hub.reach(max(answer.end_offset, answer.matched, stored.cursor))
-        self._raise_if_ended()
+            await self._reach(max(answer.end_offset, answer.matched, stored.cursor))
         client.output.append(client.encoder.connack(present=stored is not None, limits=limits, assigned_id=assigned_id))
         await self._start_messaging(answer, window_of(connect, hub.context.config.mqtt_unacked_max))
 
@@ -232,7 +236,10 @@ class MqttSession:
         if will.retain and not hub.retained.has_room_for_will(client.owner, will.topic, len(will.payload)):
             will.retain = False  # subscribers still get it
             hub.context.drops[Drop.MQTT_NOT_RETAINED] += 1
-        claim.will.record = to_record(will, owner=client.owner).SerializeToString()
+        # The will is the client's own message too. A client of MQTT 5 may yet subscribe to it with No Local.
+        may_have_no_local = self._is_bridge or client.encoder.version == V5
+        sender = sender_tag(client.key, will.topic) if may_have_no_local else b""
+        claim.will.record = to_record(will, sender, owner=client.owner).SerializeToString()
         claim.will.delay_seconds = will.properties.get(Property.WILL_DELAY, 0)
         self._will_topic = will.topic
         if claim.will.delay_seconds:
@@ -320,7 +327,7 @@ class MqttSession:
         # because its answer tells where the log ends.
         stored = [one.stored() for one in wanted if client.is_persistent or shared_filter(one.name) is not None]
         answer = await self._store_filter_change(mq.ChangeFilters(added=stored)) if wanted else Answer(mq.DONE)
-        await client.hub.reach(answer.end_offset)
+        await self._reach(answer.end_offset)
         results: list[int | MqttError] = []
         for one in checked:
             result = await self._grant(one, answer) if isinstance(one, Filter) else one
@@ -384,6 +391,7 @@ class MqttSession:
         else:
             old = self.deliverer.subscriber.filters.get(name)
             since = self.client.hub.position if old is None else old.since
+            self.deliverer.subscriber.has_skipped |= since > answer.end_offset  # the stored filter begins earlier
             self._add_filter(wanted._replace(since=since), with_retained=self._wants_retained(name, options))
         return options & QOS_MASK
 
@@ -429,7 +437,7 @@ class MqttSession:
             release.drop_will = True  # the leader of `mqtt` may not know of the deletion yet
         if disconnect is not None:
             release.drop_will |= not disconnect.wants_will_sent
-            if disconnect.expiry_seconds is not None:
+            if disconnect.expiry_seconds is not None and client.is_persistent:
                 release.expiry_seconds = _capped_expiry(disconnect.expiry_seconds, client.hub.context.config)
         if self.deliverer is not None:
             if self._has_dropped_will and (disconnect is None or disconnect.wants_will_sent):

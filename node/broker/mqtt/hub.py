@@ -49,7 +49,7 @@ from quorumlog.proto.relay_pb2 import Request
 CLAIMS_MAX: Final = 64
 """The most claims of sessions at one time, so that a returning fleet does not delay connected clients' messages."""
 FORCE_SECONDS: Final = 1.0
-"""How long a claim waits for the previous connection to store its last messages."""
+"""After this long, a claim asks not to wait any more for the previous connection. The keeper may overrule that."""
 CLAIM_RETRY_SECONDS: Final = 0.02
 UNMATCHED_MAX: Final = 2048
 """The keeper notes where in the log each session's messages are. If it has more records than this left to match, a
@@ -87,7 +87,7 @@ class _OffsetWaiter(NamedTuple):
     offset: int
     """The value of `Hub.position` that it waits for."""
     number: int
-    """Orders those with the same offset."""
+    """Its connection's number, or a new one. It also orders those with the same offset."""
     resume: Callable[[None], None]
 
 
@@ -177,10 +177,10 @@ class Hub:
             self.lag.tick(now, self.position)
             self.retained.remove_expired(self.context.clock.wall_ms())
 
-    async def reach(self, offset: int) -> None:
-        """Wait until `position` is at least `offset`. Raises MqttError."""
+    async def reach(self, offset: int, connection: int = 0) -> None:
+        """Wait until `position` is at least `offset`, or until `connection` is evicted. Raises MqttError."""
         if self.position < offset and self.error is None:
-            number = next(self.numbers)
+            number = connection or next(self.numbers)
             await Callback[None](lambda done: heapq.heappush(self._waiting, _OffsetWaiter(offset, number, done)))
         if self.error is not None:
             raise MqttError(self.error.reason, str(self.error))
@@ -225,7 +225,7 @@ class Hub:
         """
         end_offset = answer.end_offset
         for _ in range(MATCH_WAITS_MAX):
-            # An evicted connection must release soon. If its successor has to use force, its will is published.
+            # An evicted connection must release soon. Its successor waits for that.
             if answer.session is None or not is_wanted():
                 break
             unmatched_records = end_offset - max(answer.matched, answer.session.cursor)
@@ -316,16 +316,25 @@ class Hub:
                 return
             evictions = response.evictions
             self.cache.log_start = max(self.cache.log_start, response.fetched.log_start_offset)
-            ended = set(response.ended)  # those of the evicted connections whose sessions an operator has ended
-            for number in response.evicted:
-                if (close := self.connections.get(number)) is not None:
-                    close(_session_ended() if number in ended else taken_over())
+            if response.evicted:
+                self._close_evicted(set(response.evicted), set(response.ended))
             for batch in batches_of(response.fetched, self.position):
                 self.cache.add(batch)
                 for records, next_offset in batch.slices(self.position):
                     await self._offer(records)
                     self._advance(next_offset)
             await self._wake_offered()
+
+    def _close_evicted(self, evicted: set[int], ended: set[int]) -> None:
+        """Close connections that have lost their sessions. `ended` are those whose sessions an operator has ended."""
+        for number in sorted(evicted):
+            if (close := self.connections.get(number)) is not None:
+                close(_session_ended() if number in ended else taken_over())
+        # However far behind this node is, they must release now: their successors wait.
+        interrupted = [one for one in self._waiting if one.number in evicted]
+        self._waiting = sorted(one for one in self._waiting if one.number not in evicted)  # a sorted list is a heap
+        for waiter in interrupted:
+            waiter.resume(None)
 
     async def _offer(self, records: list[pb.Record]) -> None:
         for record in records:

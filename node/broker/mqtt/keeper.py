@@ -224,10 +224,25 @@ class Keeper:
             if checksum:
                 step.checksums.append(checksum)
         # A claim with `force` takes the session without waiting any longer for its previous connection.
+        for call in step.calls:
+            if call.claim.force and self._must_await_release(call.claim.key):
+                call.claim.force = False
         evicts = any(call.claim.force for call in step.calls)
         self._open[hub.hub] = _OpenStep(step.sequence, evicts, reply)
         self._evicting_steps += evicts
         self._append(step, records, partial(self._on_step, step, evicts), Exempt.NONE)
+
+    def _must_await_release(self, key: bytes) -> bool:
+        """Whether a session must not be taken by force, because that would send a will that may not be due.
+
+        Only its hub knows whether the client has sent DISCONNECT, or has never got CONNACK. So a hub that may only lag
+        is waited for, until it is given up.
+        """
+        session = self.state.by_key.get(key)
+        if session is None or not session.will or (hub := self.state.hubs.get(session.hub)) is None:
+            return False
+        heard_at = self.context.clock.now() - (self._silent_ticks.get(hub.hub, 0) + 1) * TICK_SECONDS
+        return self._is_newest(hub) and not self.context.liveness.has_broken_streams(hub.node_id, since=heard_at)
 
     def _on_step(self, step: mq.Step, evicts: bool, error: pb.Error | None) -> None:
         """Answer the hub once the append of its step has succeeded or failed."""
@@ -306,10 +321,13 @@ class Keeper:
             self._retained.tick(now)
             self._tidy_soon()
 
+    def _is_newest(self, hub: HubState) -> bool:
+        """Whether its node has begun no hub since."""
+        return hub is next(one for one in reversed(self.state.hubs.values()) if one.node_id == hub.node_id)
+
     def _is_lost(self, hub: HubState) -> bool:
         """Whether a hub is given up already, or has been silent for so long that it must be."""
-        newest = next(one for one in reversed(self.state.hubs.values()) if one.node_id == hub.node_id)
-        may_live = hub is newest and self.context.router.is_in_touch(hub.node_id)
+        may_live = self._is_newest(hub) and self.context.router.is_in_touch(hub.node_id)
         seconds = HUB_SILENT_SECONDS if may_live else NODE_LOST_SECONDS
         return hub.lost or self._silent_ticks.get(hub.hub, 0) * TICK_SECONDS > seconds
 

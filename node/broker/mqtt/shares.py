@@ -22,7 +22,7 @@ from quorumlog.node.broker.mqtt.uplink import explain
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.clock import Clock
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.mqtt.flights import NOT_IN_LOG, MqttDelivery
+from quorumlog.node.mqtt.flights import NOT_IN_LOG, MqttDelivery, share_token
 from quorumlog.node.mqtt.messages import MqttMessage
 from quorumlog.node.mqtt.packets import QOS_MASK, RETAIN_AS_PUBLISHED
 from quorumlog.node.mqtt.session import Filter
@@ -68,17 +68,18 @@ class SharedSubscriber:
         options = self.subscription.options
         subscription_id = self.subscription.subscription_id
         if window.partitions[0].ended:  # the window's only reader, of the queue's one partition
-            text = f"the queue of {self.subscription.name.decode()!r} was deleted, or has an exclusive consumer"
+            text = f"the queue of {self.subscription.name.decode()[:100]!r} was deleted, or has an exclusive consumer"
             raise MqttError(Reason.SERVER_UNAVAILABLE, text)
         while (taken := window.take()) is not None:
             settle = partial(self._settle, window.last_number)
-            _, record = taken
+            unsettled, record = taken
             if is_topic(record.key):
                 message = MqttMessage(record)
                 ids = (subscription_id,) if subscription_id else ()
                 retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
                 qos = min(message.qos, options & QOS_MASK)
-                return MqttDelivery(message, NOT_IN_LOG, qos, retain, subscription_ids=ids, on_done=settle)
+                token = share_token(self.subscription.name, unsettled.delivery.offset)
+                return MqttDelivery(message, NOT_IN_LOG, qos, retain, ids, on_done=settle, share_token=token)
             settle()  # its key is no MQTT topic, so skip it
         return None
 
@@ -137,7 +138,7 @@ class SharedSubscriptions:
         queue = locator.routes.queue(DEFAULT_VHOST, name)
         if queue is None:
             reason = Reason.UNSPECIFIED_ERROR if error.retriable else Reason.QUOTA_EXCEEDED
-            raise MqttError(reason, f"cannot share {subscription.name.decode()!r}: {explain(error)}")
+            raise MqttError(reason, f"cannot share {subscription.name.decode()[:100]!r}: {explain(error)}")
 
         def on_change(changed: Subscription) -> None:
             window.on_change(changed)

@@ -67,6 +67,10 @@ class Subscriber:
         """How many walks have not ended."""
         self.walk_mark = WalkMark(0, b"")
         """How far the walks have come. A persistent session stores this, so that its next connection continues."""
+        self.has_skipped = False
+        """Set when it passes records that the session's backlog may list, but that no acknowledgement will follow for.
+        The caller must then save the progress and clear this, or the backlog would keep them from retention.
+        """
         self._error: MqttError | None = None
         """Why a retained message could not be read. It ends the connection."""
         self._hub = hub
@@ -130,6 +134,7 @@ class Subscriber:
         if self.filters.pop(name, None) is not None:
             self._hub.filter_memory.add(self, -filter_bytes(name))
             self._hub.index.discard(name, self)
+            self.has_skipped = True
             if self._own_index is not None:
                 self._own_index.delete(name)
 
@@ -164,6 +169,7 @@ class Subscriber:
         options = subscription.options
         predates_subscription = message.offset < subscription.since
         if predates_subscription or self._is_excluded_as_own(message, options):
+            self.has_skipped = True
             return
         qos = min(message.qos, options & QOS_MASK)
         retain = message.retain and bool(options & RETAIN_AS_PUBLISHED)
@@ -257,7 +263,7 @@ class Subscriber:
         self.walk_count -= 1
         self._note_walk_progress(walk, topic=b"")
         if walk.resend is not None:
-            self._flights.abandon(walk.resend)  # if it was not resent, its packet id can be freed
+            self._flights.abandon(walk.resend)  # in case it was not resent
         self.wake()
 
     def _candidates_of(self, walk: Walk) -> Iterator[Kept | None]:
@@ -369,6 +375,7 @@ class Subscriber:
             # finished with, so that it does not count as missed.
             end = self._flights.next_done(offset, min(self._hub.cache.log_start, self._hub.position))
             self._catch_up_offset = end
+            self.has_skipped = True
             missed = end - offset if self._backlog is None else self._backlog.count(offset, end, self._backlog_end)
             self._hub.context.drops[Drop.MQTT_MISSED] += missed
         self.wake()
@@ -386,6 +393,7 @@ class Subscriber:
             count_max = min(count_max, len(run))
         records, end = batch.take(offset, count_max)
         self._catch_up_offset = min(end, stop)
+        self.has_skipped = True
         for record in records:
             subscriptions = self._own_index.of_filters(record.key)
             # Other protocols may write a key that matches a filter, but is no valid MQTT topic.

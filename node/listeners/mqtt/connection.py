@@ -54,6 +54,14 @@ class _Throttled(NamedTuple):
     size_bytes: int
 
 
+class _Framed(NamedTuple):
+    """The positions of a packet in the buffer."""
+
+    start: int
+    body_start: int
+    end: int
+
+
 def mqtt_connections(shared: ListenerContext) -> Callable[[Link], StreamHandler]:
     """Return the factory for a node's MQTT connections."""
     return partial(MqttConnection, shared)
@@ -157,15 +165,35 @@ class MqttConnection(BaseConnection):
         After a restore, SUBSCRIBE can wait long for retained messages. Its client must not give up meanwhile.
         """
         ping_start = len(self._buffer) - len(_PING)
-        start = 0
-        with suppress(MqttError):  # a malformed packet is refused in its turn
-            while start < ping_start and (header := read_varint(self._buffer, start + 1)) is not None:
-                size_bytes, body_start = header
-                start = body_start + size_bytes
-        if start == ping_start and self._session is not None:  # otherwise these bytes are part of another packet
+        is_a_packet = any(packet.start == ping_start for packet in self._buffered_packets())
+        if is_a_packet and self._session is not None:  # otherwise these bytes are part of another packet
             del self._buffer[ping_start:]
             self._memory.release(len(_PING))
             self._session.client.output.append(packets.PONG)
+
+    def _buffered_packets(self) -> Iterator[_Framed]:
+        """Where the whole packets in the buffer are."""
+        start = 0
+        with suppress(MqttError):  # a malformed packet is refused in its turn
+            while start < len(self._buffer) and (header := read_varint(self._buffer, start + 1)) is not None:
+                size_bytes, body_start = header
+                end = body_start + size_bytes
+                if end <= len(self._buffer):
+                    yield _Framed(start, body_start, end)
+                start = end
+
+    def _buffered_disconnect(self) -> Disconnect | None:
+        """The client's DISCONNECT, if it has come, but still waits behind other packets."""
+        assert self._encoder is not None
+        for start, body_start, end in self._buffered_packets():
+            if self._buffer[start] == packets.DISCONNECT << 4:
+                with suppress(MqttError):
+                    packet = packets.decode(
+                        self._buffer[start], bytes(self._buffer[body_start:end]), self._encoder.version
+                    )
+                    assert isinstance(packet, Disconnect)
+                    return packet
+        return None
 
     def on_writable(self) -> None:
         """See StreamHandler."""
@@ -479,8 +507,12 @@ class MqttConnection(BaseConnection):
             self._is_releasing = True
             if self._session is None:
                 self._on_released()
-            else:
-                self._session.close(self._disconnect, self._on_released)
+                return
+            error = self._session.client.error
+            if error is not None and error.reason is Reason.SESSION_TAKEN_OVER:
+                # The client may have left in good order and returned, while this node was behind with its packets.
+                self._disconnect = self._disconnect or self._buffered_disconnect()
+            self._session.close(self._disconnect, self._on_released)
 
     def _on_released(self) -> None:
         self._is_released = True

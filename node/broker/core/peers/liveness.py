@@ -32,6 +32,7 @@ class Peer:
     __slots__ = (
         "alive",
         "awake_groups",
+        "broken_at",
         "catalogue_version",
         "disk_full",
         "disk_low",
@@ -49,6 +50,8 @@ class Peer:
         self.session_id = 0
         self.heard_at = 0.0
         self.in_touch_at = 0.0
+        self.broken_at = -inf
+        """The value of `heard_at` when a stream last broke."""
         self.alive = False
         self.disk_full = False
         self.disk_low = False
@@ -79,6 +82,11 @@ class Liveness:
         """Whether the peer's current process was heard from recently, and no stream to or from it has broken since."""
         peer = self.peers.get(node_id)
         return peer is not None and peer.alive
+
+    def has_broken_streams(self, node_id: int, since: float) -> bool:
+        """Whether a peer's stream is broken, or broke after `since`: its process may have ended, not just paused."""
+        peer = self.peers.get(node_id)
+        return peer is not None and peer.broken_at >= min(since, peer.heard_at)
 
     def out_of_touch(self, node_ids: Iterable[int]) -> frozenset[int]:
         """Return the given peers that are not alive, or report that they receive nothing from this node."""
@@ -212,6 +220,7 @@ class Liveness:
         peer = self.peers.get(node_id)
         if peer is not None and peer.alive:
             peer.alive = False
+            peer.broken_at = peer.heard_at
             self._report_unreachable(node_id)
 
     def on_held_up(self, seconds: float, now: float) -> None:
