@@ -378,6 +378,67 @@ STREAM: GroupMode.ValueType  # 0
 QUEUE: GroupMode.ValueType  # 1
 Global___GroupMode: _TypeAlias = GroupMode  # noqa: Y015
 
+class _ReaderKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ReaderKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReaderKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    READER_GROUP: _ReaderKind.ValueType  # 0
+    """a consumer group"""
+    READER_SHARE_GROUP: _ReaderKind.ValueType  # 1
+    """a share group, or a group of Consume streams"""
+    READER_QUEUE: _ReaderKind.ValueType  # 2
+    """a queue on the topic, such as that of a RocketMQ group"""
+    READER_ARCHIVE: _ReaderKind.ValueType  # 3
+    """an archiver, by the name of its group"""
+    READER_MQTT_SESSION: _ReaderKind.ValueType  # 4
+    READER_MQTT_SHARE: _ReaderKind.ValueType  # 5
+    """a shared subscription, by the name of its queue"""
+
+class ReaderKind(_ReaderKind, metaclass=_ReaderKindEnumTypeWrapper): ...
+
+READER_GROUP: ReaderKind.ValueType  # 0
+"""a consumer group"""
+READER_SHARE_GROUP: ReaderKind.ValueType  # 1
+"""a share group, or a group of Consume streams"""
+READER_QUEUE: ReaderKind.ValueType  # 2
+"""a queue on the topic, such as that of a RocketMQ group"""
+READER_ARCHIVE: ReaderKind.ValueType  # 3
+"""an archiver, by the name of its group"""
+READER_MQTT_SESSION: ReaderKind.ValueType  # 4
+READER_MQTT_SHARE: ReaderKind.ValueType  # 5
+"""a shared subscription, by the name of its queue"""
+Global___ReaderKind: _TypeAlias = ReaderKind  # noqa: Y015
+
+class _HoldCause:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _HoldCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HoldCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    HELD_FROM_AGE: _HoldCause.ValueType  # 0
+    """the default of retention.ms"""
+    HELD_FROM_QUEUE: _HoldCause.ValueType  # 1
+    """the queue that owns the topic has settled them"""
+    HELD_FROM_ARCHIVER: _HoldCause.ValueType  # 2
+    """archive run --local"""
+    HELD_FROM_MIRROR: _HoldCause.ValueType  # 3
+    """the mirror's source has deleted them"""
+
+class HoldCause(_HoldCause, metaclass=_HoldCauseEnumTypeWrapper):
+    """What would delete the records that a reader holds."""
+
+HELD_FROM_AGE: HoldCause.ValueType  # 0
+"""the default of retention.ms"""
+HELD_FROM_QUEUE: HoldCause.ValueType  # 1
+"""the queue that owns the topic has settled them"""
+HELD_FROM_ARCHIVER: HoldCause.ValueType  # 2
+"""archive run --local"""
+HELD_FROM_MIRROR: HoldCause.ValueType  # 3
+"""the mirror's source has deleted them"""
+Global___HoldCause: _TypeAlias = HoldCause  # noqa: Y015
+
 class _Severity:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015

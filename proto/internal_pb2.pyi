@@ -2425,6 +2425,8 @@ class GroupState(_message.Message):
     CLASSIC_FIELD_NUMBER: _builtins.int
     TRANSACTIONS_FIELD_NUMBER: _builtins.int
     SHARE_FIELD_NUMBER: _builtins.int
+    JOINED_HOUR_FIELD_NUMBER: _builtins.int
+    IS_KEPT_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     group_epoch: _builtins.int
     target_epoch: _builtins.int
@@ -2432,6 +2434,10 @@ class GroupState(_message.Message):
     """of GroupsSnapshot.hours"""
     share: _builtins.bool
     """a share group; from level 9"""
+    joined_hour: _builtins.int
+    """of its first member; from level 14"""
+    is_kept: _builtins.bool
+    """never a throw-away group; from level 14"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]: ...
     @_builtins.property
@@ -2452,14 +2458,168 @@ class GroupState(_message.Message):
         classic: Global___ClassicState | None = ...,
         transactions: _abc.Iterable[Global___ParticipantTransaction] | None = ...,
         share: _builtins.bool = ...,
+        joined_hour: _builtins.int | None = ...,
+        is_kept: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["classic", b"classic"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "classic", b"classic", "joined_hour", b"joined_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "last_active_hour", b"last_active_hour", "members", b"members", "offsets", b"offsets", "share", b"share", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "offsets", b"offsets", "share", b"share", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__joined_hour: _TypeAlias = _typing.Literal["joined_hour"]  # noqa: Y015
+    _WhichOneofArgType__joined_hour: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__joined_hour) -> _WhichOneofReturnType__joined_hour | None: ...
+
+Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
+
+@_typing.final
+class ReadersQuery(_message.Message):
+    """A partition's leader asks a coordinator which of its groups read these partitions. From level 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Topic(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        TOPIC_ID_FIELD_NUMBER: _builtins.int
+        NAME_FIELD_NUMBER: _builtins.int
+        PARTITIONS_FIELD_NUMBER: _builtins.int
+        topic_id: _builtins.bytes
+        name: _builtins.str
+        @_builtins.property
+        def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+        def __init__(
+            self,
+            *,
+            topic_id: _builtins.bytes = ...,
+            name: _builtins.str = ...,
+            partitions: _abc.Iterable[_builtins.int] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "partitions", b"partitions", "topic_id", b"topic_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RAFT_GROUP_ID_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    EVERY_FIELD_NUMBER: _builtins.int
+    SHARE_GROUPS_FIELD_NUMBER: _builtins.int
+    raft_group_id: _builtins.int
+    """of the partition of __groups"""
+    every: _builtins.bool
+    """otherwise only archivers, and the lowest group of each standing"""
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReadersQuery.Topic]: ...
+    @_builtins.property
+    def share_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """their positions are in the partitions, so only their standings are asked"""
+
+    def __init__(
+        self,
+        *,
+        raft_group_id: _builtins.int = ...,
+        topics: _abc.Iterable[Global___ReadersQuery.Topic] | None = ...,
+        every: _builtins.bool = ...,
+        share_groups: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["every", b"every", "raft_group_id", b"raft_group_id", "share_groups", b"share_groups", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
+Global___ReadersQuery: _TypeAlias = ReadersQuery  # noqa: Y015
+
+@_typing.final
+class ReadersAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ShareStandingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    READERS_FIELD_NUMBER: _builtins.int
+    SHARE_STANDINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    @_builtins.property
+    def readers(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupReader]: ...
+    @_builtins.property
+    def share_standings(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+        readers: _abc.Iterable[Global___GroupReader] | None = ...,
+        share_standings: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "readers", b"readers", "share_standings", b"share_standings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadersAnswer: _TypeAlias = ReadersAnswer  # noqa: Y015
+
+@_typing.final
+class GroupReader(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    STANDING_FIELD_NUMBER: _builtins.int
+    HAS_MEMBERS_FIELD_NUMBER: _builtins.int
+    IS_COPY_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    offset: _builtins.int
+    """0 without a commit"""
+    leader_epoch: _builtins.int
+    """as committed; 0: none"""
+    standing: _builtins.int
+    """of node/groups/throw_away.py"""
+    has_members: _builtins.bool
+    is_copy: _builtins.bool
+    """all its commits in the topic come from a mirror"""
+    @_builtins.property
+    def partition(self) -> Global___TopicPartitionId: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.str = ...,
+        partition: Global___TopicPartitionId | None = ...,
+        offset: _builtins.int = ...,
+        leader_epoch: _builtins.int = ...,
+        standing: _builtins.int = ...,
+        has_members: _builtins.bool = ...,
+        is_copy: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "has_members", b"has_members", "is_copy", b"is_copy", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "standing", b"standing"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupReader: _TypeAlias = GroupReader  # noqa: Y015
 
 @_typing.final
 class MemberState(_message.Message):

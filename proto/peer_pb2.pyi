@@ -586,6 +586,8 @@ class Forwarded(_message.Message):
     POSITION_FIELD_NUMBER: _builtins.int
     STREAM_MEMBER_FIELD_NUMBER: _builtins.int
     STREAM_MEMBER_ANSWER_FIELD_NUMBER: _builtins.int
+    READERS_QUERY_FIELD_NUMBER: _builtins.int
+    READERS_ANSWER_FIELD_NUMBER: _builtins.int
     SHARE_MEMBERS_FIELD_NUMBER: _builtins.int
     LAG_REPORT_FIELD_NUMBER: _builtins.int
     LAG_CONFIRMED_FIELD_NUMBER: _builtins.int
@@ -624,6 +626,10 @@ class Forwarded(_message.Message):
     """internal.StreamMember, for the group's coordinator"""
     stream_member_answer: _builtins.bytes
     """internal.StreamMemberAnswer"""
+    readers_query: _builtins.bytes
+    """internal.ReadersQuery, for a coordinator"""
+    readers_answer: _builtins.bytes
+    """internal.ReadersAnswer"""
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -680,13 +686,15 @@ class Forwarded(_message.Message):
         position: _builtins.bytes = ...,
         stream_member: _builtins.bytes = ...,
         stream_member_answer: _builtins.bytes = ...,
+        readers_query: _builtins.bytes = ...,
+        readers_answer: _builtins.bytes = ...,
         share_members: Global___ShareMembers | None = ...,
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_deletion: _TypeAlias = _typing.Literal["drain", "drained"]  # noqa: Y015
     _WhichOneofArgType_deletion: _TypeAlias = _typing.Literal["deletion", b"deletion"]  # noqa: Y015
@@ -698,6 +706,8 @@ class Forwarded(_message.Message):
     _WhichOneofArgType_membership: _TypeAlias = _typing.Literal["membership", b"membership"]  # noqa: Y015
     _WhichOneofReturnType_positions: _TypeAlias = _typing.Literal["position_query", "position"]  # noqa: Y015
     _WhichOneofArgType_positions: _TypeAlias = _typing.Literal["positions", b"positions"]  # noqa: Y015
+    _WhichOneofReturnType_readers: _TypeAlias = _typing.Literal["readers_query", "readers_answer"]  # noqa: Y015
+    _WhichOneofArgType_readers: _TypeAlias = _typing.Literal["readers", b"readers"]  # noqa: Y015
     _WhichOneofReturnType_redrive: _TypeAlias = _typing.Literal["settle", "settled"]  # noqa: Y015
     _WhichOneofArgType_redrive: _TypeAlias = _typing.Literal["redrive", b"redrive"]  # noqa: Y015
     _WhichOneofReturnType_space: _TypeAlias = _typing.Literal["space_query", "space_report"]  # noqa: Y015
@@ -714,6 +724,8 @@ class Forwarded(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_membership) -> _WhichOneofReturnType_membership | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_positions) -> _WhichOneofReturnType_positions | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_readers) -> _WhichOneofReturnType_readers | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_redrive) -> _WhichOneofReturnType_redrive | None: ...
     @_typing.overload

@@ -63,6 +63,9 @@ from quorumlog.node.broker.queues.deletion import QueueDrainer
 from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.redrive import RedriveHandler
 from quorumlog.node.broker.queues.service import QueuesHandler
+from quorumlog.node.broker.readers.commits import CommitCalls
+from quorumlog.node.broker.readers.floor import Floor
+from quorumlog.node.broker.readers.holds import Holds
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.broker.repair.quarantine import Quarantine
 from quorumlog.node.broker.repair.quarantine_restore import QuarantineRestore
@@ -132,10 +135,13 @@ class Components:
         self.reassigner = add(Reassigner(context, opened.identity.incarnation, key_indexes))
         self.scheduler = add(ReassignmentScheduler(context, self.node_admission.may_hand_over))
 
-        self.retention = add(Retention(context, self.snapshots))
+        group_settings = options.group_settings or GroupSettings(retention_seconds=config.group_retention_seconds)
+        self.floor = add(Floor(context, CommitCalls(context, group_settings)))
+        self.holds = add(Holds(context, self.floor))
+        self.retention = add(Retention(context, self.snapshots, self.floor, self.holds))
         self.leftovers = add(Leftovers(context, self.retention))
         appender = Appender(context, options.observer)
-        self.compactor = add(Compactor(context, cold_reader, appender.reserve.may_grow))
+        self.compactor = add(Compactor(context, cold_reader, self.floor, appender.reserve.may_grow))
         self.snapshot_scheduler = add(SnapshotScheduler(context, opened.storage))
         self.record_deletion = DeleteRecordsHandler(context)
 
@@ -161,7 +167,6 @@ class Components:
         self.offsets = ListOffsetsHandler(context)
         self.indexer = add(Indexer(context, opened.storage, reclaim_index, key_indexes))
 
-        group_settings = options.group_settings or GroupSettings(retention_seconds=config.group_retention_seconds)
         self.groups = add(GroupsHandler(context, group_settings))
         self.scheduling = add(SchedulingHandler(context, appender))
         self.inboxes = Inboxes(context.drops)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator
 from copy import copy
+from math import inf
 from typing import Final
 
 from quorumlog.proto import internal_pb2
@@ -48,9 +49,13 @@ class CompactionState:
         """Size of the SEGMENT entries, current or not, between the records at two offsets."""
         return sum(size_bytes for offset, size_bytes in self._copies.items() if start < offset <= end)
 
-    def tombstones_before(self, time_ms: int) -> int:
-        """The offset below which all tombstones were first compacted by `time_ms`; 0 if there are none."""
-        return max((offset for offset, compacted_ms in self._tombstones if compacted_ms <= time_ms), default=0)
+    def tombstones_before(self, time_ms: int, offset_max: float = inf) -> int:
+        """The offset below which all tombstones were first compacted by `time_ms`; 0 if there are none.
+
+        The tombstones of one pass count only together, so that a slow reader at `offset_max` causes no further passes.
+        """
+        expired = (offset for offset, compacted_ms in self._tombstones if compacted_ms <= time_ms)
+        return max((offset for offset in expired if offset <= offset_max), default=0)
 
     def clamp(self, index: int) -> int:
         """How far the log may be dropped towards `index` without losing a segment."""

@@ -83,6 +83,14 @@ class Group:
     transactions: Participant = field(default_factory=Participant, compare=False)
     share: bool = False
     """A share group has neither targets nor offsets: its members read through queues."""
+    joined_hour: int | None = None
+    """When its first member joined; None if none has since feature level 14."""
+    is_kept: bool = False
+    """Whether it is never taken for a throw-away group, as after a member has resumed from its commits."""
+
+    def has_expired(self, hours: int, retention_hours: int) -> bool:
+        """Whether it has been unused for longer than the retention. It is deleted then, unless it has a backlog."""
+        return not self.size and not self.transactions.open and self.last_active_hour < hours - retention_hours
 
     @property
     def size(self) -> int:
@@ -172,6 +180,8 @@ class Group:
             last_active_hour=self.last_active_hour,
             classic=self.classic,
             share=self.share,
+            joined_hour=self.joined_hour,
+            is_kept=self.is_kept,
             transactions=self.transactions.stored(),
         )
 
@@ -181,6 +191,8 @@ class Group:
         group = cls(state.group, state.group_epoch, state.target_epoch, last_active_hour=state.last_active_hour)
         group.classic = state.classic if state.HasField("classic") else None
         group.share = state.share
+        group.joined_hour = state.joined_hour if state.HasField("joined_hour") else None
+        group.is_kept = state.is_kept
         group.transactions = Participant(state.transactions)
         for stored in state.members:
             member = Member(

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import ceil
+from typing import Final
+
+HOUR_SECONDS: Final = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +47,11 @@ class GroupSettings:
     kafka_id_characters_max: int = 1024
     classic_bytes_max: int = 4 * 1024 * 1024
     """For the subscriptions of a classic group, and again for its assignments: one command stores both."""
+
+    @property
+    def retention_hours(self) -> int:
+        """`retention_seconds` on the clock of `GroupsState`, rounded up."""
+        return ceil(self.retention_seconds / HOUR_SECONDS)
 
     def __post_init__(self) -> None:
         shortest = self.session_timeout_min_seconds

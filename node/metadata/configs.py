@@ -52,6 +52,8 @@ class TopicConfig:
     after_max_ms: int | None = None
     """How far a record's timestamp may be ahead of the leader's clock. `before_max_ms` is how far it may be behind."""
     codec: int = pb.NONE
+    keeps_unread: bool = False
+    """Whether `retention_ms` is only the default, which deletes nothing that a reader still needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,8 @@ class CompactionConfig:
     tombstone_ms: int
     segment_span_ms: int | None
     """How long a compacted record may remain on disk after retention.ms has passed."""
+    keeps_unread: bool = False
+    """Whether `tombstone_ms` is only the default, which removes no tombstone that a reader still needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,6 +385,7 @@ def effective(configs: Mapping[str, str]) -> TopicConfig:
         before_max_ms=bound("message.timestamp.before.max.ms"),
         after_max_ms=bound("message.timestamp.after.max.ms"),
         codec=codec_of(configs),
+        keeps_unread="retention.ms" not in configs,
     )
 
 
@@ -407,6 +412,7 @@ def compaction_config(configs: Mapping[str, str]) -> CompactionConfig | None:
         dirty_ratio=float(values["min.cleanable.dirty.ratio"]),
         tombstone_ms=int(values["delete.retention.ms"]),
         segment_span_ms=None if retention_ms is None else max(1000, retention_ms // 16),
+        keeps_unread="delete.retention.ms" not in configs,
     )
 
 

@@ -15,7 +15,7 @@ from quorumlog.proto.queue_headers import PRIORITY, TAG, TTL
 from quorumlog.raft import EntryKind
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.tools.backup.replay import Replay
-from tests.simulation.helpers import backup
+from tests.simulation.helpers import backup, unread
 from tests.simulation.helpers.compaction import compaction_state, rows_on
 from tests.simulation.helpers.held_messages import (
     BULK,
@@ -60,6 +60,17 @@ def test_leased_retried_blocked_and_delayed_messages_keep_their_state_but_not_th
     work(world, worker)
     jobs = [(job.offset, job.value, job.attempt) for job in worker.jobs]
     assert jobs == [(0, b"leased", 1), (2, b"retried", 2), (23, b"delayed", 1), (1, b"blocked", 1)]
+
+
+def test_a_pass_ends_where_a_consumer_group_of_the_topic_is():
+    world = holding()
+    unread.commit(world, "audit", 7)
+    churn(world)
+    world.run(2)
+    assert [one.offset for one in rows_on(world, leader(world))] == [0, 7, 8, 9, 10]
+    churn(world)
+    unread.commit(world, "audit", 21)
+    freed(world)
 
 
 def test_a_dead_letter_that_waits_is_moved_from_its_copy():

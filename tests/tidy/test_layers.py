@@ -16,7 +16,7 @@ LAYERS = {
     " < bootstrap < runtime < server"
     " < dev setup < commands __main__",
     "node/storage": "kv < log < datadir < startup",
-    "node/broker": "core < leadership < repair < controller < admin < produce fetch cleanup"
+    "node/broker": "core < leadership < repair < controller < admin < produce fetch < readers < cleanup"
     " < consuming groups lookup queues scheduling < transactions amqp backup mqtt share_groups"
     " < mirror < health < components < broker",
     "node/broker/core": "resources < peers < leader outcomes < supervisor < service registry"

@@ -21,6 +21,8 @@ from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Part
+from quorumlog.node.broker.readers.floor import Floor
+from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.compaction.cleaner import Cleaner, PassPlan
 from quorumlog.node.compaction.queue_cleaner import QueueCleaner, QueuePassPlan
 from quorumlog.node.compaction.segments import Segment
@@ -106,8 +108,9 @@ class Compactor(Service):
     """
 
     def __init__(
-        self, context: BrokerContext, cold: ColdReader, reserve_allows: Callable[[Replica, int], bool]
+        self, context: BrokerContext, cold: ColdReader, floor: Floor, reserve_allows: Callable[[Replica, int], bool]
     ) -> None:
+        self._floor = floor
         self._config = context.config
         self._multi = context.multi
         self._catalogue = context.catalogue
@@ -253,8 +256,31 @@ class Compactor(Service):
             return "no other node has confirmed the time"
         return ""
 
-    def _check(self, leader: LeaderTerm, config: CompactionConfig, now: float, first_index: int | None = None) -> None:
-        """Runs again with `first_index` once a thread has found a pass due, so a pass begins from the present state."""
+    def _with_floor(self, leader: LeaderTerm, go_on: Callable[[], None]) -> None:
+        """Ask for the positions of a partition's readers. Where no pass can begin then, check again soon."""
+        group_id = leader.replica.group_id
+
+        def on_answered() -> None:
+            self._searching.remove(group_id)
+            if self._running is not None:
+                self._unchecked.append(group_id)
+            elif leader.active:
+                go_on()
+
+        self._searching.add(group_id)
+        self._floor.ask(leader, on_answered)
+
+    def _check(
+        self,
+        leader: LeaderTerm,
+        config: CompactionConfig,
+        now: float,
+        first_index: int | None = None,
+        floor: int | None = None,
+    ) -> None:
+        """Runs again with `floor` before tombstones are removed, and with `first_index` once a thread has found a pass
+        due. So a pass begins from the present state.
+        """
         replica = leader.replica
         partition = replica.partition
         checked = self._checked.setdefault(replica, _Checked())
@@ -270,7 +296,15 @@ class Compactor(Service):
         held_bytes = partition.compaction.copied_bytes(limit, partition.next_offset)
         if too_soon or held_bytes > OLD_COPIES_MAX * partition.compaction.size_bytes > 0:
             return
-        tombstones_below = partition.compaction.tombstones_before(now_ms - config.tombstone_ms)
+        expired_below = partial(partition.compaction.tombstones_before, now_ms - config.tombstone_ms)
+        tombstones_below = expired_below()
+        if tombstones_below and config.keeps_unread:
+            if floor is None and first_index is None and expired_below(self._floor.estimate(leader)):
+                self._with_floor(
+                    leader, lambda: self._check(leader, config, self._clock.now(), floor=self._floor.permitted(leader))
+                )
+                return
+            tombstones_below = expired_below(floor or 0)
         has_dirty = limit > max(first, checked.empty_below)
         if not tombstones_below and not has_dirty:
             return
@@ -281,7 +315,7 @@ class Compactor(Service):
                 due = tombstones_below or _is_due(log, extent, config, checked.dirty, limit, now_ms)
                 return min(extent.index_of(log, first), extent.applied) if due else None
 
-            self._search(leader, search, lambda index: self._check(leader, config, self._clock.now(), index))
+            self._search(leader, search, lambda index: self._check(leader, config, self._clock.now(), index, floor))
             return
         plan = PassPlan(
             log_start_offset=start,
@@ -301,20 +335,38 @@ class Compactor(Service):
         self._step(self._running)
 
     def _check_queue(self, leader: LeaderTerm, now: float) -> None:
+        """Plans by the readers that were last known. They are asked again before a pass begins."""
         replica = leader.replica
         if now < self._checked.setdefault(replica, _Checked()).retry_at:
             return
         held = self._held.setdefault(replica, HeldMessages(self.held_thresholds))
         queues = partial(self._catalogue.queues_of, replica.descriptor.topic_id)
-        if (search := held.search(replica, queues(), now)) is None:
+        holders = {queue.name for queue in queues() if not queue.policy.follows_retention}
+
+        def is_holder(reader: Reader) -> bool:
+            """The pass itself keeps what these need."""
+            return reader.kind == pb.READER_QUEUE and reader.name in holders
+
+        if (search := held.search(replica, queues(), now, self._floor.estimate(leader, is_holder))) is None:
             return
+
+        def on_found(gains: Gains) -> None:
+            if max(gains.freed_bytes.values()) < self.held_thresholds.freed_bytes:
+                begin(gains)  # too little for a pass, which `held` notes
+            else:
+                self._with_floor(leader, partial(begin_within_floor, gains))
+
+        def begin_within_floor(gains: Gains) -> None:
+            floor = self._floor.permitted(leader, is_holder)
+            held.lower_limit(floor)
+            begin(gains._replace(freed_bytes={end: size for end, size in gains.freed_bytes.items() if end <= floor}))
 
         def begin(gains: Gains) -> None:
             if self._is_large_queue(replica) and (plan := held.plan(replica, queues(), search, gains, READ_BYTES)):
                 self._running = _Pass(leader, None, plan, QueueCleaner(plan))
                 self._step(self._running)
 
-        self._search(leader, search.run, begin)
+        self._search(leader, search.run, on_found)
 
     def _if_it_pays(self, run: _Pass, cleaner: QueueCleaner, go_on: Callable[[], None]) -> None:
         """Before the first segment of a queue's topic. Ends the pass if it frees too little."""

@@ -31,6 +31,10 @@ class Expiry(NamedTuple):
     start: int
     upto: int
     aged: Aged | None
+    ordered: int
+    """What `start` is at least, whatever readers need."""
+    wanted: int
+    """What `start` would be without readers."""
 
 
 class ExpirySearch(NamedTuple):
@@ -46,6 +50,8 @@ class ExpirySearch(NamedTuple):
     has_queues: bool
     aged: Aged | None
     """From the last search of this term."""
+    floor: int | None = None
+    """Only `retention_bytes` deletes from this offset on. None if readers do not count."""
 
     def run(self, log: LogView) -> Expiry:
         """Raises EntryDamaged."""
@@ -53,6 +59,8 @@ class ExpirySearch(NamedTuple):
         compaction = self.extent.compaction
         upto, retained = self._over_size(log)
         start = self._segments_over_size(log)
+        ordered = max(start, retained if upto >= log.first_index() else 0)
+        ordered = max(self.extent.log_start_offset, min(ordered, self.start_max))
         if (aged := self._aged(log)) is not None:
             upto, retained = max((upto, retained), (aged.upto, aged.next_offset))
             start = max(start, aged.segments_start)
@@ -61,10 +69,11 @@ class ExpirySearch(NamedTuple):
             retained = self.extent.high_watermark
         if upto >= log.first_index():
             start = max(start, retained)
-        start = max(self.start_min, min(start, self.start_max))
+        wanted = max(self.start_min, min(start, self.start_max))
+        start = wanted if self.floor is None else min(wanted, max(ordered, self.floor))
         if start != retained or self.has_queues or compaction.segments:  # not where retention alone would cut
             upto = self.extent.index_of(log, max(start, compaction.offset)) - 1
-        return Expiry(start, upto, aged)
+        return Expiry(start, upto, aged, ordered, wanted)
 
     def _over_size(self, log: LogView) -> tuple[int, int]:
         """The last index that `retention.bytes` drops, and the offset after it."""

@@ -83,10 +83,11 @@ class HeldMessages:
         self._planned: _Choice | None = None
         self._declined: _Choice | None = None
 
-    def search(self, replica: Replica, queues: Sequence[pb.Queue], now: float) -> GainSearch | None:
+    def search(self, replica: Replica, queues: Sequence[pb.Queue], now: float, floor: int) -> GainSearch | None:
         """What `plan` needs to know, if a pass may be due.
 
-        A pass ends at a cursor, so that a backlog without settled messages in it is not copied.
+        A pass ends at a cursor, so that a backlog without settled messages in it is not copied. It never ends
+        beyond `floor`, from where other readers need the settled messages too.
         """
         partition = replica.partition
         assert partition is not None
@@ -95,6 +96,7 @@ class HeldMessages:
             return None
         cursors = {backlog.cursor for state in states.values() for backlog in state.backlogs.values()}
         limit = min(self._reached, partition.last_stable_offset, *(state.scanned for state in states.values()))
+        limit = min(limit, floor)
         self._reached = max(cursors, default=0)
         self._reached_at = now
         if self._unchanged == (replica.applied, limit) or estimate_open_count(states.values()) > OPEN_MAX:
@@ -103,13 +105,19 @@ class HeldMessages:
             return None  # the dispatcher has yet to notice records that are gone
         first = max(start, partition.compaction.offset)
         ends = sorted({max(first, min(cursor, limit)) for cursor in cursors} - {start})
-        if not ends:
+        if not ends or first > floor:
             self._declined = None
             self._unchanged = (replica.applied, limit)
             return None
         self._limit = limit
         ends = sorted({ends[step * (len(ends) - 1) // (ENDS_MAX - 1)] for step in range(ENDS_MAX)})
         return GainSearch(extent_of(replica), start, ends)
+
+    def lower_limit(self, floor: int) -> None:
+        """If the last search went beyond the floor, let the next one end there."""
+        if floor < self._limit:
+            self._limit = floor
+            self.retry()
 
     def retry(self) -> None:
         """Allow the next search at once, because the last result could not be used."""

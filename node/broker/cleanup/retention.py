@@ -7,6 +7,8 @@ one that has long made no progress, as behind a one-way link, because the other 
 Retention settings may have changed while this node was cut off from the leader of `__cluster`. So no record is deleted
 until the local metadata is confirmed as current.
 
+The default age limit, and the trim of a queue's own topic, stop at the `Floor`. A retention that is set does not.
+
 Age is measured by the clock, not by later entries, so that records also expire in an idle log. One wrong clock could
 delete records for good (see `ClusterClock`). So a node with peers deletes nothing by age until it has heard from one.
 """
@@ -23,6 +25,8 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Part
+from quorumlog.node.broker.readers.floor import Floor
+from quorumlog.node.broker.readers.holds import Deletion, Holds
 from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import TopicConfig, effective
@@ -40,6 +44,9 @@ GROUPS_PER_TICK_MAX: Final = 128
 
 IDLE_MS: Final = 600_000
 """An idle log is checked again when its next entry expires, or after this long."""
+
+HELD_IDLE_MS_MIN: Final = 60_000
+"""While a reader holds an idle log, a check can only find that more is overdue."""
 
 TRIM_PAUSE_CHECKS: Final = 1.5
 """After a trim by age, the next check trims only if that frees space. This halves the trims of a slow partition."""
@@ -73,11 +80,21 @@ class _Rules(NamedTuple):
     config: TopicConfig
     queues: list[pb.Queue]
 
+    @property
+    def hold_cause(self) -> pb.HoldCause.ValueType | None:
+        """What readers can hold back; None if nothing."""
+        if any(queue.owns_topic for queue in self.queues):
+            return pb.HELD_FROM_QUEUE
+        return pb.HELD_FROM_AGE if self.config.keeps_unread else None
+
 
 class Retention(Service):
     """Trims the groups that this node leads."""
 
-    def __init__(self, context: BrokerContext, snapshots: SnapshotTransfer) -> None:
+    def __init__(self, context: BrokerContext, snapshots: SnapshotTransfer, floor: Floor, holds: Holds) -> None:
+        self._floor = floor
+        self._holds = holds
+        self._asking: set[int] = set()  # Raft groups that wait for the positions of their readers
         self._snapshots = snapshots
         self._serving = context.leaders.serving
         self._services = context.services
@@ -159,12 +176,13 @@ class Retention(Service):
     def _check(self, group_id: int, *, up_to_date: bool) -> None:
         """Trim a group that is led here. Unless the catalogue is `up_to_date`, expired records wait for it."""
         leader = self._serving.get(group_id)
-        if leader is None or not leader.active or group_id in self._trimming:
+        if leader is None or not leader.active or group_id in self._trimming or group_id in self._asking:
             return
 
         def drop() -> None:
             self._searching.discard(part)
             self._trimming.discard(group_id)
+            self._asking.discard(group_id)
             self._idle_until_ms.pop(group_id, None)
 
         part = self._supervisor.part("retention", leader.replica, drop, partial(self._expired.setdefault, group_id))
@@ -189,7 +207,7 @@ class Retention(Service):
             return
         position = _position(replica)
         began_ms = self._clock.earlier_wall_ms()
-        search = self._search_of(replica, rules)
+        search = self._search_of(replica, rules)._replace(floor=self._floor_of(leader, rules, up_to_date))
         written = group_id in self._multi.active and self._checked_at.get(group_id) != position
         awaits_clock = rules.config.retention_ms is not None and self._oldest_ms(rules.config) is None
         idle = not (written or replica.log.has_damage or awaits_clock)
@@ -200,14 +218,48 @@ class Retention(Service):
                 return
             if self._rules_of(replica) == rules:
                 self._idle_until_ms.pop(group_id, None)
-                done = self._trim_to(leader, expiry, up_to_date, only_for_space)
-                if done and idle and position == _position(replica):
-                    self._idle_until_ms[group_id] = began_ms + _idle_ms(search, expiry)
+                is_held = self._note_hold(leader, rules, expiry)
+                done = self._trim_to(leader, rules, expiry, up_to_date, only_for_space)
+                if done and idle and position == _position(replica) and (is_held or expiry.start == expiry.wanted):
+                    idle_ms = max(_idle_ms(search, expiry), HELD_IDLE_MS_MIN if is_held else 0)
+                    self._idle_until_ms[group_id] = began_ms + idle_ms
                 self._checked_at[group_id] = position
                 self._aged[group_id] = expiry.aged
 
         self._searching.add(part)
         self._multi.searches.submit(replica, search.run, on_found)
+
+    def _floor_of(self, leader: LeaderTerm, rules: _Rules, up_to_date: bool) -> int | None:
+        """The floor for a search. Only one that is `up_to_date` leads to a trim, so the others may guess."""
+        if rules.hold_cause is None:
+            return None
+        if up_to_date:
+            return self._floor.permitted(leader)
+        self._holds.review(leader)
+        hold = self._holds.by_leader.get(leader)
+        return hold.overdue[0].offsets.start if hold is not None and hold.deletion.cause == rules.hold_cause else None
+
+    def _note_hold(self, leader: LeaderTerm, rules: _Rules, expiry: Expiry) -> bool:
+        """Returns whether a reader holds all that has expired. `Holds` then tells when that ends."""
+
+        def check_again() -> None:
+            self._idle_until_ms.pop(leader.replica.group_id, None)
+
+        if rules.hold_cause is None or expiry.start == expiry.wanted:
+            self._holds.end(leader, pb.HELD_FROM_AGE, pb.HELD_FROM_QUEUE)
+            return False
+        hold = self._holds.note(leader, Deletion(rules.hold_cause, expiry.wanted, check_again))
+        return hold is not None and hold.overdue[0].offsets.start <= expiry.start
+
+    def _ask_for_floor(self, leader: LeaderTerm) -> None:
+        group_id = leader.replica.group_id
+
+        def on_answered() -> None:
+            self._asking.discard(group_id)
+            self._expired[group_id] = None
+
+        self._asking.add(group_id)
+        self._floor.ask(leader, on_answered)
 
     def _awaits_its_round(self, replica: Replica) -> bool:
         """Queues take turns: a trim costs as much as a job, and no worker waits for it."""
@@ -249,12 +301,17 @@ class Retention(Service):
             oldest_ms = None  # the queues alone decide
         return ExpirySearch(extent, config.retention_bytes, oldest_ms, start_min, start_max, bool(queues), aged)
 
-    def _trim_to(self, leader: LeaderTerm, expiry: Expiry, up_to_date: bool, only_for_space: bool) -> bool:
+    def _trim_to(
+        self, leader: LeaderTerm, rules: _Rules, expiry: Expiry, up_to_date: bool, only_for_space: bool
+    ) -> bool:
         """Trim as far as followers and holds allow now. Returns whether there is nothing to do or to wait for."""
         replica = leader.replica
         assert replica.partition is not None
-        slowest, match_index = self._slowest(replica)
         start = max(expiry.start, replica.partition.log_start_offset)
+        needs_floor = rules.hold_cause is not None and start > max(expiry.ordered, replica.log_start_offset)
+        if needs_floor and up_to_date and self._floor.permitted(leader) < start:
+            return False  # a reader has come during the search
+        slowest, match_index = self._slowest(replica)
         wanted = replica.partition.compaction.clamp(expiry.upto)  # unlike timers, segments cannot be released
         upto = self._services.limit_trim(replica, wanted)
         self._note_held(replica, slowest, match_index, upto)
@@ -270,7 +327,9 @@ class Retention(Service):
             return False
         if expired and only_for_space and not frees_space:
             return False
-        if expired and not up_to_date:
+        if needs_floor and not up_to_date:
+            self._ask_for_floor(leader)
+        elif expired and not up_to_date:
             self._expired[replica.group_id] = None
         elif expired or frees_space:
             self._paused_until[replica.group_id] = now + TRIM_PAUSE_CHECKS * self._check_seconds

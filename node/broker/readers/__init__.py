@@ -1,0 +1,1 @@
+"""Who still needs a partition's records. Every path that deletes asks the `Floor` here."""

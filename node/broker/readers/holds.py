@@ -1,0 +1,188 @@
+"""Tracks the partitions in which a reader *holds* records that would otherwise be deleted. Those are *overdue*."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.broker.core.service import Service
+from quorumlog.node.broker.readers.floor import Floor
+from quorumlog.node.broker.readers.reader import Reader
+from quorumlog.node.replica.records import Extent, dirty_bytes, extent_of
+from quorumlog.node.replica.searches import Missed
+from quorumlog.node.storage.log.entry import decode_header
+from quorumlog.node.storage.log.view import LogView
+from quorumlog.proto import client_pb2 as pb
+
+
+class Deletion(NamedTuple):
+    """What a deleting path would do if there were no readers."""
+
+    cause: pb.HoldCause.ValueType
+    before_offset: int
+    resume: Callable[[], None] | None = None
+    """Called when the lowest reader has moved on, or is gone."""
+    ignores: Callable[[Reader], bool] | None = None
+    """Selects readers that this path need not wait for."""
+
+
+class Overdue(NamedTuple):
+    """The overdue records that one reader needs."""
+
+    reader: Reader
+    offsets: range
+    size_bytes: int = 0
+    oldest_ms: int = 0
+    """When the first of them was appended. This and the size are 0 until they are measured."""
+
+
+@dataclass(slots=True)
+class Hold:
+    """One held partition."""
+
+    leader: LeaderTerm
+    deletion: Deletion
+    overdue: list[Overdue]
+    """Lowest first, and never empty. It has at least the lowest reader of each standing."""
+    measured: list[range] | None = None
+    """The offsets for which the sizes in `overdue` were last measured."""
+    is_measuring: bool = False
+    is_asking: bool = False
+
+
+class Holds(Service):
+    """Measures the holds in the partitions that this node leads, and notices when their readers move.
+
+    While no group and no log changes, that takes neither a message nor a read.
+    """
+
+    def __init__(self, context: BrokerContext, floor: Floor) -> None:
+        self.by_leader: dict[LeaderTerm, Hold] = {}
+        self._floor = floor
+        self._searches = context.multi.searches
+        self._supervisor = context.supervisor
+        self._check_seconds = context.config.retention_check_seconds
+        self._next_check = 0.0
+        self._version: object = None
+        """`Floor.version` at the last check after which all holds had current answers."""
+
+    def note(self, leader: LeaderTerm, deletion: Deletion) -> Hold | None:
+        """Record what a path would delete. Returns the hold, if a known reader is in its way."""
+        hold = self.by_leader.get(leader)
+        overdue = self._find_overdue(leader, deletion)
+        if not overdue:
+            if hold is not None and hold.deletion.cause == deletion.cause:
+                del self.by_leader[leader]
+            return None
+        if hold is None:
+            hold = Hold(leader, deletion, overdue)
+            self.by_leader[leader] = hold
+            self._version = None
+        hold.deletion = deletion
+        # Until the next measurement, the last one is the best guess.
+        before = {(one.reader.kind, one.reader.name): one for one in hold.overdue}
+        hold.overdue = [
+            before.get((one.reader.kind, one.reader.name), one)._replace(reader=one.reader, offsets=one.offsets)
+            for one in overdue
+        ]
+        self._measure(hold)
+        return hold
+
+    def end(self, leader: LeaderTerm, *causes: pb.HoldCause.ValueType) -> None:
+        """Record that these paths would delete nothing."""
+        if leader in self.by_leader and self.by_leader[leader].deletion.cause in causes:
+            del self.by_leader[leader]
+
+    def on_resigned(self, leader: LeaderTerm) -> None:
+        """See `Service`."""
+        self.by_leader.pop(leader, None)
+
+    def review(self, leader: LeaderTerm) -> None:
+        """Look at a partition's readers again, and tell the deleting path if it can go on."""
+        if (hold := self.by_leader.get(leader)) is None:
+            return
+        start = hold.overdue[0].offsets.start
+        self.note(leader, hold.deletion)
+        has_moved = leader not in self.by_leader or hold.overdue[0].offsets.start > start
+        if has_moved and hold.deletion.resume is not None:
+            hold.deletion.resume()
+
+    def tick(self, now: float) -> None:
+        """Ask for the groups' positions again, if any group has changed."""
+        if now < self._next_check or not self.by_leader:
+            return
+        self._next_check = now + self._check_seconds
+        if (version := self._floor.version()) == self._version:
+            return
+        stale = [hold for hold in self.by_leader.values() if not self._floor.is_current(hold.leader, version)]
+        self._version = None if stale else version
+        for hold in stale:
+            if not hold.is_asking:
+                hold.is_asking = True
+                self._floor.ask(hold.leader, partial(self._on_answered, hold))
+
+    def _on_answered(self, hold: Hold) -> None:
+        hold.is_asking = False
+        if self._floor.obstacle(hold.leader) is None:
+            self.review(hold.leader)
+
+    def _find_overdue(self, leader: LeaderTerm, deletion: Deletion) -> list[Overdue]:
+        start = leader.replica.log_start_offset
+        if deletion.before_offset <= start or not leader.active:
+            return []
+        return [
+            Overdue(reader, range(max(start, reader.offset), deletion.before_offset))
+            for reader in self._floor.known(leader)
+            if reader.offset < deletion.before_offset and not (deletion.ignores and deletion.ignores(reader))
+        ]
+
+    def _measure(self, hold: Hold) -> None:
+        ranges = list(dict.fromkeys(one.offsets for one in hold.overdue))
+        is_complete = all(one.oldest_ms for one in hold.overdue)
+        if hold.is_measuring or (ranges == hold.measured and is_complete):
+            return
+        replica = hold.leader.replica
+        extent = extent_of(replica)
+
+        def search(log: LogView) -> dict[int, _Size]:
+            return {offsets.start: _size_of(log, extent, offsets) for offsets in ranges}
+
+        def stop() -> None:
+            hold.is_measuring = False
+
+        def on_found(sizes: dict[int, _Size] | Missed) -> None:
+            stop()
+            if isinstance(sizes, Missed):
+                return
+            hold.measured = ranges
+            for position, one in enumerate(hold.overdue):
+                if (size := sizes.get(one.offsets.start)) is not None:
+                    hold.overdue[position] = one._replace(size_bytes=size.size_bytes, oldest_ms=size.oldest_ms)
+
+        hold.is_measuring = True
+        part = self._supervisor.part("the measurement of unread records", replica, stop)
+        part.run(self._searches.submit, replica, search, on_found)
+
+
+class _Size(NamedTuple):
+    size_bytes: int
+    oldest_ms: int
+
+
+def _size_of(log: LogView, extent: Extent, offsets: range) -> _Size:
+    """For a thread. Compacted segments count as a whole. Raises EntryDamaged."""
+    compaction = extent.compaction
+    size_bytes = dirty_bytes(log, extent._replace(dirty_offset=max(extent.dirty_offset, offsets.start)), offsets.stop)
+    segments = list(compaction.segments_from(offsets.start))
+    for segment in segments:
+        size_bytes += segment.size_bytes
+        if segment.end_offset >= offsets.stop:
+            break
+    if segments:
+        return _Size(size_bytes, segments[0].append_time_ms)
+    index = log.locate(offsets.start) or log.last_index()
+    return _Size(size_bytes, decode_header(log.entries(index, index, 0)[0].data).append_time_ms)

@@ -1,0 +1,43 @@
+"""A reader whose position the cluster has, and the interface of a kind of readers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from quorumlog.node.broker.core.leader import LeaderTerm
+from quorumlog.node.groups.throw_away import Standing
+from quorumlog.node.replica.replica import Replica
+from quorumlog.proto import client_pb2 as pb
+
+
+class Reader(NamedTuple):
+    """One reader of one partition."""
+
+    kind: pb.ReaderKind.ValueType
+    name: str
+    offset: int
+    """It needs the records from here on. This may be below the log start."""
+    standing: Standing = Standing.KEPT
+    is_connected: bool = False
+    """Whether it may be reading just now, so that a short lag is normal."""
+    is_copy: bool = False
+    """Whether a mirror has copied this position from another cluster."""
+
+
+class LocalReaders:
+    """A kind of readers whose positions are in the partition itself. Add it with `Floor.add`."""
+
+    def readers(self, replica: Replica) -> Iterable[Reader]:
+        """The readers of a partition that this node leads. One that needs nothing may be left out.
+
+        Called whenever records could be deleted, so it must read no disk. A position must change only with the log.
+        """
+        raise NotImplementedError
+
+    def release(self, leader: LeaderTerm, reader: Reader, records: int) -> None:
+        """End a throw-away reader of this kind, because a disk fills. It loses `records` overdue records.
+
+        Called again after a while, for as long as `readers` returns it.
+        """
+        raise NotImplementedError

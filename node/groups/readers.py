@@ -1,0 +1,91 @@
+"""Finds which consumer groups of a `__groups` partition read some partitions, and where they are. Reads only."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from quorumlog.node.groups.group import CommittedOffset, Group
+from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, decode_subscription
+from quorumlog.node.groups.state import GroupsState
+from quorumlog.node.groups.throw_away import Standing, standing_of
+from quorumlog.node.groups.topics import TopicPartition
+from quorumlog.proto.findings.archives import is_archive_group
+from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
+
+
+class _Row(NamedTuple):
+    offset: int
+    group: Group
+    committed: CommittedOffset | None
+
+
+def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) -> ReadersAnswer:
+    """Answer a query. A group that reads a topic needs all of a partition in which it has no commit."""
+    asked = {
+        topic.topic_id: [TopicPartition(topic.topic_id, number) for number in topic.partitions]
+        for topic in query.topics
+    }
+    ids_by_name = {topic.name: topic.topic_id for topic in query.topics}
+    lowest: dict[tuple[str, Standing, bool], dict[TopicPartition, _Row]] = {}  # by class of readers
+    for group in state.groups.values():
+        if group.share or not (topic_ids := asked.keys() & _topics_of(group, ids_by_name)):
+            continue
+        standing = standing_of(group, state.hours, retention_hours)
+        # An archiver leaves its own group out, so that one must not stand for others.
+        alone = group.name if query.every or is_archive_group(group.name) else ""
+        for topic_id in sorted(topic_ids):
+            is_copy = _is_copy(group, topic_id)
+            rows = lowest.setdefault((alone, standing, is_copy), {})
+            for partition in asked[topic_id]:
+                committed = group.offsets.get(partition)
+                offset = 0 if committed is None else max(0, committed.offset)
+                if partition not in rows or offset < rows[partition].offset:
+                    rows[partition] = _Row(offset, group, committed)
+    answer = ReadersAnswer()
+    for (_, standing, is_copy), rows in lowest.items():
+        for partition, row in rows.items():
+            answer.readers.append(_to_wire(partition, row, standing, is_copy))
+    for name in query.share_groups:
+        if name in state.groups:
+            answer.share_standings[name] = standing_of(state.groups[name], state.hours, retention_hours)
+    return answer
+
+
+def _to_wire(partition: TopicPartition, row: _Row, standing: int, is_copy: bool) -> GroupReader:
+    return GroupReader(
+        group=row.group.name,
+        partition=partition.stored(),
+        offset=row.offset,
+        leader_epoch=None if row.committed is None else row.committed.leader_epoch,
+        standing=standing,
+        has_members=row.group.size > 0,
+        is_copy=is_copy,
+    )
+
+
+def _topics_of(group: Group, ids_by_name: Mapping[str, bytes]) -> set[bytes]:
+    """The topics in which a group has a commit, and those of `ids_by_name` to which a member subscribes."""
+    topic_ids = {partition.topic_id for partition in group.offsets}
+    if group.transactions.open:
+        topic_ids.update(partition.topic_id for partition in group.unstable())
+    if group.size:
+        topic_ids.update(ids_by_name[name] for name in _subscriptions(group) if name in ids_by_name)
+    return topic_ids
+
+
+def _subscriptions(group: Group) -> Iterator[str]:
+    for member in group.members.values():
+        yield from member.topics
+    if group.classic is not None and group.classic.protocol_type == CONSUMER:
+        for classic in group.classic.members.values():
+            for protocol in classic.protocols[:1]:  # each assignor gets the same topics
+                yield from decode_subscription(protocol.metadata)
+            yield from decode_assignment(classic.assignment)
+
+
+def _is_copy(group: Group, topic_id: bytes) -> bool:
+    """Whether the group reads the topic only in the cluster from which a mirror copies it."""
+    if group.size or group.transactions.open:
+        return False
+    return all(one.mirrored for partition, one in group.offsets.items() if partition.topic_id == topic_id)

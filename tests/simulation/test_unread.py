@@ -1,0 +1,123 @@
+"""By default the cluster deletes nothing that a known reader still needs, and all that none does."""
+
+import pytest
+
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.topics import GROUPS_TOPIC
+from tests.simulation.consumers import Reader, store
+from tests.simulation.helpers import compaction
+from tests.simulation.helpers.queues import Worker, transfer, with_queue, work
+from tests.simulation.helpers.unread import commit, delete_group, log_start, pass_days
+from tests.simulation.scenes import founded, leader, replica_of, with_topic
+
+pytestmark = pytest.mark.slow
+
+
+def fill(world, count, partition=0, size_bytes=100):
+    for _ in range(count):
+        store(world, b"x" * size_bytes, partition=partition)
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_7, FeatureLevel.READER_FLOOR])
+def test_a_group_without_members_holds_what_it_has_not_read_and_no_more(level):
+    world, _ = with_topic()
+    for broker in world.brokers().values():
+        broker.catalogue.feature_level = level
+    fill(world, 10)
+    commit(world, "billing", 3)
+    commit(world, "audit", 6)
+    pass_days(world, 8)
+    assert log_start(world) == 3
+    transfer(world, "t")
+    world.run(2)
+    assert log_start(world) == 3
+    commit(world, "billing", 10)
+    world.run(2)
+    assert log_start(world) == 6
+    delete_group(world, "audit")
+    world.run(2)
+    assert log_start(world) == 10
+
+
+def test_a_group_needs_all_of_a_partition_in_which_it_has_no_commit():
+    world, _ = with_topic(partitions=2)
+    fill(world, 3, partition=0)
+    fill(world, 3, partition=1)
+    commit(world, "billing", 3, partition=0)
+    pass_days(world, 8)
+    assert (log_start(world, 0), log_start(world, 1)) == (3, 0)
+
+
+def test_a_set_retention_is_an_order_and_a_set_size_does_not_make_the_default_age_one():
+    world, _ = with_topic(configs={"retention.bytes": "1000000"})
+    fill(world, 10)
+    commit(world, "billing", 3)
+    pass_days(world, 8)
+    assert log_start(world) == 3
+    compaction.alter(world, {"retention.bytes": "0"})
+    fill(world, 300)
+    world.run(2)
+    assert 10 < log_start(world) < 310
+    compaction.alter(world, {"retention.ms": "7d"})
+    pass_days(world, 16)
+    assert log_start(world) == 310
+
+
+def test_a_consume_group_holds_its_unsettled_messages():
+    world, _ = with_topic()
+    fill(world, 5)
+    reader = Reader(world, leader(world))
+    reader.send(ack=[one.ack_id for one in reader.wait(5)[:2]])
+    world.run(1)
+    reader.close()
+    pass_days(world, 8)
+    assert log_start(world) == 2
+    Reader(world, leader(world), handler_seconds=0).wait(3, seconds=60)
+    world.run(3)
+    assert log_start(world) == 5
+
+
+def test_nothing_is_deleted_while_a_coordinator_does_not_answer(monkeypatch):
+    world, _ = with_topic()
+    fill(world, 3)
+    with monkeypatch.context() as patch:
+        patch.setattr(leader(world, 5, GROUPS_TOPIC).broker.parts.floor._commits._rpc, "_serve", lambda *_: None)
+        pass_days(world, 8, seconds=6)
+        assert log_start(world) == 0
+    world.run(4)
+    assert log_start(world) == 3
+
+
+def test_a_queues_own_topic_keeps_settled_jobs_for_a_group():
+    world = with_queue(founded())
+    commit(world, "audit", 0)
+    fill(world, 5)
+    worker = Worker(world, 1, prefetch=5)
+    work(world, worker)
+    for job in worker.jobs:
+        job.ack()
+    work(world, worker, seconds=3)
+    assert replica_of(leader(world)).partition.offset_limit(5) == 5
+    assert log_start(world) == 0
+    commit(world, "audit", 4)
+    world.run(3)
+    assert log_start(world) == 4
+
+
+@pytest.mark.parametrize(("configs", "kept"), [({}, [1, 2]), ({"delete.retention.ms": "1d"}, [2])])
+def test_a_tombstone_stays_until_it_is_read_unless_its_retention_is_set(configs, kept):
+    world, _ = with_topic(configs=compaction.EAGER | configs)
+    compaction.put(world, "a")
+    commit(world, "cache", 1)
+    compaction.put(world, "a", value=None)
+    compaction.put(world, "b")
+    compaction.wait_for_compaction(world)
+    pass_days(world, 2)
+    assert compaction.offsets_on_all_replicas(world) == kept
+    passes = compaction.compaction_state(world).passes
+    world.run(2)
+    assert compaction.compaction_state(world).passes == passes
+    commit(world, "cache", 3)
+    world.run(2)
+    assert compaction.offsets_on_all_replicas(world) == [2]
