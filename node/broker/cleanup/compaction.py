@@ -358,8 +358,10 @@ class Compactor(Service):
 
         def begin_within_floor(gains: Gains) -> None:
             floor = self._floor.permitted(leader, is_holder)
-            held.lower_limit(floor)
-            begin(gains._replace(freed_bytes={end: size for end, size in gains.freed_bytes.items() if end <= floor}))
+            if max(gains.freed_bytes) <= floor:
+                begin(gains)
+            else:
+                held.retry(limit=floor)
 
         def begin(gains: Gains) -> None:
             if self._is_large_queue(replica) and (plan := held.plan(replica, queues(), search, gains, READ_BYTES)):

@@ -113,15 +113,9 @@ class HeldMessages:
         ends = sorted({ends[step * (len(ends) - 1) // (ENDS_MAX - 1)] for step in range(ENDS_MAX)})
         return GainSearch(extent_of(replica), start, ends)
 
-    def lower_limit(self, floor: int) -> None:
-        """If the last search went beyond the floor, let the next one end there."""
-        if floor < self._limit:
-            self._limit = floor
-            self.retry()
-
-    def retry(self) -> None:
-        """Allow the next search at once, because the last result could not be used."""
-        self._reached = self._limit
+    def retry(self, limit: int | None = None) -> None:
+        """Allow the next search at once, because the last result could not be used. It ends at `limit`, if given."""
+        self._reached = self._limit if limit is None else limit
         self._reached_at = -inf
 
     def plan(
