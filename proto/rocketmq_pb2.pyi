@@ -1178,26 +1178,56 @@ class Settings(_message.Message):
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     @_typing.final
+    class Subscription(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        TOPIC_FIELD_NUMBER: _builtins.int
+        FILTER_FIELD_NUMBER: _builtins.int
+        @_builtins.property
+        def topic(self) -> Global___Name: ...
+        @_builtins.property
+        def filter(self) -> Global___Filter: ...
+        def __init__(
+            self,
+            *,
+            topic: Global___Name | None = ...,
+            filter: Global___Filter | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "topic", b"topic"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["filter", b"filter", "topic", b"topic"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class Consumer(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
+        GROUP_FIELD_NUMBER: _builtins.int
+        SUBSCRIPTIONS_FIELD_NUMBER: _builtins.int
         RETRIES_LOCALLY_FIELD_NUMBER: _builtins.int
         COUNT_FIELD_NUMBER: _builtins.int
         WAIT_FIELD_NUMBER: _builtins.int
         retries_locally: _builtins.bool
         count: _builtins.int
         @_builtins.property
+        def group(self) -> Global___Name: ...
+        @_builtins.property
+        def subscriptions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Settings.Subscription]: ...
+        @_builtins.property
         def wait(self) -> Global___Time: ...
         def __init__(
             self,
             *,
+            group: Global___Name | None = ...,
+            subscriptions: _abc.Iterable[Global___Settings.Subscription] | None = ...,
             retries_locally: _builtins.bool | None = ...,
             count: _builtins.int | None = ...,
             wait: Global___Time | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_retries_locally", b"_retries_locally", "count", b"count", "retries_locally", b"retries_locally", "wait", b"wait"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_retries_locally", b"_retries_locally", "count", b"count", "group", b"group", "retries_locally", b"retries_locally", "wait", b"wait"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_retries_locally", b"_retries_locally", "count", b"count", "retries_locally", b"retries_locally", "wait", b"wait"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_retries_locally", b"_retries_locally", "count", b"count", "group", b"group", "retries_locally", b"retries_locally", "subscriptions", b"subscriptions", "wait", b"wait"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         _WhichOneofReturnType__count: _TypeAlias = _typing.Literal["count"]  # noqa: Y015
         _WhichOneofArgType__count: _TypeAlias = _typing.Literal["_count", b"_count"]  # noqa: Y015

@@ -29,7 +29,6 @@ _OUTBOX = Outbox(value_codec=JSON)
 _ALTERABLE = QueueChanges.__annotations__.keys() - {"tags", "coalesce"}  # tasks have neither tags nor keys
 _AT_CREATION = {"partitions", "replicas", "configs"}
 _OPTIONS = {"name", "database", "keep_results", "keep_sent", *_ALTERABLE, *_AT_CREATION}
-_PRUNED_AT_ONCE = 500
 
 
 class Backend(BaseTaskBackend):
@@ -141,13 +140,13 @@ class Backend(BaseTaskBackend):
             queue = client.queues.alter(name, **wanted)
         return queue.dead_letters
 
-    def prune_results(self) -> int:
-        """Delete a batch of the results that are older than `keep_results`, and return their number."""
+    @property
+    def expired_results(self) -> Any:
+        """A QuerySet of the results that finished more than `keep_results` ago."""
         if self._keep_seconds is None:
-            return 0
+            return self.results.none()
         age = timedelta(seconds=min(self._keep_seconds, wall_seconds()))  # a datetime cannot go back without limit
-        old = self.results.filter(finished_at__lt=timezone.now() - age)
-        return int(old.filter(id__in=list(old.values_list("id", flat=True)[:_PRUNED_AT_ONCE])).delete()[0])
+        return self.results.filter(finished_at__lt=timezone.now() - age)
 
 
 def _with_absolute_time(task: Task) -> Task:

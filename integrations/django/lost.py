@@ -23,7 +23,7 @@ from quorumlog.errors import UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.sync import Client
 
-_CODE = "JOB_LOST"
+LOST_CODE = "JOB_LOST"
 """Marks the stored error. A class of its own would fail to import in programs of release 0.4."""
 _CHECKS_IF_STARTED = 4
 """So that a task that still runs has changed its result meanwhile; see `running`."""
@@ -80,7 +80,7 @@ class LostTasks:
 
     def _error(self) -> TaskAborted:
         return TaskAborted(
-            f"{_CODE}: the job is gone from the queue {self._queue}. It was purged, or the cluster or the database "
+            f"{LOST_CODE}: the job is gone from the queue {self._queue}. It was purged, or the cluster or the database "
             "went back in time. manage.py quorumlog_resend sends it again"
         )
 
@@ -110,7 +110,7 @@ def resend(backend: Backend, queue_names: list[str] | None, since: datetime | No
     if since is not None:
         failed = failed.filter(finished_at__gte=since)
     for stored in failed.order_by("enqueued_at").defer("args", "kwargs"):
-        if stored.errors and stored.errors[-1]["traceback"].partition(": ")[2].startswith(f"{_CODE}:"):
+        if stored.errors and stored.errors[-1]["traceback"].partition(": ")[2].startswith(f"{LOST_CODE}:"):
             with transaction.atomic(using=backend.database):
                 if failed.filter(id=stored.id).update(status=Status.READY, finished_at=None):
                     backend.send(stored)

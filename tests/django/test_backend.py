@@ -323,16 +323,39 @@ def test_a_worker_prunes_only_old_finished_results(tasks, folder):
     echo = tasks.echo.using(backend="postgres", run_after=timezone.now() + timedelta(days=1))
     old, recent, waiting = ids = [echo.enqueue().id for _ in range(3)]
     results.update(enqueued_at=long_ago)
-    results.filter(id=old).update(status="FAILED", finished_at=long_ago)
+    results.filter(id=old).update(status="SUCCESSFUL", finished_at=long_ago)
     results.filter(id=recent).update(status="FAILED", finished_at=timezone.now())
     with working("--backend postgres --until-idle 1s") as worker:
         worker.wait()
     assert set(results.in_bulk(ids)) == {recent, waiting}
 
 
+@pytest.mark.parametrize("alias", ["default", "postgres", "mariadb"])
+def test_a_failed_tasks_result_stays_while_it_can_be_redriven_or_sent_again(tasks, client, alias):
+    def kept():
+        import_module("quorumlog.django.pruning").prune_results(client, backend)
+        return set(backend.results.in_bulk([failed.id, lost.id]))
+
+    backend = task_backends[alias]
+    queue = backend.queue_of("default")
+    failed, lost = (tasks.act.using(backend=alias).enqueue(step) for step in ("reject", "done"))
+    with working(f"--backend {alias}"):
+        assert (outcome(failed)[0], outcome(lost)[0]) == ("FAILED", "SUCCESSFUL")
+        until(lambda: client.queues.describe(f"{queue}.dead").ready, pause=0.1)
+    error = {"exception_class_path": "quorumlog.django.TaskAborted", "traceback": "TaskAborted: JOB_LOST: it is gone"}
+    backend.results.filter(id=lost.id).update(status="FAILED", errors=[error])
+    backend.results.filter(id__in=[failed.id, lost.id]).update(finished_at=timezone.now() - timedelta(days=15))
+    assert kept() == {failed.id, lost.id}
+    assert client.queues.redrive(queue)
+    assert kept() == {failed.id, lost.id}
+    client.queues.purge(queue)
+    assert kept() == {lost.id}
+    backend.results.filter(id=lost.id).delete()
+
+
 def test_results_may_be_kept_for_longer_than_the_calendar(client):
     backend = Backend("default", {"OPTIONS": {"name": "default", "keep_results": 1e12}})
-    assert backend.prune_results() == 0
+    assert not backend.expired_results.exists()
 
 
 def test_changed_options_reach_the_queue_but_do_not_resume_it(client):

@@ -10,9 +10,12 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.chaos.outages.sites import CLIENTS
 from quorumlog.errors import UnknownQueue
 from quorumlog.node.api.queues import QueuesApi
-from quorumlog.tools.bridges.rocketmq import filters, polling
+from quorumlog.proto import rocketmq_pb2 as mq
+from quorumlog.tools.bridges.rocketmq import consuming, control, filters, polling
+from quorumlog.tools.bridges.rocketmq.accounts import Account, Caller
 from quorumlog.tools.bridges.rocketmq.background import Background
-from quorumlog.tools.bridges.rocketmq.subscriptions import Subscriptions
+from quorumlog.tools.bridges.rocketmq.subscriptions import Subscriptions, queue_of
+from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, broker_of, play
 
 pytestmark = pytest.mark.slow
@@ -213,4 +216,52 @@ def test_a_tag_stays_until_the_consumers_of_all_bridges_have_dropped_it(monkeypa
         await background.close()
 
     monkeypatch.setattr(filters, "GRACE_SECONDS", 2)
+    play(act)
+
+
+@pytest.mark.parametrize("known_by", ["a receive call", "its settings"])
+def test_a_busy_consumer_keeps_its_tag_until_it_leaves(monkeypatch, known_by):
+    async def receive(caller, tag, seconds):
+        responses = []
+
+        async def write(response):
+            responses.append(response)
+
+        request = mq.ReceiveRequest(group=group, route={"topic": topic}, filter={"text": tag}, count=1)
+        request.lease.seconds = 600
+        await consuming.receive(caller._replace(deadline=Deadline(seconds)), request, write)
+        return [one.message.body for one in responses if one.HasField("message")]
+
+    async def act(scene):
+        async def poll_for_new(seconds):
+            until = Deadline(seconds)
+            while not until.passed:
+                assert await receive(idle, "new", 1) == []
+                for caller in idle, busy:
+                    caller.account.session("heartbeat")
+                    caller.account.tick(monotonic())
+
+        await scene.client.topics.create("u", partitions=1)
+        bridges = [Account(scene.client) for _ in range(2)]
+        idle, busy = (Caller(one, one.session("heartbeat"), Deadline(None)) for one in bridges)
+        assert await receive(busy, "old", 1) == []
+        if known_by == "its settings":  # as after a restart of its bridge
+            busy.session.subscribed.clear()
+            consumer = {"group": group, "subscriptions": [{"topic": topic, "filter": {"text": "old"}}]}
+            control._complete(busy.session, mq.Settings(kind=mq.SIMPLE_CONSUMER, consumer=consumer))
+        for value in b"first", b"second":
+            await (await idle.account.producer.send("u", value, tag="old"))
+        await poll_for_new(4 * filters.GRACE_SECONDS)
+        assert sorted((await scene.client.queues.describe(queue_of("g", "u"))).tags) == ["new", "old"]
+        assert await receive(busy, "old", 8)
+
+        await control.terminate(busy, mq.Empty())
+        await poll_for_new(5 * filters.GRACE_SECONDS)
+        assert list((await scene.client.queues.describe(queue_of("g", "u"))).tags) == ["new"]
+        for one in bridges:
+            await one._background.close()
+            await one.producer.close()
+
+    group, topic = {"text": "g"}, {"text": "u"}
+    monkeypatch.setattr(filters, "GRACE_SECONDS", 4)
     play(act)

@@ -14,6 +14,7 @@ from quorumlog.errors import DeliveryFailed
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
 from quorumlog.records import UnresolvedMessage
+from quorumlog.tools.bridges.rocketmq.announcing import Announcer
 from quorumlog.tools.bridges.rocketmq.background import Background
 from quorumlog.tools.bridges.rocketmq.logins import UsersFile, named_user, verify
 from quorumlog.tools.bridges.rocketmq.messages import CHECKS_PROPERTY, to_message
@@ -44,6 +45,7 @@ class Account:
         self.producer: aio.Producer = client.producer(delivery_timeout=DELIVERY_SECONDS)
         self._background = Background()
         self.subscriptions = Subscriptions(self.cluster, self._background)
+        self._announcer = Announcer(self.cluster, self._background)
         self._sessions: dict[str, Session] = {}
         self._checkers: dict[str, Checker] = {}
         self._check_counts: OrderedDict[str, int] = OrderedDict()
@@ -59,12 +61,13 @@ class Account:
         return session
 
     def tick(self, now: float) -> None:
-        """Renew leases, forget clients that have gone, and keep a checker for each topic that has a producer."""
+        """Renew leases and subscriptions, forget clients that have gone, and keep a checker for each produced topic."""
         self.subscriptions.forget_idle(now)
         self.producer._take_failed()  # each sender has been told
         self._sessions = {key: one for key, one in self._sessions.items() if one.commands or not one.is_silent(now)}
         for session in self._sessions.values():
             session.renew(now, self._background)
+        self._announcer.tick(self._sessions.values(), now)
         topics = {topic for session in self._producers() for topic in session.topics}
         for topic in topics - self._checkers.keys():
             self._checkers[topic] = self.client.checker(checker_name(topic), partial(self._check, topic))

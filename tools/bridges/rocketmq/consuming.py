@@ -15,7 +15,7 @@ from quorumlog.tools.bridges.rocketmq.accounts import Caller
 from quorumlog.tools.bridges.rocketmq.handles import Receipt
 from quorumlog.tools.bridges.rocketmq.messages import to_message
 from quorumlog.tools.bridges.rocketmq.polling import Leased, Poller
-from quorumlog.tools.bridges.rocketmq.sessions import PUSH_LEASE_MS, Held
+from quorumlog.tools.bridges.rocketmq.sessions import PUSH_LEASE_MS, GroupTopic, Held
 from quorumlog.tools.bridges.rocketmq.status import OK, Refused, overall, status_of
 from quorumlog.tools.bridges.rocketmq.subscriptions import queue_of
 from quorumlog.util.clock import monotonic, wall_ms
@@ -79,6 +79,7 @@ async def _poll(caller: Caller, request: mq.ReceiveRequest, lease_ms: int) -> tu
 
     async def poll() -> tuple[Poller, Leased]:
         known = await subscriptions.get(group, topic, tags, caller.deadline)
+        caller.session.subscribed[GroupTopic(group, topic)] = tags
         return known.poller, await known.receive(tags, count, lease_ms, seconds, caller.deadline)
 
     try:

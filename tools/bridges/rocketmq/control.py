@@ -2,18 +2,20 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 from quorumlog.errors import UnknownTopic
 from quorumlog.proto import rocketmq_pb2 as mq
 from quorumlog.tools.bridges.rocketmq.accounts import Caller
-from quorumlog.tools.bridges.rocketmq.fields import DEAD_PREFIX, from_ms, topic_of
+from quorumlog.tools.bridges.rocketmq.fields import DEAD_PREFIX, from_ms, group_of, tags_of, topic_of
 from quorumlog.tools.bridges.rocketmq.messages import BODY_BYTES_MAX, KINDS, RECORD_BYTES_MAX
-from quorumlog.tools.bridges.rocketmq.sessions import PUSH_WAIT_MS, Session
+from quorumlog.tools.bridges.rocketmq.sessions import PUSH_WAIT_MS, GroupTopic, Session
 from quorumlog.tools.bridges.rocketmq.status import OK, Refused, status_of
 from quorumlog.tools.bridges.rocketmq.subscriptions import ATTEMPTS, BACKOFF_MS
 
 COMMANDS_MAX: Final = 256
+SUBSCRIPTIONS_MAX: Final = 1024
 DEAD_LETTER_BYTES_MAX: Final = 16 << 20
 
 _SEND_RETRIES: Final = mq.Retries(
@@ -109,10 +111,19 @@ async def telemetry(
             session.held.clear()  # it has probably died, so its leases run out
 
 
+def _subscriptions_of(consumer: mq.Settings.Consumer) -> dict[GroupTopic, list[str]]:
+    subscribed = {}
+    for one in consumer.subscriptions[:SUBSCRIPTIONS_MAX]:
+        with suppress(Refused):  # its receive calls are told why
+            subscribed[GroupTopic(group_of(consumer.group), topic_of(one.topic))] = tags_of(one.filter)
+    return subscribed
+
+
 def _complete(session: Session, settings: mq.Settings) -> mq.Settings:
     if settings.kind not in (mq.PRODUCER, mq.PUSH_CONSUMER, mq.SIMPLE_CONSUMER):
         raise unsupported()
     session.is_producer = settings.kind == mq.PRODUCER
+    session.subscribed = _subscriptions_of(settings.consumer)
     settings.retries.CopyFrom(_SEND_RETRIES if session.is_producer else _CONSUME_RETRIES)
     settings.metrics.CopyFrom(mq.Empty())
     if session.is_producer:

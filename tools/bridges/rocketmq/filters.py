@@ -1,7 +1,7 @@
 """Decides on a group's tags while its consumers disagree, as they do during a deployment.
 
 A tag is added as soon as one consumer asks for it. It is removed only when one of its messages has found no taker for
-a while, and no consumer of any bridge has asked for it lately.
+a while, and no connected consumer of any bridge has subscribed to it.
 """
 
 from collections import OrderedDict
@@ -35,6 +35,11 @@ def union(*filters: Tags) -> list[str]:
     return sorted(tags) if all(filters) and len(tags) <= TAGS_MAX else []
 
 
+def wanted_ms(tags: Tags, wait_seconds: float = 0) -> dict[str, int]:
+    """Return for how long each tag stays wanted, if a consumer wants it now and for `wait_seconds`."""
+    return dict.fromkeys(tags or [ALL_TAGS], round((wait_seconds + GRACE_SECONDS) * 1000))
+
+
 class Demand:
     """What the consumers of one queue have asked for, and what this bridge gave back."""
 
@@ -46,7 +51,7 @@ class Demand:
 
     def on_receive(self, tags: Tags, now: float, wait_seconds: float) -> None:
         """A consumer begins to wait."""
-        self.here.add(dict.fromkeys(tags or [ALL_TAGS], round((wait_seconds + GRACE_SECONDS) * 1000)), now)
+        self.here.add(wanted_ms(tags, wait_seconds), now)
 
     def tags(self, now: float) -> list[str]:
         """Return the tags that consumers have asked for recently."""

@@ -21,6 +21,13 @@ HOLD_SECONDS_MAX: Final = 3 * 3600.0
 """A listener that hangs must not keep its message for good."""
 
 
+class GroupTopic(NamedTuple):
+    """A group, and a topic that it reads, by their names in the cluster."""
+
+    group: str
+    topic: str
+
+
 class Held(NamedTuple):
     """Where and when a push consumer got a message."""
 
@@ -42,6 +49,8 @@ class Session:
         self.commands: asyncio.Queue[mq.Command | None] | None = None
         """For its Telemetry stream, while that is open. None ends the stream."""
         self.held: dict[Receipt, Held] = {}
+        self.subscribed: dict[GroupTopic, list[str]] = {}
+        """A consumer's tags, from its latest settings or receive call. An empty list stands for all messages."""
 
     def is_silent(self, now: float) -> bool:
         """Whether it has missed its heartbeats."""

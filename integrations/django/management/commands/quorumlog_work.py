@@ -25,6 +25,7 @@ from quorumlog.django.database import Outage, connect_unpooled, discard_connecti
 from quorumlog.django.lost import LostTasks
 from quorumlog.django.management.base import BackendCommand, chosen_queues, connected, queue_names
 from quorumlog.django.models import StoredResult
+from quorumlog.django.pruning import prune_results
 from quorumlog.django.results import RETRY_SECONDS, NoResult
 from quorumlog.errors import InvalidRequest, NotAuthorized, QuorumlogError
 from quorumlog.sql import relay
@@ -103,7 +104,7 @@ def _work(client: Client, backends: list[Backend], queues: list[str], arguments:
             wait_for_cluster(worker.open)
             start(partial(worker.run, record_dead_letter), worker.stop)
         for backend in backends:
-            start(partial(_prune, backend, stopped))
+            start(partial(_prune, client, backend, stopped))
             start(partial(_watch, client, backend, queue_names(backend, arguments.queue), stopped))
         return 0 if stopped.is_set() else run_handler(client, queues, _HANDLER, arguments, on_abort=record_abort)
 
@@ -161,10 +162,10 @@ def _watch(client: Client, backend: Backend, names: list[str], stopped: threadin
         stopped.wait(WATCH_SECONDS)
 
 
-def _prune(backend: Backend, stopped: threading.Event) -> None:
+def _prune(client: Client, backend: Backend, stopped: threading.Event) -> None:
     while not stopped.is_set():
         deleted = 0
         with suppress(Outage), reaching(backend.database):  # the relay logs it
-            deleted = backend.prune_results()
+            deleted = prune_results(client, backend)
         connections.close_all()
         stopped.wait(0.05 if deleted else PRUNE_SECONDS)
