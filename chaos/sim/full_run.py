@@ -24,7 +24,7 @@ from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata
 from quorumlog.chaos.sim.cluster.swarm import Swarm
 from quorumlog.chaos.sim.run import Run
 from quorumlog.chaos.workloads import compaction, transactions
-from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
+from quorumlog.node.metadata.features import NEWEST, stored_level
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
 
 CONNECT_SECONDS: Final = 1.0
@@ -32,12 +32,12 @@ CONNECT_SECONDS: Final = 1.0
 
 
 def full_run(swarm: Swarm, strokes: Collection[int] | None = None) -> Run:
-    """The run with every workload that can be set up at the seed's starting feature level."""
-    return (RunWithTransactions if swarm.options.level >= FeatureLevel.COMPACTION else RunWithOptions)(swarm, strokes)
+    """The run with every workload."""
+    return RunWithTransactions(swarm, strokes)
 
 
 class RunWithOptions(Run):
-    """A run that also has what `Swarm.options` turns on. Clients that need the upgrade retry until it has come."""
+    """A run that also has what `Swarm.options` turns on."""
 
     def __init__(self, swarm: Swarm, strokes: Collection[int] | None = None) -> None:
         super().__init__(swarm, strokes)
@@ -103,11 +103,10 @@ class RunWithOptions(Run):
         """
         options = self.swarm.options
         catalogue = self._metadata.catalogue
-        creating = options.churn or (options.amqp and options.level < FeatureLevel.AMQP)
-        return [] if creating or catalogue.feature_level < NEWEST else super()._choose_dead()
+        return [] if options.churn or catalogue.feature_level < NEWEST else super()._choose_dead()
 
     def converge(self) -> None:
-        for workload in reversed(self._workloads):  # the upgrade first: others may be waiting for it
+        for workload in reversed(self._workloads):
             self._wait_for(workload)
         super().converge()
         for workload in self._workloads:

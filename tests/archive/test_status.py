@@ -7,8 +7,7 @@ import pytest
 from quorumlog.cli.main import main
 from quorumlog.proto.findings import archives
 from quorumlog.tools.archiver.progress import group_at
-from tests.archive.archivers import Archive, send
-from tests.compat.release import Release, in_history
+from tests.archive.archivers import send
 from tests.security.site import PASSWORD, Site
 
 pytestmark = pytest.mark.slow
@@ -109,18 +108,3 @@ def test_a_failure_at_a_later_topic_does_not_disown_the_lag_that_is_shown(site, 
     assert run_as("admin", "run", "open", "secret", "--until-idle")[0] == 0
     _, output = run_as(site.user("read topic open"), "status", "open", "secret")
     assert "the lag of the other topics is unknown" in output
-
-
-@pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")
-def test_an_older_node_tells_of_a_failure_but_not_of_silence(make_cluster, tmp_path_factory):
-    cluster = make_cluster(nodes=1)
-    cluster.processes[0].program = Release(tmp_path_factory.mktemp("release"), "0.6").node
-    archive = Archive(cluster.up(), tmp_path_factory.mktemp("lake"))
-    with cluster.connect() as client:
-        create(client, "logs")
-        archive.run("logs")
-        (warning,) = archive.status()["warnings"]
-        assert "unknown whether an archiver runs" in warning
-        lose_a_record(client, "logs")
-    archive.run("logs", code=1)
-    assert "ARCHIVE_STALLED" in [problem["code"] for problem in archive.problems()]

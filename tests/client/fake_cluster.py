@@ -18,6 +18,8 @@ from quorumlog.proto import client_pb2_grpc as pb_grpc
 from quorumlog.proto.errors import make_error
 from tests.client.model_log import ModelPartition, columns_of
 
+VERSION = "0.8.0"
+
 
 class FakeGroup:
     """Members, who owns what, and committed offsets. A partition moves only after its owner has released it."""
@@ -219,7 +221,7 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
         if request.cluster_id not in (b"", self.cluster.cluster_id):
             self.cluster.misled.set()
             return pb.HelloResponse(error=make_error(pb.WRONG_CLUSTER, "this is another cluster"))
-        return pb.HelloResponse(protocol_version=1, cluster_id=self.cluster.cluster_id, node_id=1, version="0.8.0")
+        return pb.HelloResponse(protocol_version=1, cluster_id=self.cluster.cluster_id, node_id=1, version=VERSION)
 
     async def Metadata(self, request: pb.MetadataRequest, context: Any) -> pb.MetadataResponse:
         cluster = self.cluster

@@ -14,8 +14,7 @@ def test_every_config_with_an_effect_is_copied():
     assert with_effect == {*COPIED, *NOT_COPIED}, "add a new config to COPIED, or say above why a standby needs none"
 
 
-def test_the_mark_of_mqtt_is_copied_only_where_it_is_set_and_known():
-    """MQTT came with feature level 12. `translate` returns the configs to set, and the names that it leaves out."""
-    assert translate({MQTT_MARK: Config("true", own=True)}, feature_level=12) == ({MQTT_MARK: "true"}, [])
-    assert translate({MQTT_MARK: Config("true", own=True)}, feature_level=11) == ({}, [MQTT_MARK])
-    assert translate({MQTT_MARK: Config("false", own=False)}, feature_level=12) == ({}, [])
+def test_the_mark_of_mqtt_is_copied_only_where_it_is_set():
+    """`translate` returns the configs to set, and the names that it leaves out."""
+    assert translate({MQTT_MARK: Config("true", own=True)}) == ({MQTT_MARK: "true"}, [])
+    assert translate({MQTT_MARK: Config("false", own=False)}) == ({}, [])

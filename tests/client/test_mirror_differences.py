@@ -104,7 +104,7 @@ def test_promote_times_out_only_without_progress(monkeypatch, dies_at, copies, r
         assert topic.mirror.report.copied_ends == [5]
 
 
-def test_records_left_behind_are_known_by_their_code_or_by_the_sentence_of_an_older_mirror():
+def test_records_left_behind_are_known_by_their_code_or_by_the_sentence_in_an_old_report():
     add_problem(report := MirrorReport(), LEFT_BEHIND, "any wording")
     assert promote._would_lose(report)
     report.problems[:] = ["no leader"]  # an older mirror takes over, and does not clear the codes

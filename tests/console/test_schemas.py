@@ -223,7 +223,7 @@ def test_an_outage_of_the_registry_costs_no_record_and_no_attempt(registry, clie
 
 def test_files_of_plain_json_read_as_one_table(client, run):
     send(client, "plain", ['{"total": 1, "note": null}', "not JSON", '{"total": 2.5, "note": "x", "new": 1}'])
-    assert "1 value" in run("plain --co 2 --parquet narrow.parquet --columns").err
+    assert "1 value" in run("plain --count 2 --parquet narrow.parquet --columns").err
     assert "'total'" in run("plain -g export --parquet out/x.parquet --columns narrow.parquet", code=2).err
     run("plain -g export -n 2 --parquet out/0.parquet --columns total:decimal(9,2),note:string")
     run("plain -o 2 --parquet out/1.parquet --columns out/0.parquet")
@@ -254,7 +254,7 @@ def test_seconds_do_not_become_a_time_in_1970(client, run):
 
 def test_consume_counts_matches_and_refuses_a_filter_in_a_group(client, run):
     send(client, "numbers", [json.dumps({"tens": number // 10}) for number in range(30)])
-    assert run("numbers --field tens=1 -n 2 --f %o").out.split() == ["10", "11"]
+    assert run("numbers --field tens=1 -n 2 --format %o").out.split() == ["10", "11"]
     assert run("numbers --field tens=1 --last 2 --f %o").out.split() == ["18", "19"]
     run("numbers --field tens=1 -g some", code=2)
 

@@ -3,11 +3,11 @@
 import json
 import re
 from contextlib import suppress
+from itertools import product
 
 import pytest
 
 from quorumlog.aio.amqp import AmqpTopology
-from quorumlog.node.security.decisions import new_feature
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.scram import matches
 from quorumlog.tools.definitions.document import DefinitionsInvalid, parse
@@ -19,9 +19,9 @@ from tests.definitions.sample import sample, user
 EMPTY = AmqpTopology(["/"], [], [], [], [], {"/": "classic"})
 
 
-def plan_of(document, vhost=None, upgraded=True):
+def plan_of(document, vhost=None):
     data = document if isinstance(document, bytes) else json.dumps(document).encode()
-    return make_plan(parse(data), Present(EMPTY, pb.SecuritySettings(grants={} if upgraded else None)), vhost)
+    return make_plan(parse(data), Present(EMPTY), vhost)
 
 
 def steps(plan):
@@ -46,14 +46,6 @@ def test_an_edited_file_of_release_3_imports_alike(encoding):
         "users[2]",
         "permissions[2]",
     }
-
-
-def test_only_an_older_cluster_skips_streams_with_their_bindings_and_policies():
-    document = sample()
-    document["policies"].append({"vhost": "shop", "name": "week", "pattern": "", "definition": {"max-age": "7D"}})
-    old = make_plan(parse(json.dumps(document).encode()), Present(EMPTY, supports_streams=False), None)
-    only_old = {one.place for one in old.skipped} - {one.place for one in plan_of(document).skipped}
-    assert only_old == {"queues[1]", "bindings[1]", "policies[1]"}
 
 
 @pytest.mark.parametrize(
@@ -117,11 +109,13 @@ def test_one_vhost_is_selected_or_placed():
 
 
 def test_an_edit_of_an_export_wins_over_its_exact_acls():
-    document = of_cluster(EMPTY, security := plan_of(sample(), upgraded=False).security)
-    assert plan_of(document).security == security
+    security = pb.SecuritySettings(users=plan_of({"users": [user("bob")]}).security.users)
+    for operation, kind in product(("create", "delete", "read", "write"), ("exchange", "topic")):
+        security.acls.add(principal="bob", operation=operation, resource_type=kind, name="*")
+    document = of_cluster(EMPTY, security)
+    assert sorted(map(str, plan_of(document).security.acls)) == sorted(map(str, security.acls))
     document["permissions"][0] |= {"configure": "", "write": ""}
-    older, edited = plan_of(document, upgraded=False).security, plan_of(document).security
-    assert {acl.operation for acl in older.acls if acl.principal == "bob"} == {"read"}
+    edited = plan_of(document).security
     assert "bob" not in {acl.principal for acl in edited.acls}
     assert list(edited.grants.permissions) == [pb.VhostPermission(user="bob", vhost="/", read=".*")]
 
@@ -147,10 +141,3 @@ def test_tags_and_patterns_are_exported_as_written_beside_acls():
 def test_the_hash_of_an_empty_password_is_no_login():
     [imported] = plan_of({"users": [user("certified", password="")]}).security.users
     assert not matches(imported.credentials[0], b"")
-
-
-def test_hashes_and_the_default_vhost_are_kept_from_older_nodes():
-    security = plan_of(sample(), upgraded=False).security
-    assert not security.HasField("grants")
-    assert new_feature(pb.AlterSecurityRequest(create_users=security.users))
-    assert {acl.principal for acl in security.acls if new_feature(pb.AlterSecurityRequest(add_acls=[acl]))} == {"bob"}

@@ -48,7 +48,6 @@ from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.node.web.counted import Counted
 from quorumlog.node.web.errors import HttpError
 from quorumlog.proto import client_pb2, peer_pb2
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.patterns import unsupported_syntax
 from quorumlog.proto.amqp_headers import ENVELOPE, NOTES, set_plain_headers
 from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, seal, unpack_stored
@@ -67,7 +66,6 @@ from quorumlog.proto.kafka_records import (
 from quorumlog.proto.rows import BatchRows, batch_to_rows, rows_to_batch
 from quorumlog.tools.definitions.document import DefinitionsInvalid
 from quorumlog.tools.definitions.document import parse as parse_definitions
-from quorumlog.tools.definitions.older_clusters import translate
 from quorumlog.tools.definitions.plan import Present
 from quorumlog.tools.definitions.planner import make_plan
 from quorumlog.tools.mirror.kafka_batches import committed_batches
@@ -344,10 +342,8 @@ def proxy_headers(data: bytes) -> None:
 def definitions(data: bytes) -> None:
     """A definitions file is planned or refused."""
     with suppress(DefinitionsInvalid):
-        for security in pb.SecuritySettings(grants={}), pb.SecuritySettings():
-            make_plan(parse_definitions(data), Present(AmqpTopology(["/"], [], [], [], [], {"/": "classic"}), security))
-    translate(text := data.decode(errors="replace"))
-    unsupported_syntax(text)
+        make_plan(parse_definitions(data), Present(AmqpTopology(["/"], [], [], [], [], {"/": "classic"})))
+    unsupported_syntax(data.decode(errors="replace"))
 
 
 def selection(data: bytes) -> None:

@@ -1,7 +1,6 @@
 """A standby of another quorumlog cluster: drills, the proof before a promotion, and gaps."""
 
 import asyncio
-import random
 import re
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, product
@@ -11,11 +10,9 @@ import pika
 import pytest
 from aiokafka.record.memory_records import MemoryRecords
 
-from quorumlog.aio.cluster import Cluster
 from quorumlog.cli.main import main
 from quorumlog.tools.mirror import kafka_wire, promote
 from quorumlog.tools.mirror.kafka_source import KafkaSource
-from quorumlog.tools.mirror.native_source import NativeSource
 from quorumlog.tools.mirror.properties import KafkaLogin
 from quorumlog.tools.mirror.source import MirrorError, SourceReplaced
 from tests.harness.streams import consuming
@@ -263,27 +260,6 @@ def test_commits_of_many_groups_take_few_round_trips(east, west, mirror_into, mo
     (mirror := mirror_into(west)).start("--from", east.bootstrap, "--topics", topic)
     mirror.await_status(topic, lag=0, groups=60, state="following")
     assert [west.native.groups.describe(f"many-{n}").offsets[0].offset for n in range(60)] == list(range(60))
-
-
-def test_commits_are_read_from_a_node_that_cannot_list_them(east, monkeypatch):
-    east.send(topic := east.topic(), [b"v"])
-    east.native.groups.reset(group := fresh(), topic, to={0: 1})
-    list_groups = NativeSource._list_groups
-
-    def with_unknown_field(source, request):
-        if request.commits_in:
-            request.MergeFromString(b"\x78\x01")  # refused as release 0.3 refuses `commits_in`
-        return list_groups(source, request)
-
-    async def read():
-        source = NativeSource("east", Cluster([east.bootstrap], "test", random.Random(1)), WAIT)
-        try:
-            return await source.commits([topic], lambda name: name == group)
-        finally:
-            await source.close()
-
-    monkeypatch.setattr(NativeSource, "_list_groups", with_unknown_field)
-    assert asyncio.run(read()) == {group: {(topic, 0): (1, "")}}
 
 
 def test_the_warning_of_missed_tombstones_survives_a_round_that_does_not_finish(east, west, mirror_into, monkeypatch):

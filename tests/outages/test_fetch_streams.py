@@ -5,12 +5,8 @@ import asyncio
 import pytest
 
 from quorumlog.core.consumer.fetcher import FetchCore
-from quorumlog.node.api import client_api
 from quorumlog.node.api.fetch_session import FetchSession
 from quorumlog.node.broker.fetch.partition_reader import PartitionReader
-from quorumlog.node.listeners.grpc.log_service import LogService
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.errors import make_error
 from quorumlog.records import TopicPartition
 from tests.outages.scenes import broker_of, play
 
@@ -43,18 +39,8 @@ def test_quiet_partitions_are_not_read_and_a_closed_consumer_leaves_nothing(monk
     play(act, nodes=1)
 
 
-@pytest.mark.parametrize("node", ["current", "older", "downgraded"])
-def test_seek_and_pause_take_effect_while_a_fetch_waits(monkeypatch, node):
-    refused, first = [], TopicPartition("t", 0)
-
-    async def refuse(_, __, context):
-        refused.append(await context.read())
-        await context.write(pb.FetchResponse(error=make_error(pb.UNSUPPORTED_VERSION, "unknown field")))
-
-    if node != "current":
-        monkeypatch.setattr(LogService, "Subscribe", refuse)
-    if node == "older":
-        monkeypatch.setattr(client_api, "FEATURES", ())
+def test_seek_and_pause_take_effect_while_a_fetch_waits():
+    first = TopicPartition("t", 0)
 
     async def act(scene):
         async with scene.client.consumer("t") as consumer:
@@ -71,28 +57,17 @@ def test_seek_and_pause_take_effect_while_a_fetch_waits(monkeypatch, node):
             assert await values(consumer) == [b"b"]
 
     play(act, nodes=1)
-    assert len(refused) == (node == "downgraded")
 
 
-@pytest.mark.parametrize("node", ["current", "older", "downgraded"])
-def test_single_records_are_merged_by_a_node_that_can(monkeypatch, node):
-    merged, refused, take = [], [], FetchCore._take
-
-    def refuse_merging(request):
-        if isinstance(request, pb.FetchRequest) and any(wanted.merging for wanted in request.partitions):
-            refused.append(request)
-            return make_error(pb.UNSUPPORTED_VERSION, "unknown field")
-        return None
+def test_single_records_are_merged(monkeypatch):
+    merged = []
+    take = FetchCore._take
 
     def noted(core, cursor, part):
         merged.extend(batch.merged_from for batch in part.batches)
         take(core, cursor, part)
 
     monkeypatch.setattr(FetchCore, "_take", noted)
-    if node != "current":
-        monkeypatch.setattr("quorumlog.node.listeners.grpc.service.unknown_fields", refuse_merging)
-    if node == "older":
-        monkeypatch.setattr(client_api, "FEATURES", ("fetch-sessions",))
 
     async def act(scene):
         for value in (sent := [b"a", b"b", b"c"]):
@@ -101,7 +76,7 @@ def test_single_records_are_merged_by_a_node_that_can(monkeypatch, node):
             assert await values(consumer) == sent
 
     play(act, nodes=1)
-    assert (merged, len(refused)) == ([3] if node == "current" else [0] * 3, node == "downgraded")
+    assert merged == [3]
 
 
 def test_a_quota_slows_a_stream_down_and_delivered_records_hold_no_memory(monkeypatch):

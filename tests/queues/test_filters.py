@@ -148,12 +148,10 @@ def test_a_filter_is_refused_where_only_a_whole_purge_is_possible(run, client, n
     assert "filter" in run(f"queue purge {name} --key a", code=1)
 
 
-def test_abbreviations_keep_their_meaning_and_a_second_filter_is_not_dropped():
+def test_an_abbreviated_flag_is_refused_and_a_second_filter_is_not_dropped():
     queue(parser := Parser(prog="quorumlog queue"))
     parse = parser.parse_args
-    parsed = parse(["purge", "q", "--d", "--o", "json"])
-    assert (parsed.delayed, parsed.dry_run, parsed.output) == (True, False, "json")
     assert parse(["purge", "q", "--header", "a", "--header", "b"]).filter_header == ["a", "b"]
     with pytest.raises(SystemExit) as ended:
-        parse(["purge", "q", "--he"])
-    assert ended.value.code == 0
+        parse(["purge", "q", "--delay"])
+    assert ended.value.code == 2

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from quorumlog.node.security import grants
-from quorumlog.node.security.decisions import decide, feature_of_0_4
+from quorumlog.node.security.decisions import decide
 from quorumlog.node.security.grants import BIND, Grants
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import TokenPrincipal
@@ -129,4 +129,4 @@ def test_random_changes_agree_with_a_model_a_snapshot_and_a_restore(seed):
         request = settings(ClusterSnapshot(security=state.stored()), ClusterSnapshot(), []).security
         (restored := SecurityState()).apply(decide(restored, request))
         assert [one.policy.rabbitmq.by_key for one in (state, follower, restored)] == [model] * 3
-        assert state.stored().put.HasField("grants") == bool(feature_of_0_4(request)) == bool(model)
+        assert state.stored().put.HasField("grants") == bool(model)

@@ -184,7 +184,17 @@ def test_amqp_has_no_anonymous_client_and_no_method_without_a_case(site):
 
 
 def test_every_operation_in_the_source_has_a_rule():
-    checks = ("serving", "admit", "authorize", "require_level", "when_current", "allows", "check", "check_queue")
+    checks = (
+        "serving",
+        "admit",
+        "authorize",
+        "admit_with_metadata",
+        "require_level",
+        "when_current",
+        "allows",
+        "check",
+        "check_queue",
+    )
     checks += ("check_topics", "topic_errors", "filtered", "_run", "_access.queue", "_access.exchange")
     used = {
         next((one.value for one in call.args if isinstance(one, ast.Constant) and isinstance(one.value, str)), "hello")

@@ -22,13 +22,9 @@ from quorumlog.common.oidc.provider import Provider, ProviderFailed
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import MemoryPool, RequestContext, RequestRejected
 from quorumlog.node.api.tokens.logins import TokenLogins
-from quorumlog.node.broker.core.supervisor import Supervisor
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.config.oidc import check_oidc_files, shared_settings
-from quorumlog.node.containment import Containment
 from quorumlog.node.errors import ConfigError
-from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security import tokens
 from quorumlog.node.security.decisions import decide
 from quorumlog.node.security.key_ring import TRUST_SECONDS, KeyRing
@@ -38,7 +34,6 @@ from quorumlog.node.security.token_users import TOKEN_USERS_MAX
 from quorumlog.node.security.tokens import TokenInvalid, signing_keys
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_to_wire
-from quorumlog.proto.internal_pb2 import Founding
 from quorumlog.tools.diagnosis.oidc import oidc_findings
 from tests.security.oidc import CONFIG, ISSUER, Key, curve_key, forged
 from tests.security.site import acl_of
@@ -203,19 +198,6 @@ def test_a_token_principal_is_neither_the_last_administrator_nor_a_certificates_
 def test_unusable_settings_are_refused(changed, named):
     with pytest.raises(ConfigError, match=named):
         check_oidc_files(replace(CONFIG, **changed))
-
-
-def test_tokens_are_refused_until_the_cluster_is_upgraded(key):
-    catalogue, keys, results = Catalogue(), signing_keys([key.jwk]), []
-    catalogue.founding = Founding(cluster_id=bytes(16))
-    context = SimpleNamespace(supervisor=Supervisor(Containment(), ManualClock(), {}))
-    broker = SimpleNamespace(catalogue=catalogue, clock=ManualClock(), context=context)
-    logins = TokenLogins(SimpleNamespace(broker=broker), Authorizer())
-    logins.enable(SimpleNamespace(clock=ManualClock(), verify=lambda text, done: done(verify(text, keys, CONFIG))))
-    for level in FeatureLevel.RELEASE_0_3, FeatureLevel.RELEASE_0_4:
-        catalogue.feature_level = level
-        logins.log_in(RequestContext("grpc"), key.sign(ISSUER), results.append)
-    assert (results[0].code, results[1].principal) == (pb.UNSUPPORTED_VERSION, "oidc:ann")
 
 
 def test_logins_with_one_token_share_its_check_and_those_who_have_left_are_not_logged_in(key):

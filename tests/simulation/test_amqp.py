@@ -242,13 +242,8 @@ def test_refused_connections(shared, monkeypatch):
     assert "only connect from localhost" in AmqpClient(world, node, "192.0.2.1").log_in().reply_text
     config = replace(node.broker.config, amqp_remote_guest=True, handshake_timeout_seconds=1)
     monkeypatch.setitem(node.listeners, "amqp", amqp_connections(ListenerContext(node.api, config, node.clock)))
-    early, old, browser, mute = (AmqpClient(world, node, "192.0.2.1") for _ in range(4))
+    early, browser, mute = (AmqpClient(world, node, "192.0.2.1") for _ in range(3))
     assert (early.log_in().name, early.call(Method.CHANNEL_OPEN, b"").reply_code) == ("Connection.Tune", 505)
-    old.log_in()
-    old.send(Method.CONNECTION_TUNE_OK, 0, 0, 0)
-    with monkeypatch.context() as patch:
-        patch.setattr(node.broker.catalogue, "feature_level", 3)
-        assert "quorumlog cluster upgrade" in old.call(Method.CONNECTION_OPEN, "/", b"", False).reply_text
     browser.feed(b"GET / HTTP/1.1\r\n")
     assert (browser.next().name, "speaks HTTP" in browser.warnings[0]) == ("ProtocolHeader", True)
     world.run_until(lambda: mute.closed and early.closed, 5, "connections stay open")

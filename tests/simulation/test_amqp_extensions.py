@@ -11,7 +11,6 @@ from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import decode_table, encode_properties, encode_table
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp import NUMBERS, change, set_policy, with_queue
@@ -104,22 +103,6 @@ def test_a_consumer_sets_its_own_time_out_unless_a_policy_does():
     assert (client.bodies(1), client.methods) == ([b"slow"], [])
     set_policy(client, {"consumer-timeout": 3000})
     assert "after 3000 ms" in client.next().reply_text
-
-
-def test_below_level_9_nothing_new_is_stored_and_declarations_stay_valid():
-    world, arguments = founded(), {"x-quorum-initial-group-size": 3, **QUORUM}
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = 8
-    client, other = (AmqpClient(world, world.nodes[1]).open() for _ in "12")
-    client.declare(arguments=arguments)
-    assert set_policy(client, {"max-length": 1}) == pb.UNSUPPORTED_VERSION
-    assert "feature level 9" in declare_delayed(other).reply_text
-    assert not client.broker.catalogue.amqp.queues["/", "t"].HasField("declared_arguments")
-    assert not client.broker.catalogue.queues["t"].policy.quorum_priorities
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = 9
-    assert not set_policy(client, {"max-length": 1})
-    assert client.declare(arguments=arguments).queue == "t"
 
 
 @pytest.mark.main_path

@@ -10,7 +10,6 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.amqp.streams import buffer
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Encoded, encode_properties, encode_table
@@ -227,8 +226,4 @@ def test_refusals_change_nothing():
         assert one.call(Method.BASIC_CONSUME, name, b"", False, no_ack, False, False, table).reply_code == code
     assert [client().call(one, "s", False).reply_code for one in (Method.BASIC_GET, Method.QUEUE_PURGE)] == [540, 540]
     client().call(Method.QUEUE_DELETE, "t", False, False, False)
-    catalogue.feature_level = FeatureLevel.RELEASE_0_3
-    assert "cluster upgrade" in client().declare("new", arguments=STREAM).reply_text
-    assert set_policy(world, {"max-age": "1D"}) == pb.UNSUPPORTED_VERSION
-    assert set_policy(world, {"max-length-bytes": 1}, "streams") == pb.UNSUPPORTED_VERSION
     assert (catalogue.catalogue_version, catalogue.amqp.version) == before

@@ -7,7 +7,6 @@ import pytest
 from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.metadata.amqp_topology import Topology
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import answer, founded
 
@@ -39,13 +38,3 @@ def test_after_each_change_every_node_and_its_snapshot_have_what_was_written(see
             stored = Topology(node.broker.catalogue.amqp.stored()).describe().vhost_metadata
             found = [(one.vhost, one.description, list(one.tags.names)) for one in stored]
             assert found == [one for one in wanted if any(one[1:])]
-
-
-def test_before_the_upgrade_a_virtual_host_can_be_created_only_without_them():
-    world = founded()
-    assert not change(world, 1, name="/").error.code
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
-    assert change(world, 1, name="shop", metadata={"description": "the web shop"}).error.code == pb.UNSUPPORTED_VERSION
-    assert not change(world, 1, name="plain").error.code
-    assert world.nodes[1].broker.catalogue.amqp.vhosts == {"/", "plain"}

@@ -163,15 +163,6 @@ def test_refusals():
     ):
         assert code(request) == pb.INVALID_CONFIG
     assert code(pb.ReceiveRequest(source=SOURCE, lease_ms=1 << 63), "receive") == pb.INVALID_REQUEST
-    for broker in world.brokers().values():
-        broker.catalogue.feature_level = 8
-    renewal = pb.Settlement(lease={"leader_epoch": 1}, action="RENEW", lease_ms=500)
-    assert {
-        code(tags(name="u")),
-        code(pb.CreateQueueRequest(name="v", topic="t", policy=follows)),
-        code(pb.ReceiveRequest(source=SOURCE, lease_ms=500), "receive"),
-        code(pb.SettleRequest(source=SOURCE, settlements=[renewal]), "settle"),
-    } == {pb.UNSUPPORTED_VERSION}
 
 
 def test_a_watch_follows_the_leader_and_ends_with_its_queue():

@@ -8,7 +8,6 @@ import pytest
 from quorumlog.node.broker.amqp.direct import Bypass
 from quorumlog.node.broker.core.peers.outbox import Outbox
 from quorumlog.node.listeners.amqp.codec import Method
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties
 from quorumlog.proto.quotas import FETCH_BYTES
@@ -208,22 +207,6 @@ def test_consumers_take_turns_by_priority_and_a_rate_holds():
     assert not set_policy(paced, {"rate": "1/s"}, pattern="paced")
     Sender(world).broadcast(*bodies)
     assert [one.bodies(0) for one in (*sharing, *single, paced)] == [[], bodies[::2], bodies[1::2], bodies, [], [b"0"]]
-
-
-def test_below_level_10_each_copy_is_sent_as_release_0_3_knows_it(monkeypatch):
-    world = founded()
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
-    readers = [Subscriber(world, 2, f"q{at}", one).listen() for at, one in enumerate([EXCLUSIVE] * 2 + [DURABLE] * 6)]
-    forwarded = calls_of(monkeypatch, Outbox, "produce_request")
-    sender, relay = Sender(world), readers[0].broker.parts.amqp.cluster.relay
-    served, serve = [], relay.servers[None]
-    relay.servers[None] = lambda session, request: served.append(request) or serve(session, request)
-    sender.broadcast(BODY)
-    assert [one.bodies(1) for one in readers] == [[BODY]] * 8
-    assert [list(one.queue_ids) for one in served if one.HasField("publish")] == [[], []]
-    assert len(forwarded) > 2
-    assert not any(pb.ProduceRequest.FromString(data).copy_ids for _, data in forwarded)
 
 
 def test_a_message_that_another_consumer_returns_passes_over_one_that_is_busy():

@@ -16,7 +16,7 @@ from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.cluster.options import NAMES, OLD_LEVELS, Options, draw_options
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import OPTION_WORK, Tally
-from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.features import OLDEST_SERVED
 
 pytestmark = pytest.mark.slow
 
@@ -65,15 +65,14 @@ def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) ->
         assert f"trace {here}" in done.stdout, f"PYTHONHASHSEED={hash_seed}: {done.stdout} {done.stderr}"
 
 
-@pytest.mark.parametrize("level", [FeatureLevel.BASE, FeatureLevel.BLOB_FILES])
-def test_every_option_does_its_work_and_is_counted(level, monkeypatch):
-    options = Options(kafka=True, share=True, amqp=True, churn=True, permissions=level > FeatureLevel.BASE, level=level)
+def test_every_option_does_its_work_and_is_counted(monkeypatch):
+    options = Options(kafka=True, share=True, amqp=True, churn=True, permissions=True, level=OLDEST_SERVED)
     monkeypatch.setattr("quorumlog.chaos.sim.cluster.swarm.draw_options", lambda _: options)
     (tally := Tally()).add(outcome := perform(Job(2, 3, SECONDS, strokes=())))
     assert outcome.verdict is Verdict.GREEN, outcome.story
     idle = {name for name in OPTION_WORK if not tally.counts[name]} - {"amqp_dead_letters"}  # too rare
-    assert idle == {"stream_acks"} | (set() if options.permissions else {"requests_denied"})
-    counted = f"kafka 1, share 1, amqp 1, permissions {options.permissions:d}, churn 1, messaging 0, mqtt 0, upgrade 1"
+    assert idle == {"stream_acks"}
+    counted = "kafka 1, share 1, amqp 1, permissions 1, churn 1, messaging 0, mqtt 0, upgrade 1"
     assert counted in tally.last_line()
 
 

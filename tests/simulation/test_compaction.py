@@ -7,8 +7,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.broker.cleanup import compaction
 from quorumlog.node.compaction import superseded
-from quorumlog.node.metadata.configs import check_for_cluster, validate_configs
-from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.configs import validate_configs
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
 from quorumlog.node.storage.kv.keys import log_key, state_key
 from quorumlog.proto import client_pb2 as pb
@@ -266,7 +265,6 @@ def test_open_and_aborted_transactions_replace_nothing():
 
 
 def test_configs_are_checked():
-    assert "cluster upgrade" in check_for_cluster(EAGER, FeatureLevel.COMPACTION - 1, 3).hint
     assert '"compact,delete"' in validate_configs({"cleanup.policy": "compacted"}).hint
     assert "larger" in validate_configs(EAGER | {"min.compaction.lag.ms": "2", "max.compaction.lag.ms": "1"}).message
 

@@ -89,19 +89,13 @@ def test_a_dead_letter_queue_is_added_only_within_the_rights_of_the_user():
     assert dead_letters(world, 1, user=ADMIN) == [b"bad"]
 
 
-@pytest.mark.parametrize("cause", ["old feature level", "turned off by the user"])
-def test_without_a_dead_letter_queue_a_rejected_message_is_kept(cause):
+def test_without_a_dead_letter_queue_a_rejected_message_is_kept():
     world = with_topic()
     store(world, b"bad")
     reader = Reader(world, world.nodes[1])
     reader.wait(1)
-    if cause == "old feature level":
-        for node in world.nodes.values():
-            node.broker.catalogue.feature_level = 12  # before temporary groups and automatic dead-letter queues
-        assert Reader(world, world.nodes[2], group="new", temporary=True).error().code == pb.UNSUPPORTED_VERSION
-    else:
-        policy = pb.QueuePolicy(max_attempts=1, dead_letters="")
-        change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=policy, fields=["max_attempts", "dead_letters"]))
+    policy = pb.QueuePolicy(max_attempts=1, dead_letters="")
+    change_queue(world, pb.AlterQueueRequest(name=QUEUE, policy=policy, fields=["max_attempts", "dead_letters"]))
     reader.send(reject=[reader.received[0].ack_id])
     assert reader.error().code == pb.INVALID_REQUEST
     assert Reader(world, world.nodes[2]).wait(1)[0].message.value == b"bad"

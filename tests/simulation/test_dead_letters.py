@@ -9,7 +9,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues import dead_letters
 from quorumlog.node.util.drops import Drops
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp_fields import encode_properties, encode_table
+from quorumlog.proto.amqp_fields import encode_table
 from quorumlog.proto.batch import encode_columns, header_for, seal
 from quorumlog.proto.compression import deflate
 from tests.simulation.amqp_client import AmqpClient
@@ -176,27 +176,6 @@ def test_a_large_letter_gets_time_to_arrive_before_it_is_sent_again():
     leader(world).pump()
     world.run(1.8)
     assert len(answers) == 1
-
-
-def test_below_level_9_dead_letters_are_stored_and_sent_as_release_0_2_knows_them(monkeypatch):
-    world, requests, handle = founded(), [], internal_producer.InternalProducer._produce
-
-    def record_request(producer, encoded, reply):
-        requests.append(encoded)
-        handle(producer, encoded, reply)
-
-    monkeypatch.setattr(internal_producer.InternalProducer, "_produce", record_request)
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = 8
-    add_target(client := AmqpClient(world, world.nodes[1]).open(), "parked")
-    client.declare(arguments={**AT_LEAST_ONCE, **FAN_OUT, "x-message-ttl": 0})
-    client.publish(b"a", properties=encode_properties({"headers": encode_table({"BCC": ["secret"], "x-death": []})}))
-    send(world, b"plain")
-    world.run(1)
-    assert (ready(client, "parked"), b"strategy" in client.broker.catalogue.snapshot()) == (2, False)
-    assert {(b"ql-amqp-" in one, pb.ProduceRequest.FromString(one).exemptions) for one in requests} == {(False, 0)}
-    dispatcher = leader(world).broker.parts.queues.find(SOURCE, print)
-    assert (delete_queue(world).HasField("error"), dispatcher.mover.last_chance) == (False, False)
 
 
 def test_each_drop_is_counted_by_its_reason():

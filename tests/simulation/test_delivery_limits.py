@@ -6,7 +6,6 @@ from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.queues.replicated import packing
-from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers import amqp
 from tests.simulation.helpers import kafka as shares
 from tests.simulation.helpers.amqp import change, set_policy
@@ -82,13 +81,3 @@ def test_the_members_of_a_share_group_have_one_limit():
     assert second.fetch() == [(3, 4, 1)]
     shares.alter_queue(member, max_running=None, rate="30/m")
     assert (first.fetch(), second.fetch(), second.fetch(max_wait_ms=3000)) == ([(5, 5, 1)], [], [(6, 6, 1)])
-
-
-def test_below_the_feature_level_no_limit_reaches_the_metadata_leader():
-    world = founded()
-    follower = next(node for node in world.nodes.values() if not node.broker.cluster.takes_requests)
-    follower.broker.catalogue.feature_level = 9  # the leader accepts anything, as one of release 0.3 would
-    for policy in ({"rate": "1/s"}, {"max_running": 0}, {"coalesce": True, "ordered_by_key": True}):
-        response = call(world, follower, "change_queue", pb.CreateQueueRequest(name="t", policy=policy))
-        assert response.error.code == pb.UNSUPPORTED_VERSION
-    assert set_policy(amqp.AmqpClient(world, follower), {"rate": "1/s"}) == pb.UNSUPPORTED_VERSION

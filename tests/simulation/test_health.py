@@ -1,11 +1,9 @@
 """Findings and metrics agree on backups, dead letters, missing workers and half messages."""
 
 import random
-from unittest.mock import patch
 
 import pytest
 
-from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.queues.replicated.recent_letters import RecentLetters
 from quorumlog.node.queues.replicated.state import QueueState
@@ -56,8 +54,6 @@ def test_the_age_of_the_last_backup_outlasts_restarts():
     assert reported(world, "backup", Metric.BACKUP_OVERDUE) == ([], 0)
     (loaded := Catalogue()).restore(controller(world).broker.catalogue.snapshot())
     assert loaded.last_backup.number == 3
-    controller(world).broker.catalogue.feature_level = 9
-    assert record(world, 4, hours_old=0) == pb.UNSUPPORTED_VERSION
 
 
 def test_new_dead_letters_stand_out_from_old_ones():
@@ -93,16 +89,6 @@ def test_a_snapshot_has_the_same_recent_dead_letters_however_clocks_jump():
         (loaded := QueueState(1, 0)).apply(state.stored())
         assert loaded.stored() == state.stored()
         assert loaded.recent_dead.total(minute * 60_000) == state.recent_dead.by_minute.total() > 0
-
-
-def test_only_the_leader_counts_dead_letters_during_an_upgrade():
-    world = with_queue(founded())
-    with patch.object(ReplicaQueueLog, "feature_level", 9):
-        kill(world, b"a")
-    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 1)
-    transfer(world, "t")
-    world.run(1)
-    assert reported(world, "queue t.dead", Metric.NEW_DEAD) == (["WARNING"], 0)
 
 
 def test_a_backlog_without_a_worker():

@@ -2,12 +2,14 @@
 
 import random
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.cleanup import compaction
+from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import ENVELOPE
@@ -136,15 +138,15 @@ def test_copies_of_a_low_priority_backlog_add_at_most_a_third(low, copies):  # n
     assert len(peek(world)) == 5
 
 
-def test_a_full_disk_is_freed_from_its_reserve_but_not_below_the_feature_level(copies):  # noqa: F811
+def test_a_full_disk_is_freed_from_its_reserve(copies):  # noqa: F811
     world = holding()
     brokers = world.brokers().values()
+    with patch.object(Compactor, "_is_large_queue", lambda *_: False):
+        churn(world)
+        world.run(2)
     for broker in brokers:
-        broker.catalogue.feature_level = 8
-    churn(world)
-    world.run(2)
-    for broker in brokers:
-        broker.catalogue.feature_level, broker.gate.disk_full, broker.gate.disk_free_bytes = 9, "full", 1000
+        broker.gate.disk_full = "full"
+        broker.gate.disk_free_bytes = 1000
     world.run(2)
     assert not copies
     for broker in brokers:

@@ -12,7 +12,6 @@ from quorumlog.node.api.discovery import replica_sets
 from quorumlog.node.api.readiness import why_not_ready
 from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS
 from quorumlog.node.broker.core.peers.outbox import Lane
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import acked, batch, find_replica, leader, others, produce, replica_of, restart
 
@@ -28,10 +27,9 @@ class Scene(World):
     starved = delay = None
     reports = 0
 
-    def __init__(self, nodes=4, seed=1, level=None):
+    def __init__(self, nodes=4, seed=1):
         super().__init__(seed, nodes, groups_partitions=1)
         self.advertises_kafka = True
-        self.founding.feature_level = level or self.founding.feature_level
         self.found()
         self.topic_id = create_topic(self, "t", 1)
         self.head = leader(self)
@@ -181,15 +179,6 @@ def test_a_partition_is_under_replicated_until_its_wiped_replica_is_back():
     world.follower.start()
     world.run_until(lambda: any(0 < len(ins) == len(all_) for all_, ins in world.views()), 60, "it does not heal")
     assert replica_of(world.follower).log_end_offset == 1
-
-
-def test_before_the_upgrade_nothing_is_sent_and_the_leader_knows():
-    world = Scene(3, level=FeatureLevel.RELEASE_0_3)
-    world.starved = world.follower
-    world.write()
-    world.run(3)
-    assert set(world.sets(world.head)[1]) == {world.head.node_id, world.third.node_id}
-    assert world.reports == 0
 
 
 @pytest.mark.parametrize("nodes", [3, 5])

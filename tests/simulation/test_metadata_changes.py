@@ -17,7 +17,7 @@ from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
 from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.broker.core.cluster import changes
-from quorumlog.node.metadata.features import NEWEST, FeatureLevel, stored_level
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, stored_level
 from quorumlog.node.metadata.share_groups import SESSION_MS
 from quorumlog.node.metadata.topics import TRANSACTIONS_TOPIC
 from quorumlog.proto import client_pb2 as pb
@@ -143,7 +143,7 @@ class Scene:
     "busy", [kind if kind != "amqp" else pytest.param(kind, marks=pytest.mark.main_path) for kind in REPEATABLE]
 )
 def test_no_kind_of_change_starves_another(busy):
-    scene, counts = Scene(FeatureLevel.RELEASE_0_3), {}
+    scene, counts = Scene(OLDEST_SERVED), {}
     scene.world.faults.delay_min = scene.world.faults.delay_max = 0.001  # a reordered answer would wait for its resend
     most = 3 * CLIENTS  # those ahead in the queue, and those that finish while the request and its answer travel
     for _ in range(CLIENTS):
@@ -163,14 +163,12 @@ def test_no_kind_of_change_starves_another(busy):
     assert scene.streamed >= len(KINDS)
 
 
-@pytest.mark.parametrize("level", [FeatureLevel.BASE, FeatureLevel.RELEASE_0_3, NEWEST])
-def test_a_change_is_answered_once_the_live_nodes_have_it_or_after_a_second(level):
-    scene = Scene(level)
+def test_a_change_is_answered_once_the_live_nodes_have_it_or_after_a_second():
+    scene = Scene()
     world, late = scene.world, scene.last
-    asked, kinds = (scene.leader, ["topic", "config", "delete"]) if level == 1 else (None, [*KINDS][1:])
-    for kind in kinds:
+    for kind in [*KINDS][1:]:
         isolate(world, late)
-        responses = scene.send(kind, asked)
+        responses = scene.send(kind)
         world.run(0.1)
         assert not responses, kind
         index = scene.leader.broker.cluster.applied
@@ -179,23 +177,9 @@ def test_a_change_is_answered_once_the_live_nodes_have_it_or_after_a_second(leve
         assert late.broker.cluster.applied >= index, kind
         world.run(0.2)
     isolate(world, late)
-    scene.succeeds(scene.send("topic", asked), seconds=2.2 if level == FeatureLevel.RELEASE_0_3 else 1.2)
+    scene.succeeds(scene.send("topic"), seconds=1.2)
     world.run(0.5)
-    scene.succeeds(scene.send("topic", asked), seconds=0.2)  # it no longer counts as live
-
-
-@pytest.mark.parametrize("kind", ["topic", "acl", "quota"])
-def test_the_asked_node_waits_in_place_of_an_older_leader(kind, monkeypatch):
-    async def answer_at_the_commit(**_):
-        pass
-
-    scene = Scene(FeatureLevel.RELEASE_0_3)
-    monkeypatch.setattr(scene.leader.broker.context.changes, "_propagate", answer_at_the_commit)
-    isolate(scene.world, scene.last)
-    responses = scene.send(kind)
-    scene.world.run(0.5)
-    assert not responses
-    scene.succeeds(responses)
+    scene.succeeds(scene.send("topic"), seconds=0.2)  # it no longer counts as live
 
 
 def test_healing_and_producer_ids_pass_a_long_queue_and_a_resent_change_takes_one_place():
@@ -216,8 +200,7 @@ def test_healing_and_producer_ids_pass_a_long_queue_and_a_resent_change_takes_on
         scene.succeeds(responses)
 
 
-@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_3, NEWEST])
-def test_a_waiting_change_is_refused_once_its_caller_has_lost_the_permission(level):
+def test_a_waiting_change_is_refused_once_its_caller_has_lost_the_permission():
     def alter(name, **request):
         SecurityApi(scene.leader.api).alter(
             replace(CALLER, principal=name), pb.AlterSecurityRequest(**request), (responses := []).append
@@ -225,7 +208,7 @@ def test_a_waiting_change_is_refused_once_its_caller_has_lost_the_permission(lev
         scene.leader.pump()
         return responses
 
-    scene, both = Scene(level), ("ann", "bob")
+    scene, both = Scene(), ("ann", "bob")
     scene.leader.api.access.attach(scene.leader.broker)
     scene.succeeds(alter(None, create_users=map(user, both), add_acls=map(administrator, both), enabled=True))
     scene.world.faults.sync_min = scene.world.faults.sync_max = 0.05
@@ -235,36 +218,29 @@ def test_a_waiting_change_is_refused_once_its_caller_has_lost_the_permission(lev
     assert "eve" not in scene.leader.broker.catalogue.security.users
 
 
-@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_3, NEWEST])
-def test_a_previous_password_is_replicated_and_expires_only_at_a_level_that_knows_it(level):
+def test_a_previous_password_is_replicated_and_expires():
     def alter(**request):
         wanted, responses = pb.AlterSecurityRequest(**request), []
         scene.follower.enter(lambda: SecurityApi(scene.follower.api).alter(CALLER, wanted, responses.append))
         return responses
 
-    scene, renewed = Scene(level), [pb.User(name="ann", credentials=hash_password(b"new", CREDENTIALS))]
+    scene, renewed = Scene(), [pb.User(name="ann", credentials=hash_password(b"new", CREDENTIALS))]
     (access := scene.last.api.access).attach(scene.last.broker)
     scene.succeeds(alter(create_users=[user("ann")]))
     logged_in = replace(CALLER, principal="ann", login=access.state.logins["ann"])
     kept = alter(update_users=renewed, keep_previous_ms=5000)
-    if level < NEWEST:
-        assert "cluster upgrade" in answer(scene.world, kept).error.hint
-        scene.succeeds(alter(update_users=renewed))
-        assert not access.state.stored().previous_passwords
-    else:
-        scene.succeeds(kept)
-        seen = []
-        access.watchers[lambda: seen.append(access.is_current(logged_in))] = logged_in
-        scene.world.run(4)
-        assert access.is_current(logged_in)
-        scene.world.run(2.5)
-        assert seen == [False]
+    scene.succeeds(kept)
+    seen = []
+    access.watchers[lambda: seen.append(access.is_current(logged_in))] = logged_in
+    scene.world.run(4)
+    assert access.is_current(logged_in)
+    scene.world.run(2.5)
+    assert seen == [False]
     assert not access.is_current(logged_in)
 
 
-@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_3, NEWEST])
-def test_waiting_changes_outlive_their_leader(level):
-    scene = Scene(level)
+def test_waiting_changes_outlive_their_leader():
+    scene = Scene()
     scene.world.faults.sync_min = scene.world.faults.sync_max = 0.02
     forwarded = [scene.send(kind) for kind in [*ON_ANY_NODE] * 2]
     scene.world.run(0.1)

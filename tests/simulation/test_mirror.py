@@ -5,11 +5,10 @@ from functools import partial
 
 import pytest
 
+from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.mirror.decisions import decide
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.mirrors import survey_mirrors
@@ -270,17 +269,16 @@ def test_findings_and_metrics_show_a_mirror_that_lags_dies_or_diverges(monkeypat
     assert seen() == []
 
 
-def test_configs_from_a_mirror_of_release_0_3_do_not_pass_for_the_operators():
-    world = mirrored()
-    alter(world, FOREVER)
-    sizes = {"max.message.bytes": "5000", "retention.bytes": "-1"}
-    alter(world, sizes | {"message.timestamp.type": "CreateTime", "retention.ms": "5000"})
-    topic = leader(world).broker.catalogue.topics["t"]
-    assert (sizes | FOREVER).items() <= topic.configs.items()
-    assert topic.mirror.own_configs == ["retention.ms"]
+def test_a_mirror_of_release_0_3_is_refused_where_it_would_pass_for_the_operator():
+    world = mirrored()  # its report has no details
+    node = leader(world)
+    responses = []
+    node.enter(lambda: node.api.alter_topic(CALLER, pb.AlterTopicRequest(name="t", set=FOREVER), responses.append))
+    assert answer(world, responses).error.code == pb.UNSUPPORTED_VERSION
+    assert not node.broker.catalogue.topics["t"].mirror.own_configs
 
 
-def test_the_code_of_a_problem_is_stored_but_not_below_its_feature_level():
+def test_the_code_of_a_problem_is_stored():
     world = mirrored()
     node = leader(world)
     update = UpdateMirror(topics=[{"topic_id": node.broker.catalogue.topics["t"].topic_id}])
@@ -290,5 +288,3 @@ def test_the_code_of_a_problem_is_stored_but_not_below_its_feature_level():
     world.run(3)
     catalogue = node.broker.catalogue
     assert [one.code for one in problems_of(catalogue.topics["t"].mirror.report)] == ["SOURCE_NO_LEADER"]
-    catalogue.feature_level = FeatureLevel.RELEASE_0_4
-    assert decide(catalogue, mp.ChangeMirrorRequest(update=update), None, 0).code == pb.UNSUPPORTED_VERSION

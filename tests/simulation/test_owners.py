@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 
 from quorumlog.node.metadata.amqp_topology import Topology
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.bindings import Binding
 from quorumlog.proto.internal_pb2 import ChangeAmqp
@@ -62,14 +61,6 @@ def test_a_schedule_is_owned_before_its_commit_and_pauses_without_write():
         before = len(visible(world))
         world.run(3)
         assert (len(visible(world)) > before) == runs
-
-
-def test_no_owner_is_stored_below_level_9(monkeypatch):
-    world = shared_topic()
-    with monkeypatch.context() as patch:
-        patch.setattr(leader(world).broker.catalogue, "feature_level", FeatureLevel.BLOB_FILES)
-        sent = send(leader(world), b"v", sender="bank", checker="c")
-    assert resolve(world, "shop", cancel=acked(world, sent).base_offset).resolution == CANCELLED
 
 
 @pytest.mark.sweep(quick=2)

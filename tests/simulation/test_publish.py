@@ -291,14 +291,6 @@ def test_a_request_that_has_ended_frees_what_it_has_not_sent():
     assert [len(sender.waiting) for sender in node.broker.parts.internal_producer._senders.values()] == [0]
 
 
-def test_below_level_12_only_a_request_id_is_refused():
-    world, _ = with_topic()
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = 11
-    assert published(world, world.nodes[1], request_of(b"a")).code == pb.UNSUPPORTED_VERSION
-    assert (published(world, world.nodes[1], request_of(b"b", request_id="")), stored(world)) == (None, [b"b"])
-
-
 # The methods that a write passes through.
 STEPS = "_run_due _run _has_producer_id _take _seal _send_batch _call _transmit _finish"
 PLACES = [(internal_producer.InternalProducer, step) for step in STEPS.split()]

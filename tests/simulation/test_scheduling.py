@@ -4,7 +4,6 @@ from functools import partial
 
 import pytest
 
-from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.broker.produce import exemptions
 from quorumlog.node.broker.scheduling import service
 from quorumlog.node.replica import snapshots
@@ -263,16 +262,6 @@ def test_bad_requests_store_nothing():
     assert replica_of(node).partition.timers.stored() is None
 
 
-def test_a_cluster_below_the_feature_level_refuses_timers():
-    def old_world(*arguments, **options):
-        world = World(*arguments, **options)
-        world.founding.ClearField("feature_level")
-        return world
-
-    world, _ = with_topic(make=old_world)
-    assert "cluster upgrade" in answer(world, send(leader(world), b"a", delay_ms=[1])).error.hint
-
-
 def test_a_fetch_from_disk_does_not_read_through_a_long_run_of_timers(monkeypatch):
     monkeypatch.setattr(reads, "SKIPPED_BYTES_MAX", 1000)
     world, _ = with_topic()
@@ -457,11 +446,3 @@ def test_a_readers_following_queue_neither_ends_skipping_nor_prevents_a_purge():
     resolve(world, cancel_delayed=True)
     world.run(4)
     assert visible(world) == [b"s"]
-
-
-def test_skipping_is_refused_below_level_9(monkeypatch):
-    world = with_queue(founded())
-    with monkeypatch.context() as patch:
-        patch.setattr(leader(world).broker.catalogue, "feature_level", 8)
-        sent = send(leader(world), b"s", schedule=pb.Schedule(name="s", cron="@daily", skip_if_pending=True))
-    assert answer(world, sent).error.code == pb.UNSUPPORTED_VERSION

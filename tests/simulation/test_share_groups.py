@@ -33,7 +33,7 @@ from quorumlog.proto.quotas import FETCH_BYTES
 from quorumlog.proto.rows import rows_to_batch
 from quorumlog.tools.backup import plan
 from quorumlog.tools.diagnosis.consumers import Coordinated, progress_of
-from tests.simulation.helpers.kafka import EARLIEST, alter_queue, at_coordinator, join, send, started
+from tests.simulation.helpers.kafka import alter_queue, at_coordinator, join, send, started
 from tests.simulation.helpers.scheduling import call
 from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, restart, values_on, with_topic
@@ -248,11 +248,9 @@ def test_partitions_share_the_limit_of_a_fetch_and_take_turns():
     assert elsewhere == {number: Code.NOT_LEADER_OR_FOLLOWER for number in range(6) if number not in led}
 
 
-@pytest.mark.parametrize(("level", "portion"), [(10, 90), (11, 30)])
-def test_a_fetch_leaves_records_for_the_other_members_of_its_topic(level, portion):
+def test_a_fetch_leaves_records_for_the_other_members_of_its_topic():
     world, admin, *_ = started(records=90, partitions=3)
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = level
+    portion = 30
     idle = [ShareClient(world, admin.node, name) for name in "xyz"]
     for member, topic in zip(idle, "ttu", strict=True):
         assert not member.heartbeat(topics=[topic])["error_code"]
@@ -440,8 +438,6 @@ def test_a_member_is_told_why_its_group_cannot_start(monkeypatch):
     monkeypatch.setattr(queues, "QUEUES_PER_TOPIC_MAX", 0)
     _, admin, _, _ = started()
     assert admin.heartbeat(1)["error_code"] == GroupError.GROUP_MAX_SIZE_REACHED
-    admin.broker.catalogue.feature_level = 8
-    assert admin.heartbeat()["error_code"] == admin.configure(EARLIEST) == admin.ack() == Code.UNSUPPORTED_VERSION
 
 
 def test_configs_are_checked_reach_the_queue_and_survive_a_backup():

@@ -33,8 +33,6 @@ def test_all_nodes_agree_when_a_team_is_full(seed):
 
     (restored := Catalogue()).restore(leader(world).broker.catalogue.snapshot())
     assert restored.quotas.stored().teams == settings.teams
-    restored.feature_level = 8
-    assert restored.check_quotas(settings) is not None
     set_limit(world, 0)
     assert not write(world, 0)
     assert totals(world) == {0}

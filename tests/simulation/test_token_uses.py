@@ -9,7 +9,6 @@ import pytest
 
 from quorumlog.node.api.audit import DISTINCT_MAX, SUM_SECONDS
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.security.decisions import decide
 from quorumlog.node.security.state import SecurityState
 from quorumlog.node.security.token_uses import decide_uses
@@ -26,9 +25,7 @@ def test_groups_names_and_deletions_follow_a_model_through_snapshots(seed, monke
     rng, state, used, expected, deleted = random.Random(seed), SecurityState(), [], set(), 0
     for now in range(100, 300):
         if rng.random() < 0.03:
-            state.apply(
-                decide(state, pb.AlterSecurityRequest(delete_users=["oidc:a"]), now_ms=now, revokes_tokens=True)
-            )
+            state.apply(decide(state, pb.AlterSecurityRequest(delete_users=["oidc:a"]), now_ms=now))
             used, expected, deleted = [], set(), now
         groups, issued, expires = rng.sample("abcde", rng.randrange(3)), now - rng.randrange(9), now + rng.randint(1, 9)
         times = {"issued_ms": issued, "expires_ms": expires}
@@ -71,21 +68,6 @@ def test_a_group_lasts_as_long_as_any_token_on_any_node_and_until_the_next_login
     assert first.broker.catalogue.security.version == version
     log_in_by_token(third, "a", valid_seconds=100)
     assert recorded_groups(world) == "a"
-
-
-def test_nothing_new_is_stored_before_the_upgrade_which_then_protects_open_connections(monkeypatch):
-    world, _ = with_topic()
-    with monkeypatch.context() as patch:
-        for node in world.nodes.values():
-            patch.setattr(node.broker.catalogue, "feature_level", FeatureLevel.RELEASE_0_4)
-        log_in_by_token(node, "ab", valid_seconds=100, stores_route=True)
-        assert recorded_groups(world) == "ab"
-        state = node.broker.catalogue.security
-        assert not state.seen_users
-        assert not state.token_users["oidc:a"].shown
-    recorded_groups(world)
-    log_in_by_token(node, "", valid_seconds=100)
-    assert recorded_groups(world) == "ab"
 
 
 def test_a_fleet_that_reconnects_causes_few_entries_and_lines_and_is_counted_in_full(caplog):

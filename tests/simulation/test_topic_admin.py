@@ -5,7 +5,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.features import NEWEST, data_format
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, data_format
 from quorumlog.node.storage.datadir.identity import READABLE_VERSION
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
@@ -41,9 +41,9 @@ def ask(world, node, operation, request):
     return answer(world, send(node, operation, request), 30.0)
 
 
-def at_level_1(*args, **options):
+def at_previous_level(*args, **options):
     world = World(*args, **options)
-    world.founding.ClearField("feature_level")
+    world.founding.feature_level = OLDEST_SERVED
     return world
 
 
@@ -161,26 +161,18 @@ def test_deleted_records_stay_deleted_on_every_replica_and_free_their_space(befo
         assert values_on(world, node, start=start) == values[start:]
 
 
-def test_new_features_wait_for_an_upgrade_that_every_node_supports():
-    world, _ = with_topic(make=at_level_1)
+def test_an_upgrade_waits_until_every_node_supports_it():
+    world, _ = with_topic(make=at_previous_level)
     first = controller(world)
     peer = others(world, first)[0]
-
-    def use_features():
-        return [
-            ask(world, controller(world), "add_partitions", pb.AddPartitionsRequest(name="t", total=2)),
-            ask(world, controller(world), "alter_topic", pb.AlterTopicRequest(name="t", set={"segment.ms": "1"})),
-            ask(world, leader(world), "delete_records", pb.DeleteRecordsRequest(topic="t")),
-        ]
 
     def upgrade(**fields):
         return ask(world, controller(world), "upgrade_cluster", pb.UpgradeClusterRequest(**fields))
 
-    assert all("quorumlog cluster upgrade" in response.error.hint for response in use_features())
     old_hello = peer.hello(first)
-    old_hello.ClearField("features")
+    old_hello.features[:] = ["level=13"]
     first.broker.parts.upgrades.on_hello(old_hello)
-    assert f"node {peer.node_id} supports only level 1" in upgrade().error.message
+    assert f"node {peer.node_id} supports only level 13" in upgrade().error.message
     peer.crash()
     world.run(3.0)
     assert f"node {peer.node_id} is down" in upgrade().error.message
@@ -188,10 +180,9 @@ def test_new_features_wait_for_an_upgrade_that_every_node_supports():
     world.run(3.0)
     assert upgrade(feature_level=NEWEST + 1).error.code == pb.UNSUPPORTED_VERSION
     assert upgrade(validate_only=True).feature_level == NEWEST
-    assert [upgrade().previous_feature_level for _ in range(2)] == [1, NEWEST]
-    assert not any(response.HasField("error") for response in use_features())
-    assert upgrade(feature_level=1).error.code == pb.INVALID_REQUEST
-    assert "supports only feature level 1" in first.refuse(old_hello).message
+    assert [upgrade().previous_feature_level for _ in range(2)] == [13, NEWEST]
+    assert upgrade(feature_level=13).error.code == pb.INVALID_REQUEST
+    assert "supports only feature level 13" in first.refuse(old_hello).message
     restored = Catalogue()
     restored.restore(first.broker.catalogue.snapshot())
     assert restored.feature_level == NEWEST

@@ -1,7 +1,7 @@
 """The invariants of work queues and timers, checked at every commit and at every delivery that a leader decides.
 
 no loss       a message is settled only after an ack, or after its dead letter is committed; no trim passes it before
-one copy      a move that began at feature level 12 stores one dead letter, however many leaders send it
+one copy      a move stores one dead letter, however many leaders send it
 no phantom    only what was sent is delivered, unchanged; nothing cancelled, unresolved, uncommitted or filtered out
 acks          a confirmed ack is committed, and neither that leader nor a later one delivers the message again
 leases        one holder within a term; tokens rise; no worker exceeds its prefetch
@@ -25,7 +25,6 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.core.queues.job import Job
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.compaction.state import CompactionState
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.replica.replica import Replica
@@ -68,7 +67,7 @@ class _Message:
     dying: bool = False
     dead: bool = False
     move: int | None = None
-    """The number of its latest move, if that began at level 12."""
+    """The number of its latest move."""
     arrived_move: int | None = None
     settled_term: int = 0
     job: Job | None = None
@@ -253,10 +252,8 @@ class QueueChecks:
 
     def _on_arrived(self, message: _Message) -> None:
         what = f"the dead letter {message.record.value!r}"
-        if message.move is None:
-            self.require(self._world.founding.feature_level < FeatureLevel.EXACT_MOVES, f"{what} has no number")
-        else:
-            self.require(message.move != message.arrived_move, f"{what} is stored twice")
+        self.require(message.move is not None, f"{what} has no number")
+        self.require(message.move != message.arrived_move, f"{what} is stored twice")
         message.dead = True
         message.arrived_move = message.move
 

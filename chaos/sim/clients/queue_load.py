@@ -18,7 +18,6 @@ from quorumlog.chaos.workloads.compaction import CONFIGS
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.scheduling import SchedulingApi
 from quorumlog.node.broker.cleanup.held_messages import Thresholds
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import queue_headers as names
 from quorumlog.proto.batch import header_of, seal
@@ -48,11 +47,6 @@ class QueueLoad:
         self._sequence = 0
         self._sending = False
         self._workers: list[SimWorker] = []
-        # Queues that follow retention, and leases of their own length, came with release 0.3.
-        self._has_share_groups = world.founding.feature_level >= FeatureLevel.SHARE_GROUPS
-        """Whether a queue can follow retention and change its tags."""
-        self._has_lease_lengths = world.founding.feature_level >= FeatureLevel.LEASE_LENGTHS
-        self._worker_queues = [queue for queue in WORKERS if self._has_share_groups or queue != FOLLOWING]
         common = partial(
             pb.QueuePolicy,
             lease_ms=round(LEASE_SECONDS * 1000),
@@ -70,8 +64,7 @@ class QueueLoad:
             self._create(pb.CreateQueueRequest(name=DEAD, policy=pb.QueuePolicy(dead_letters=""), replicas=replicas))
             first = pb.CreateQueueRequest(name=TOPIC, policy=own, topic=TOPIC)
         queues = [self._create(first), self._create(pb.CreateQueueRequest(name=TAGGED, policy=tagged, topic=TOPIC))]
-        if self._has_share_groups:
-            queues.append(self._create(pb.CreateQueueRequest(name=FOLLOWING, policy=following, topic=TOPIC)))
+        queues.append(self._create(pb.CreateQueueRequest(name=FOLLOWING, policy=following, topic=TOPIC)))
         self.checks = QueueChecks(world, queues)
         self._log = SharedLog(world, self.checks, rng)
         self._producer = self._wait(lambda api, reply: api.init_producer(CALLER, pb.InitProducerRequest(), reply))
@@ -110,12 +103,12 @@ class QueueLoad:
     def begin(self) -> None:
         """Begin to send and work."""
         self._sending = True
-        self._workers = list(map(self._new_worker, self._worker_queues))
+        self._workers = list(map(self._new_worker, WORKERS))
         schedule = pb.Schedule(name="tick", cron="*/4 * * * * *")
         self._produce([pb.Record(key=CRON, value=CRON)], pb.DelayedBatch(schedule=schedule))
 
     def _new_worker(self, queue: str) -> SimWorker:
-        return SimWorker(self._world, self.checks, queue, self._rng, own_leases=self._has_lease_lengths)
+        return SimWorker(self._world, self.checks, queue, self._rng)
 
     def end(self) -> None:
         """Send no more, and fail no more jobs."""
@@ -137,14 +130,14 @@ class QueueLoad:
             return
         if rng.random() < 0.5:
             self._log.step()
-        if rng.random() < 0.05 and self._has_share_groups:
+        if rng.random() < 0.05:
             policy = pb.QueuePolicy(tags=rng.sample(("eu", "us", "asia"), rng.randrange(3)))
             alter = pb.AlterQueueRequest(name=FOLLOWING, policy=policy, fields=["tags"])
             self._call(lambda api, reply: QueuesApi(api).change_queue(CALLER, alter, reply), lambda _: None)
         if rng.random() < 0.03:
             position = rng.randrange(len(self._workers))
             self._workers[position].die()
-            self._workers[position] = self._new_worker(self._worker_queues[position])
+            self._workers[position] = self._new_worker(WORKERS[position])
         kind = rng.random()
         batch = [self._record() for _ in range(rng.choice((1, 1, 2, 6)))]
         delayed = None if kind < 0.5 else pb.DelayedBatch()

@@ -26,17 +26,16 @@ SILENCE_SECONDS: Final = 3.0
 class SimWorker:
     """Acks most jobs. While it is `faulty` it also fails some, and freezes for longer than its lease."""
 
-    def __init__(self, world: World, checks: QueueChecks, queue: str, rng: random.Random, *, own_leases: bool) -> None:
+    def __init__(self, world: World, checks: QueueChecks, queue: str, rng: random.Random) -> None:
         self.faulty = True
         self._world = world
         self._checks = checks
         self._rng = rng
-        self._own_leases = own_leases
         self._channel = Channel(world)
         source = pb.QueuePartition(queue=queue)
         prefetch = rng.choice((1, 3, 10))
         self._session = WorkSession(source, rng.getrandbits(63) + 1, prefetch, lambda: None)
-        self._session.lease_ms = rng.choice((0, 0, *OWN_LEASES_MS)) if own_leases else 0
+        self._session.lease_ms = rng.choice((0, 0, *OWN_LEASES_MS))
         self._acks: dict[Job, SettleFuture] = {}
         self._leader = ""
         self._dead = False
@@ -86,7 +85,7 @@ class SimWorker:
         for job in self._session.on_response(response):
             self._checks.on_received(job)
             slow = self.faulty and self._rng.random() < 0.1
-            if slow and self._own_leases and self._rng.random() < 0.5:
+            if slow and self._rng.random() < 0.5:
                 job.renew(self._rng.choice(OWN_LEASES_MS) / 1000)
             self._world.after(self._rng.uniform(0.0, 4.0 if slow else 0.03), partial(self._settle, job))
         self._checks.require(len(self._session.held) <= self._session.prefetch, "a worker exceeds its prefetch")

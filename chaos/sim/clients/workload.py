@@ -106,7 +106,7 @@ class Workload:
     async def change(self, what: str, send: Send, effect: Condition) -> None:
         """Repeat a metadata change until it is answered as done. By then `effect` must have been committed.
 
-        Other refusals are retried: they end with the upgrade, or with a drain.
+        Other refusals are retried: they end with a drain.
         """
         self.metadata.expect(effect)
         node = self.any_node()

@@ -6,11 +6,9 @@ import random
 from dataclasses import dataclass
 from typing import Final
 
-from quorumlog.node.metadata.features import NEWEST, FeatureLevel
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
 
 NAMES: Final = ("kafka", "share", "amqp", "permissions", "churn", "messaging", "mqtt", "upgrade")
-OLD_LEVELS: Final = (FeatureLevel.BASE, FeatureLevel.BLOB_FILES, FeatureLevel.BLOB_FILES, FeatureLevel.RELEASE_0_3)
-"""The feature levels of earlier releases. That of 0.2 is doubled, since most behaviour changes between 0.2 and 0.3."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +27,7 @@ class Options:
     """Clients of `Publish` and `Consume`."""
     mqtt: bool = False
     level: int = NEWEST
-    """The feature level at the start."""
+    """The feature level at the start: this release's, or the previous one's."""
 
     @property
     def upgrade(self) -> bool:
@@ -44,17 +42,14 @@ class Options:
 def draw_options(seed: int) -> Options:
     """Uses its own random stream, so a new option changes no seed's cluster or fault schedule."""
     rng = random.Random(f"options {seed}")
-    level = rng.choice(OLD_LEVELS) if rng.random() < 0.35 else NEWEST
-    previous_level_rng = random.Random(f"previous level {seed}")
-    if level == NEWEST and previous_level_rng.random() < 0.2:
-        level = FeatureLevel.RELEASE_0_6  # the only old level with `Consume` and MQTT
+    level = OLDEST_SERVED if rng.random() < 0.35 else NEWEST
     return Options(
         kafka=rng.random() < 0.4,
         share=rng.random() < 0.4,
         amqp=rng.random() < 0.5,
-        permissions=rng.random() < 0.4 and level >= FeatureLevel.SECURITY,
+        permissions=rng.random() < 0.4,
         churn=rng.random() < 0.3,
-        messaging=rng.random() < 0.5 and level >= FeatureLevel.CONSUME,
-        mqtt=rng.random() < 0.4 and level >= FeatureLevel.MQTT,
+        messaging=rng.random() < 0.5,
+        mqtt=rng.random() < 0.4,
         level=level,
     )

@@ -4,9 +4,10 @@ import random
 
 import pytest
 
-from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import deflate
+from quorumlog.proto.internal_pb2 import AlterTopic, ClusterCommand
 from tests.node.broker.lone_broker import LoneBroker, batch
 
 LINES = [b'{"level": "info", "order": %d}' % number for number in range(200)]
@@ -57,13 +58,16 @@ def test_a_plain_reader_keeps_its_limit_and_outlasts_the_config(node):
     assert [one.compression for one in fetch(node, max_bytes=15_000).batches] == [pb.NONE] * 2
 
 
-@pytest.mark.parametrize(("level", "remembered"), [(FeatureLevel.RELEASE_0_3, False), (FeatureLevel.RELEASE_0_4, True)])
+@pytest.mark.parametrize(("level", "remembered"), [(9, False), (10, True), (13, True)])
 def test_a_former_codec_is_remembered_through_later_changes_and_a_snapshot(node, level, remembered):
-    catalogue = node.broker.catalogue
+    """An old entry must replay as it did at the level at which it was written."""
+    catalogue = Catalogue()
+    catalogue.restore(node.broker.catalogue.snapshot())
     catalogue.feature_level = level
-    for change in ({"reset": ["compression.type"]}, {"set": {"retention.ms": "1d"}}):
-        node.broker.parts.admin.alter_topic(pb.AlterTopicRequest(name="t", **change), [].append)
-        node.pass_time(1)
+    for index, configs in enumerate(({}, {"retention.ms": "1000"}), start=1000):
+        alter = AlterTopic(name="t", topic_id=catalogue.topics["t"].topic_id, configs=configs)
+        alter.catalogue_version = catalogue.catalogue_version
+        catalogue.apply(index, ClusterCommand(alter_topic=alter))
     catalogue.restore(catalogue.snapshot())
     assert list(catalogue.topics["t"].configs) == ["retention.ms"]
     assert catalogue.topics["t"].leader_compressed == remembered
@@ -75,12 +79,6 @@ def test_delayed_records_are_compressed_and_fire_once(node):
     node.broker.parts.producing.produce(request, [].append)
     node.pass_time(3)
     assert stored_codecs(node) == [pb.ZSTD]
-
-
-def test_nothing_is_compressed_while_an_older_node_may_serve_it(node):
-    node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
-    node.produce("t", batch(LINES))
-    assert stored_codecs(node) == [pb.NONE]
 
 
 def test_lz4_blocks_are_independent_as_the_java_client_requires():

@@ -358,12 +358,6 @@ def test_a_predecessor_is_replaced_whenever_the_coordinator_changes(world, seed)
     assert len(restarted.working) == len(sibling.working) == 3
 
 
-def test_a_restart_key_is_not_stored_while_old_nodes_may_read_the_log(world):
-    world.feature_level = 8
-    FakeMember(world).join(instance_id=5 << 32)
-    assert [member.restart_key for member in world.state.groups["billing"].members.values()] == [0]
-
-
 def test_a_first_join_that_comes_late_changes_nothing(world: World) -> None:
     member = FakeMember(world).join(instance_id=7, attempt=2)
     FakeMember(world).join(instance_id=7, attempt=1).break_stream()

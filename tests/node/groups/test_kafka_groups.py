@@ -15,6 +15,7 @@ from quorumlog.node.groups.kafka.embedded import (
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.messages import Offset, Sender
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import GroupCommand
 from tests.node.groups.kafka_clients import (
     GROUP,
     ClassicClient,
@@ -24,7 +25,6 @@ from tests.node.groups.kafka_clients import (
     numbers_of,
     run,
 )
-from tests.node.groups.world import FakeMember
 
 both_protocols = pytest.mark.parametrize("kind", [ClassicClient, ConsumerClient])
 
@@ -108,22 +108,6 @@ def test_members_vote_for_an_assignor_that_all_have(world):
     assert GroupError.INCONSISTENT_GROUP_PROTOCOL in odd.errors
 
 
-def test_below_level_9_classic_members_share_a_group_with_no_other_kind_but_hand_over_their_offsets(world):
-    world.feature_level = 8
-    (classic,) = run(world, ClassicClient(world))
-    classic.commit(0, 7)
-    assert FakeMember(world).join().errors[0].code == pb.GROUP_NOT_EMPTY
-    (consumer,) = run(world, ConsumerClient(world))
-    assert set(consumer.errors) == {GroupError.INCONSISTENT_GROUP_PROTOCOL}
-    classic.leave()
-    native = FakeMember(world).join()
-    run(world)
-    assert native.working[world.partitions("orders")[0]] == 7
-    run(world, consumer, classic)
-    assert sorted([*native.working, *consumer.owned]) == world.partitions("orders")
-    assert (len(consumer.owned), classic.errors[-1]) == (3, GroupError.INCONSISTENT_GROUP_PROTOCOL)
-
-
 @pytest.mark.parametrize("kind", [ClassicClient, CooperativeClient])
 def test_a_group_switches_protocols_one_member_at_a_time_and_back(world, kind):
     first, second = run(world, kind(world, "a"), kind(world, "b"))
@@ -161,12 +145,16 @@ def test_a_classic_member_that_never_rejoins_a_mixed_group_is_fenced(world):
     assert (len(waiting.owned), outcome(stuck.commit(0))) == (6, GroupError.UNKNOWN_MEMBER_ID)
 
 
-@pytest.mark.parametrize(("level", "expected"), [(8, -1), (9, -2)])
-def test_a_negative_offset_reads_back_for_kafka_clients_only(world, level, expected):
-    world.feature_level, results = level, []
+@pytest.mark.parametrize(("is_old_entry", "expected"), [(True, -1), (False, -2)])
+def test_a_negative_offset_reads_back_for_kafka_clients_only(world, is_old_entry, expected):
+    results = []
     for offset in (5, -2):
         Client(world).commit(0, offset, generation=-1)
-    world.elect(from_snapshot=True)
+    if is_old_entry:  # below feature level 9, it removed the committed offset
+        command = GroupCommand.FromString(world.log[-1])
+        command.kafka_commit.keeps_negative = False
+        world.log[-1] = command.SerializeToString()
+    world.elect(from_snapshot=not is_old_entry)
     world.coordinator.offset_fetch(GROUP, [("orders", 0)], results.append)
     world.coordinator.fetch_offsets(pb.FetchOffsetsRequest(group=GROUP), results.append)
     assert [[one.offset for one in result.offsets] for result in results] == [[expected], []]

@@ -62,7 +62,7 @@ class World:
         self.apply_at_once = apply_at_once
         self.directory = Directory()
         self.now = 1000.0
-        self.feature_level = 9
+        self.feature_level = 14
         self.log: list[bytes] = []
         self.pending: deque[tuple[bytes, Callable[[Result], None]]] = deque()
         self.refusal: pb.Error | None = None

@@ -96,9 +96,8 @@ def test_every_config_can_be_set_to_its_default_and_reset() -> None:
         {"unclean.leader.election.enable": "true"},
     ],
 )
-def test_what_older_nodes_would_misread_needs_level_9(configs: dict[str, str]) -> None:
-    assert check_for_cluster(good(validate_configs(configs)), 9, 3) is None
-    assert bad(check_for_cluster(configs, 8, 3)).code == pb.UNSUPPORTED_VERSION
+def test_unusual_values_of_kafka_are_accepted(configs: dict[str, str]) -> None:
+    assert check_for_cluster(good(validate_configs(configs)), 3) is None
 
 
 def test_an_empty_cleanup_policy_keeps_everything() -> None:

@@ -10,7 +10,6 @@ import grpc
 import pytest
 
 from quorumlog.node.clock import SystemClock
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.net.options import CHANNEL_OPTIONS
 from quorumlog.node.net.resolver import Resolver
 from quorumlog.node.peer.bootstrap_calls import identify_through
@@ -21,9 +20,7 @@ from quorumlog.proto.client_pb2_grpc import AdminStub
 from tests.node.peer.sockets import Host, links_of_node_2, serve
 from tests.node.tls.pki import running
 
-BROKER = SimpleNamespace(
-    node_id=2, clock=SystemClock(), catalogue=SimpleNamespace(feature_level=FeatureLevel.RELEASE_0_5)
-)
+BROKER = SimpleNamespace(node_id=2, clock=SystemClock())
 
 
 async def until(condition):

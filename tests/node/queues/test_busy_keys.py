@@ -277,8 +277,8 @@ def test_a_long_backlog_takes_few_bytes_rows_and_commits(monkeypatch):
 
 
 def test_the_state_stays_small_enough_for_a_backup(monkeypatch):
-    share = capacity.BLOCKED_PACKED_MAX / 3000
-    monkeypatch.setattr(capacity, "BLOCKED_PACKED_MAX", 3000)
+    share = capacity.BLOCKED_MAX / 3000
+    monkeypatch.setattr(capacity, "BLOCKED_MAX", 3000)
     queue = Attached(ordered_by_key=True)
     queue.send(b"first", *[b"x" * 200] * 7000, key=b"busy")
     assert queue.receive() + queue.receive() == [b"first"]
@@ -287,17 +287,6 @@ def test_the_state_stays_small_enough_for_a_backup(monkeypatch):
     assert queue.dispatcher.stats().problem
     queue.settle(b"first", "ACK")
     assert len(queue.receive()) == 1
-
-
-def test_nothing_is_packed_or_postponed_while_older_nodes_may_lead(monkeypatch):
-    monkeypatch.setattr(capacity, "BLOCKED_MAX", 10)
-    (queue := behind_a_key(20)).log.feature_level = 9
-    assert queue.receive() == [b"0"]
-    queue.run(2)
-    assert list(queue.log.state.open) == list(range(11))
-    assert queue.settle(b"0", "POSTPONE", delay_ms=1).error.code == pb.UNSUPPORTED_VERSION
-    queue.log.feature_level = 10
-    assert queue.receive() == [b"other"]
 
 
 def test_a_redriven_message_changes_neither_the_order_nor_the_number_of_the_others():

@@ -3,13 +3,10 @@
 import pytest
 
 from quorumlog.chaos.sim.checks.work_queues import broken_by_dispatcher
-from quorumlog.node.metadata.catalogue import Catalogue
-from quorumlog.node.metadata.queues import create_queue
 from quorumlog.node.queues import capacity
 from quorumlog.node.queues.requests import calls
 from quorumlog.node.queues.requests.redrive import RedriveStep
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto import internal_pb2
 from tests.node.queues.rig import Queue
 
 
@@ -133,12 +130,6 @@ def test_queues_share_the_open_messages_of_a_node_and_each_keeps_a_reserve(monke
     assert "8 in all queues" in second.dispatcher.stats().problem
     first.dispatcher.close(pb.Error())
     assert len(second.receive()) == 4
-
-
-def test_a_cluster_below_the_feature_level_refuses_queues():
-    catalogue = Catalogue()
-    catalogue.founding = internal_pb2.Founding()
-    assert "cluster upgrade" in create_queue(catalogue, pb.CreateQueueRequest(name="q"), None).hint
 
 
 @pytest.mark.parametrize("fault", ["stale holder", "no holder", "not listed"])

@@ -86,7 +86,7 @@ def test_only_the_jobs_that_crash_their_workers_become_dead_letters(seed):
     assert all(runs[value] <= (attempts if prefetch == 1 else max(attempts, 2)) for value in bad)
 
 
-def test_a_node_of_release_0_2_gets_no_field_that_it_would_refuse():
+def test_a_new_stream_tells_which_jobs_were_interrupted_or_never_seen():
     session = WorkSession(pb.QueuePartition(), 1, 5, lambda: None)
     session.cooperative = True
     new = pb.Deliveries(records=[{"offset": 0}, {"offset": 1}], attempts=[1, 1], redelivered=[False, False])
@@ -94,12 +94,11 @@ def test_a_node_of_release_0_2_gets_no_field_that_it_would_refuse():
     with pytest.raises(SystemExit), running:
         raise SystemExit
     session.give_back(unstarted)
-    for newer in (True, False):
-        session.open_request()
-        session.on_response(pb.WorkResponse(lease_ms=1000, cooperative=newer))
-        session.widen()
-        first, second = (request := session.next_request()).settlements
-        assert request.cooperative == first.interrupted == second.unseen == newer
+    session.open_request()
+    session.on_response(pb.WorkResponse(lease_ms=1000))
+    session.widen()
+    first, second = (request := session.next_request()).settlements
+    assert (request.cooperative, first.interrupted, second.unseen) == (True, True, True)
 
 
 def test_a_program_that_needs_several_suspects_at_once_gets_them():

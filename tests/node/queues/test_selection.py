@@ -6,7 +6,6 @@ from math import inf
 
 import pytest
 
-from quorumlog.node.metadata.features import NEWEST, FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.queues import backlog, capacity, removals, table
 from quorumlog.node.queues.replicated import packing, removed, state
@@ -155,10 +154,9 @@ def test_a_letter_on_its_way_is_not_delivered_and_outlasts_the_leader():
     assert len(letters) == 2
 
 
-def test_bad_selections_and_older_clusters_are_refused():
+def test_bad_selections_are_refused():
     for offsets in ([-1], [2, 1], [1, 1], [2**63 - 1], range(501)):
-        assert check_selection(offsets, NEWEST).code == pb.INVALID_REQUEST
-    assert check_selection([], FeatureLevel.RELEASE_0_4).code == pb.UNSUPPORTED_VERSION
+        assert check_selection(offsets).code == pb.INVALID_REQUEST
 
 
 def test_states_and_the_start_of_the_last_error_outlast_the_leader():

@@ -11,7 +11,6 @@ from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.listeners.amqp import codec
 from quorumlog.node.listeners.amqp.client import FRAME_MAX
 from quorumlog.node.listeners.amqp.codec import Method
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto.amqp_fields import Table, encode_table
 
 NO_PROPERTIES: Final = b"\0\0"
@@ -50,7 +49,6 @@ class AmqpClient(Socket):
         await self.receive()
         self.send(Method.CONNECTION_TUNE_OK, 0, 0, 0)
         await self.call(Method.CONNECTION_OPEN, "/", b"", False)
-        load.require(load.metadata.catalogue.feature_level >= FeatureLevel.AMQP, "AMQP works before the upgrade")
         await self.call(Method.CHANNEL_OPEN, b"")
 
     def send(self, method: Method, *arguments: object) -> None:

@@ -12,7 +12,6 @@ from quorumlog.chaos.sim.cluster.tcp import Disconnected, Socket
 from quorumlog.node.listeners.kafka.batches import to_kafka
 from quorumlog.node.listeners.kafka.codec import FrameReader, Message, decoder, encoder
 from quorumlog.node.listeners.kafka.registry import APIS
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import kafka_records as records
 from quorumlog.proto.batch import BatchHeader, RecordColumns, seal
@@ -114,7 +113,6 @@ class KafkaClient:
             self._sockets.pop(node_id).close()
             self._brokers = [one for one in self._brokers if one != node_id]
             raise
-        load.require(load.metadata.catalogue.feature_level >= FeatureLevel.KAFKA, f"{name} works before the upgrade")
         return responses
 
     async def _log_in(self, socket: Socket) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from quorumlog.node.broker.fetch import list_offsets
-from quorumlog.node.storage.log.sparse_index import has_spans, spanned_rows
+from quorumlog.node.storage.log.sparse_index import has_spans
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import inflate
 from tests.node.broker.lone_broker import LoneBroker, batch
@@ -76,16 +76,6 @@ def test_a_time_is_looked_for_off_the_loop_though_a_later_one_was_trimmed() -> N
     node.settle()
     assert [one.offset for one in answers[0].offsets] == [21, 36, 41]
     assert has_spans(node.storage, replica.group_id, replica.log.last_index())
-
-
-def test_a_cluster_at_level_12_stores_rows_that_release_0_6_reads(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = LoneBroker()
-    node.create("t")
-    monkeypatch.setattr(node.broker.catalogue, "feature_level", 12)
-    node.pass_time(1)
-    node.produce("t", *(batch([bytes(300_000)]) for _ in range(10)))
-    group_id = node.broker.catalogue.topics["t"].partitions[0].group_id
-    assert {span for _, span in spanned_rows(node.storage, group_id, 0, 100, 100)} == {None}
 
 
 def test_earliest_and_latest(node: LoneBroker) -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from quorumlog.node.broker.repair import scrub_position, scrubber
 from quorumlog.node.broker.repair.scrubber import GROUP_COST_BYTES, Scrubber
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Family, Storage
 from quorumlog.node.storage.kv.keys import log_key
@@ -268,17 +267,6 @@ def test_a_log_that_grows_between_restarts_does_not_hold_up_the_pass(paced):
     assert one.scrubber.last_pass is not None
 
 
-def test_before_the_upgrade_only_the_first_pass_after_a_start_is_quick(paced, monkeypatch):
-    monkeypatch.setattr(scrubber, "UNSTORED_PASS_SECONDS", 5)
-    one = Scrubbed()
-    one.node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
-    one.restart()
-    one.run(10)
-    assert len(one.checked) == ENTRIES
-    one.run(140)
-    assert ENTRIES < len(one.checked) < 2 * ENTRIES
-
-
 def test_damage_that_awaits_repair_is_found_again_after_a_restart():
     one = Scrubbed()
     one.flip(7)
@@ -299,15 +287,3 @@ def test_a_malformed_position_or_one_from_the_future_begins_a_pass(trouble):
         one.node.clock.set_wall_ms(10**12)
     one.restart()
     assert one.reads.count
-
-
-def test_no_position_is_stored_before_the_upgrade():
-    node = LoneBroker()
-    node.pass_time(2)
-    node.storage.damage(Family.META, scrub_position.KEY, None)
-    node.broker.catalogue.feature_level = FeatureLevel.RELEASE_0_3
-    before = node.broker.parts.scrubber.last_pass
-    node.clock.advance(86_400)
-    node.pass_time(5)
-    assert node.broker.parts.scrubber.last_pass != before
-    assert node.storage.get(Family.META, scrub_position.KEY) is None
