@@ -115,7 +115,7 @@ class ActivityResponse(_message.Message):
     cut_off: _builtins.bool
     """it reaches no majority of the cluster"""
     feature_level: _builtins.int
-    """of the cluster; from release 0.5"""
+    """of the cluster"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     @_builtins.property
@@ -208,7 +208,7 @@ class Queue(_message.Message):
     topic: _builtins.str
     """empty for a transient queue"""
     max_attempts: _builtins.int
-    """of a work queue; 0: no limit; from release 0.5"""
+    """of a work queue; 0: no limit"""
     letters_of: _builtins.str
     """of an implicit dead-letter queue: the stored name of its source"""
     keeps_exhausted: _builtins.bool

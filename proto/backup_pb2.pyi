@@ -391,11 +391,11 @@ class ImportClusterRequest(_message.Message):
     def finish(self) -> Global___ImportSettings: ...
     @_builtins.property
     def check(self) -> Global___ImportSettings:
-        """fails as `finish` would, and changes nothing; since 0.3"""
+        """fails as `finish` would, and changes nothing"""
 
     @_builtins.property
     def attach(self) -> _client_pb2.CreateQueueRequest:
-        """a queue on an existing topic, with its saved makers; since 0.4"""
+        """a queue on an existing topic, with its saved makers"""
 
     def __init__(
         self,
@@ -430,7 +430,7 @@ class ImportTopic(_message.Message):
     REPLACES_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     replaces: _builtins.bytes
-    """the id of a sealed topic of that name, which is deleted in the same step; since 0.7"""
+    """the id of a sealed topic of that name, which is deleted in the same step"""
     @_builtins.property
     def create(self) -> _client_pb2.CreateTopicRequest: ...
     @_builtins.property
@@ -520,14 +520,14 @@ class ImportLogRequest(_message.Message):
     imported: _builtins.int
     """nothing is appended unless exactly this many entries were imported before"""
     retained_is_newer: _builtins.bool
-    """for `mqtt`: the cluster's `mqtt.retained` has outlived it; since 0.7"""
+    """for `mqtt`: the cluster's `mqtt.retained` has outlived it"""
     @_builtins.property
     def entries(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """a LogEntry each; the leader may take only some"""
 
     @_builtins.property
     def seal(self) -> Global___SealLog:
-        """in place of entries; since 0.7"""
+        """in place of entries"""
 
     def __init__(
         self,

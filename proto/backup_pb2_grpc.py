@@ -87,7 +87,7 @@ class BackupServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RecordBackup(self, request, context):
-        """Tells the leader of __cluster of a verified backup; since 0.4.
+        """Tells the leader of __cluster of a verified backup.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,7 +44,7 @@ class BackupStub:
     ImportLog: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ImportLogRequest, _backup_pb2.ImportLogResponse]
     """Appends to a partition that is being restored."""
     RecordBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.RecordBackupRequest, _backup_pb2.RecordBackupResponse]
-    """Tells the leader of __cluster of a verified backup; since 0.4."""
+    """Tells the leader of __cluster of a verified backup."""
 
 @_typing.type_check_only
 class BackupAsyncStub(BackupStub):
@@ -62,7 +62,7 @@ class BackupAsyncStub(BackupStub):
     ImportLog: _aio.UnaryUnaryMultiCallable[_backup_pb2.ImportLogRequest, _backup_pb2.ImportLogResponse]  # type: ignore[assignment]
     """Appends to a partition that is being restored."""
     RecordBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.RecordBackupRequest, _backup_pb2.RecordBackupResponse]  # type: ignore[assignment]
-    """Tells the leader of __cluster of a verified backup; since 0.4."""
+    """Tells the leader of __cluster of a verified backup."""
 
 class BackupServicer(metaclass=_abc_1.ABCMeta):
     """For administrators only. Every call is safe to repeat."""
@@ -113,6 +113,6 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         request: _backup_pb2.RecordBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.RecordBackupResponse, _abc.Awaitable[_backup_pb2.RecordBackupResponse]]:
-        """Tells the leader of __cluster of a verified backup; since 0.4."""
+        """Tells the leader of __cluster of a verified backup."""
 
 def add_BackupServicer_to_server(servicer: BackupServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -506,7 +506,7 @@ class Error(_message.Message):
     invalid_timestamp: _builtins.bool
     """BATCH_INVALID: a timestamp is outside the bounds of the topic"""
     below_log_start: _builtins.bool
-    """OUT_OF_RANGE of a fetch: the offset is too low, not too high; from 0.7"""
+    """OUT_OF_RANGE of a fetch: the offset is too low, not too high"""
     peer_absent: _builtins.bool
     """INVALID_REQUEST: nothing answers at a peer address; the node may be starting"""
     @_builtins.property
@@ -515,7 +515,7 @@ class Error(_message.Message):
 
     @_builtins.property
     def denial(self) -> Global___Denial:
-        """NOT_AUTHORIZED: the missing permission; from feature level 11"""
+        """NOT_AUTHORIZED: the missing permission"""
 
     def __init__(
         self,
@@ -1126,7 +1126,7 @@ class TopicMetadata(_message.Message):
     topic_id: _builtins.bytes
     """a topic that is created again under its name has another"""
     created_at_ms: _builtins.int
-    """a full restore keeps the id, but not this; 0 from nodes before 0.7"""
+    """a full restore keeps the id, but not this"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -1197,14 +1197,14 @@ class ProduceRequest(_message.Message):
     timeout_ms: _builtins.int
     """0: the node's default"""
     exemptions: _builtins.int
-    """only between nodes, from feature level 9; a client's has no effect"""
+    """only between nodes; a client's has no effect"""
     receipt: _builtins.bytes
-    """likewise, from level 12: identifies the writes in the batch"""
+    """likewise: identifies the writes in the batch"""
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionBatch]: ...
     @_builtins.property
     def copy_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """Likewise, from level 10: the correlation ids of the later batches, which have no data and repeat the first one's."""
+        """Likewise: the correlation ids of the later batches, which have no data and repeat the first one's."""
 
     def __init__(
         self,
@@ -1896,7 +1896,7 @@ class ListedOffset(_message.Message):
     visible_end_epoch: _builtins.int
     """replaces leader_epoch if the offset was moved back over markers"""
     retained_offset: _builtins.int
-    """in the topic mqtt: mqtt.retained has all retained messages below it; since 0.7"""
+    """in the topic mqtt: mqtt.retained has all retained messages below it"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -2058,7 +2058,7 @@ class OffsetAndEpoch(_message.Message):
     metadata: _builtins.str
     """the application's own text, stored with a commit"""
     age_ms: _builtins.int
-    """In FetchOffsets of an archiver's group, from 0.7: the commit's age by the coordinator's clock. Unset if mirrored."""
+    """In FetchOffsets of an archiver's group: the commit's age by the coordinator's clock. Unset if mirrored."""
     @_builtins.property
     def partition(self) -> Global___TopicPartition: ...
     @_builtins.property
@@ -2869,9 +2869,7 @@ class QuotaSettings(_message.Message):
         """topics, partitions, groups, producers (of one partition), transactional_ids, queues, exchanges, bindings"""
 
     @_builtins.property
-    def teams(self) -> _containers.RepeatedCompositeFieldContainer[Global___TeamLimits]:
-        """from feature level 9"""
-
+    def teams(self) -> _containers.RepeatedCompositeFieldContainer[Global___TeamLimits]: ...
     def __init__(
         self,
         *,
@@ -3332,7 +3330,7 @@ class PlacementChange(_message.Message):
     topic: _builtins.str
     partition: _builtins.int
     size_bytes: _builtins.int
-    """of one replica; unset: not known, as below feature level 13"""
+    """of one replica; unset: not known"""
     @_builtins.property
     def before(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -3819,7 +3817,7 @@ class DeleteRecordsRequest(_message.Message):
     validate_only: _builtins.bool
     @_builtins.property
     def copied(self) -> Global___CopiedLog:
-        """refuse with DIVERGED if the log is another one now; since 0.7"""
+        """refuse with DIVERGED if the log is another one now"""
 
     def __init__(
         self,
@@ -4169,9 +4167,9 @@ class StatusResponse(_message.Message):
     catching_up: _builtins.bool
     """still catching up after its start: do not stop another node yet"""
     feature_level: _builtins.int
-    """of the cluster; 0: not known yet, or release 0.1, which is at level 1"""
+    """of the cluster; 0: not known yet"""
     feature_level_max: _builtins.int
-    """the highest that this node supports; 0: release 0.1"""
+    """the highest that this node supports"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -4211,9 +4209,7 @@ class StatusResponse(_message.Message):
         """the recent ones"""
 
     @_builtins.property
-    def backup(self) -> Global___BackupStatus:
-        """unset below feature level 10"""
-
+    def backup(self) -> Global___BackupStatus: ...
     @_builtins.property
     def usage(self) -> Global___UsageStatus:
         """unset unless the node is a member"""
@@ -4224,7 +4220,7 @@ class StatusResponse(_message.Message):
 
     @_builtins.property
     def removed_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """of former members; empty before release 0.7"""
+        """of former members"""
 
     @_builtins.property
     def peer_trust(self) -> Global___PeerTrust:
@@ -4464,7 +4460,7 @@ class MovingPartition(_message.Message):
     """the reassignment is complete"""
     placement_version: _builtins.int
     left_bytes: _builtins.int
-    """still to be copied; only from the metadata leader, at feature level 13"""
+    """still to be copied; only from the metadata leader"""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """target assignment, preferred leader first"""
@@ -4672,7 +4668,7 @@ class PeerProgress(_message.Message):
     """of the snapshot that it is being sent"""
     snapshot_position: _builtins.int
     out_of_sync: _builtins.bool
-    """down, in repair or behind; never set before release 0.4"""
+    """down, in repair or behind"""
     def __init__(
         self,
         *,
@@ -4718,7 +4714,7 @@ class StorageStatus(_message.Message):
     entries_mended: _builtins.int
     """damaged entries repaired from other replicas, since start"""
     reclaimable_bytes: _builtins.int
-    """of size_bytes, still taken by deleted records; unset up to release 0.6"""
+    """of size_bytes, still taken by deleted records"""
     def __init__(
         self,
         *,
@@ -4762,7 +4758,7 @@ class Finding(_message.Message):
     message: _builtins.str
     fix: _builtins.str
     code: _builtins.str
-    """the cause, such as DISK_FULL; empty from nodes up to release 0.4"""
+    """the cause, such as DISK_FULL"""
     @_builtins.property
     def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the nodes that the subject names"""
@@ -4875,7 +4871,7 @@ class QueuePolicy(_message.Message):
     drop_head: _builtins.bool
     """when full, dead-letter the oldest instead of answering QUEUE_FULL"""
     rate: _builtins.str
-    """These three need level 10. The first two hold for all workers together, and need one partition, except to pause.
+    """Of these three, the first two hold for all workers together, and need one partition, except to pause.
     deliveries, as "10/s", "10/m" or "10/h"; empty: unlimited
     """
     max_running: _builtins.int
@@ -4891,10 +4887,10 @@ class QueuePolicy(_message.Message):
     quorum_priorities: _builtins.bool
     """set by the node for AMQP quorum queues: above 4 is high, the rest normal"""
     follows_retention: _builtins.bool
-    """attached queues, level 9: holds no record back, and counts the total `missed`"""
+    """attached queues: holds no record back, and counts the total `missed`"""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """only records with one of these tags; empty: all. Alterable from level 9"""
+        """only records with one of these tags; empty: all. Alterable"""
 
     def __init__(
         self,
@@ -4992,7 +4988,7 @@ class Queue(_message.Message):
     owns_topic: _builtins.bool
     """the topic was created with it, and keeps records only until they are settled"""
     keeps_restored: _builtins.bool
-    """messages from a backup never expire; from level 9"""
+    """messages from a backup never expire"""
     maker: _builtins.str
     """who set its dead-letter route; as in AmqpBinding"""
     maker_only_creates: _builtins.bool
@@ -5006,7 +5002,7 @@ class Queue(_message.Message):
     group_type: _builtins.str
     """"share" or "rocketmq" """
     temporary: _builtins.bool
-    """it is deleted once its group has no Consume stream; from level 13"""
+    """it is deleted once its group has no Consume stream"""
     tags_version: _builtins.int
     """how often its tags were altered"""
     implicit_dead_letters: _builtins.bool
@@ -5138,7 +5134,7 @@ class CreateQueueRequest(_message.Message):
     creator: _builtins.str
     by_administrator: _builtins.bool
     group: _builtins.str
-    """needs follows_retention, and the name that the node derives; level 9"""
+    """needs follows_retention, and the name that the node derives"""
     group_type: _builtins.str
     """with `group`: "share" or "rocketmq" """
     @_builtins.property
@@ -5388,7 +5384,7 @@ class Settlement(_message.Message):
         REOPEN: Settlement._Action.ValueType  # 5
         """deliver a settled offset again, if the log still has it"""
         POSTPONE: Settlement._Action.ValueType  # 6
-        """RELEASE, but deliver it only after `delay_ms`. Level 10"""
+        """RELEASE, but deliver it only after `delay_ms`"""
 
     class Action(_Action, metaclass=_ActionEnumTypeWrapper): ...
     ACK: Settlement.Action.ValueType  # 0
@@ -5403,7 +5399,7 @@ class Settlement(_message.Message):
     REOPEN: Settlement.Action.ValueType  # 5
     """deliver a settled offset again, if the log still has it"""
     POSTPONE: Settlement.Action.ValueType  # 6
-    """RELEASE, but deliver it only after `delay_ms`. Level 10"""
+    """RELEASE, but deliver it only after `delay_ms`"""
 
     LEASE_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
@@ -5424,11 +5420,11 @@ class Settlement(_message.Message):
     unseen: _builtins.bool
     """RELEASE: a first delivery that no program saw, so the next is not `redelivered`"""
     lease_ms: _builtins.int
-    """RENEW: the length of this lease from now on; 0: unchanged. Level 9"""
+    """RENEW: the length of this lease from now on; 0: unchanged"""
     strict: _builtins.bool
     """ACK: refuse it, without effect, unless the lease is current"""
     to_back: _builtins.bool
-    """NACK: an AMQP quorum queue without a delivery limit puts it last. Level 11"""
+    """NACK: an AMQP quorum queue without a delivery limit puts it last"""
     @_builtins.property
     def lease(self) -> Global___Lease: ...
     def __init__(
@@ -5466,7 +5462,7 @@ class WorkOpen(_message.Message):
     worker_id: _builtins.int
     """random, not 0; the same after a reconnect"""
     lease_ms: _builtins.int
-    """the length of its leases; 0: the queue's. Level 9"""
+    """the length of its leases; 0: the queue's"""
     transient: _builtins.bool
     """it will not reclaim its leases, so a new leader does not wait for it"""
     @_builtins.property
@@ -5575,7 +5571,7 @@ class Deliveries(_message.Message):
     leader_epoch: _builtins.int
     first_serial: _builtins.int
     end_offset: _builtins.int
-    """only from PeekQueue, since release 0.5: where the partition ends"""
+    """only from PeekQueue: where the partition ends"""
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___Record]: ...
     @_builtins.property
@@ -5683,7 +5679,7 @@ class WorkResponse(_message.Message):
     wanted: _builtins.int
     """others are idle: release up to this many jobs that cannot start soon"""
     cooperative: _builtins.bool
-    """on opening: this node takes `cooperative`, `interrupted` and `unseen`; 0.2 refuses them"""
+    """on opening: always true; workers of release 0.7 read it"""
     @_builtins.property
     def error(self) -> Global___Error:
         """ends a stream; if it is retriable, open another and repeat what is uncommitted"""
@@ -5738,7 +5734,7 @@ class ReceiveRequest(_message.Message):
     max_wait_ms: _builtins.int
     """how long to wait for a first message"""
     lease_ms: _builtins.int
-    """0: the queue's. Otherwise the leases are committed, and outlast the leader. Level 9"""
+    """0: the queue's. Otherwise the leases are committed, and outlast the leader"""
     @_builtins.property
     def source(self) -> Global___QueuePartition: ...
     def __init__(
@@ -5892,7 +5888,7 @@ class SettleRequest(_message.Message):
     LETTERS_FIELD_NUMBER: _builtins.int
     LETTER_NUMBERS_FIELD_NUMBER: _builtins.int
     letters: _builtins.bytes
-    """only between nodes, from level 12: the dead letters that a redrive moves"""
+    """only between nodes: the dead letters that a redrive moves"""
     @_builtins.property
     def source(self) -> Global___QueuePartition: ...
     @_builtins.property
@@ -5998,7 +5994,7 @@ class RedriveQueueRequest(_message.Message):
     discard: _builtins.bool
     @_builtins.property
     def selection(self) -> Global___Selection:
-        """take only these, instead of `offset` and `end_offset`; also with `single`. Level 11"""
+        """take only these, instead of `offset` and `end_offset`; also with `single`"""
 
     def __init__(
         self,
@@ -6775,7 +6771,7 @@ class AmqpExchange(_message.Message):
     alternate: _builtins.str
     """the exchange for messages that match no binding"""
     arguments: _builtins.bytes
-    """as declared, without alternate-exchange; from level 9, like the next two"""
+    """as declared, without alternate-exchange"""
     policy: _builtins.str
     """the AmqpPolicy that applies"""
     alternate_from_policy: _builtins.bool
@@ -6786,7 +6782,7 @@ class AmqpExchange(_message.Message):
     by_administrator: _builtins.bool
     """`maker` was an administrator at the time"""
     by_patterns: _builtins.bool
-    """`maker` had RabbitMQ's patterns here, and no ACL; from level 10"""
+    """`maker` had RabbitMQ's patterns here, and no ACL"""
     def __init__(
         self,
         *,
@@ -6856,21 +6852,21 @@ class AmqpQueue(_message.Message):
     had_consumer: _builtins.bool
     """recorded for replicated auto-delete queues"""
     declared_arguments: _builtins.bytes
-    """all, as declared; from level 9. Not set: the same as `arguments`"""
+    """all, as declared. Not set: the same as `arguments`"""
     partly_stored: _builtins.bool
     """it was declared below level 9, so declared_arguments may lack some"""
     policy: _builtins.str
     """the AmqpPolicy that applies"""
     stream: _builtins.bool
-    """`stored_as` is a topic without a Queue; from level 10"""
+    """`stored_as` is a topic without a Queue"""
     ignores_policies: _builtins.bool
-    """it was restored under a new name; from level 9"""
+    """it was restored under a new name"""
     maker: _builtins.str
     """who set its dead-letter exchange; as in AmqpExchange"""
     by_administrator: _builtins.bool
     """`maker` was an administrator at the time"""
     by_patterns: _builtins.bool
-    """`maker` had RabbitMQ's patterns here, and no ACL; from level 10"""
+    """`maker` had RabbitMQ's patterns here, and no ACL"""
     def __init__(
         self,
         *,
@@ -6944,7 +6940,7 @@ Global___AmqpBinding: _TypeAlias = AmqpBinding  # noqa: Y015
 
 @_typing.final
 class AmqpPolicy(_message.Message):
-    """Gives arguments to the queues and exchanges whose names match. Needs feature level 9."""
+    """Gives arguments to the queues and exchanges whose names match."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -6971,7 +6967,7 @@ class AmqpPolicy(_message.Message):
     """as in AmqpExchange"""
     by_administrator: _builtins.bool
     by_patterns: _builtins.bool
-    """`maker` had RabbitMQ's patterns here, and no ACL; from level 10"""
+    """`maker` had RabbitMQ's patterns here, and no ACL"""
     def __init__(
         self,
         *,
@@ -7020,7 +7016,7 @@ class AmqpTopology(_message.Message):
 
     @_builtins.property
     def vhost_metadata(self) -> _containers.RepeatedCompositeFieldContainer[Global___AmqpVhostMetadata]:
-        """of those that have any; from level 10"""
+        """of those that have any"""
 
     def __init__(
         self,
@@ -7143,9 +7139,7 @@ class ChangeVirtualHostRequest(_message.Message):
     default_queue_type: _builtins.str
     """classic or quorum; empty: unchanged"""
     @_builtins.property
-    def metadata(self) -> Global___AmqpVhostMetadata:
-        """from level 10"""
-
+    def metadata(self) -> Global___AmqpVhostMetadata: ...
     def __init__(
         self,
         *,
@@ -7654,9 +7648,7 @@ class SecuritySettings(_message.Message):
     @_builtins.property
     def token_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenUser]: ...
     @_builtins.property
-    def seen_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenUser]:
-        """this and the next from feature level 11"""
-
+    def seen_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeenUser]: ...
     @_builtins.property
     def deleted_users(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedUser]: ...
     @_builtins.property
@@ -7825,7 +7817,7 @@ class TokenUser(_message.Message):
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def shown(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenTimes]:
-        """for each of `groups`, the latest of the tokens that had it; from feature level 11"""
+        """for each of `groups`, the latest of the tokens that had it"""
 
     def __init__(
         self,
@@ -7969,7 +7961,7 @@ class WhoAmIResponse(_message.Message):
     display_name: _builtins.str
     """of that token"""
     certificate_required: _builtins.bool
-    """this node takes no gRPC client without a certificate; never set before release 0.7"""
+    """this node takes no gRPC client without a certificate"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """of the caller's token"""

@@ -119,7 +119,7 @@ class LogServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Lookup(self, request, context):
-        """The latest records of keys in a partition of a compacted topic, from its confirmed leader. Feature level 11.
+        """The latest records of keys in a partition of a compacted topic, from its confirmed leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -749,14 +749,14 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AddPartitions(self, request, context):
-        """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2.
+        """Raises a topic's partition count. Asking for the current count changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRecords(self, request, context):
-        """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2.
+        """Deletes the records of one partition below an offset. Send it to the partition's leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -777,7 +777,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def AlterQuotas(self, request, context):
-        """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7.
+        """Changes the values that it names; 0 removes one. Idempotent, and any node takes it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -2048,7 +2048,7 @@ class Scheduling(object):
 
 class TransactionsStub(object):
     """---------------------------------------------------------------------------------------------------------------------------
-    Transactions. They need feature level 5.
+    Transactions.
 
     The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
     retriable error, repeat the same request.
@@ -2084,7 +2084,7 @@ class TransactionsStub(object):
 
 class TransactionsServicer(object):
     """---------------------------------------------------------------------------------------------------------------------------
-    Transactions. They need feature level 5.
+    Transactions.
 
     The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
     retriable error, repeat the same request.
@@ -2150,7 +2150,7 @@ def add_TransactionsServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Transactions(object):
     """---------------------------------------------------------------------------------------------------------------------------
-    Transactions. They need feature level 5.
+    Transactions.
 
     The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
     retriable error, repeat the same request.
@@ -2227,7 +2227,7 @@ class Transactions(object):
 
 class SecurityStub(object):
     """---------------------------------------------------------------------------------------------------------------------------
-    Users and permissions. Any node answers. Changes need feature level 7.
+    Users and permissions. Any node answers.
 
     """
 
@@ -2261,7 +2261,7 @@ class SecurityStub(object):
 
 class SecurityServicer(object):
     """---------------------------------------------------------------------------------------------------------------------------
-    Users and permissions. Any node answers. Changes need feature level 7.
+    Users and permissions. Any node answers.
 
     """
 
@@ -2324,7 +2324,7 @@ def add_SecurityServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Security(object):
     """---------------------------------------------------------------------------------------------------------------------------
-    Users and permissions. Any node answers. Changes need feature level 7.
+    Users and permissions. Any node answers.
 
     """
 

@@ -64,7 +64,7 @@ class LogStub:
     """Streams committed records from the given offsets, with credit-based flow control."""
     ListOffsets: _grpc.UnaryUnaryMultiCallable[_client_pb2.ListOffsetsRequest, _client_pb2.ListOffsetsResponse]
     Lookup: _grpc.UnaryUnaryMultiCallable[_client_pb2.LookupRequest, _client_pb2.LookupResponse]
-    """The latest records of keys in a partition of a compacted topic, from its confirmed leader. Feature level 11."""
+    """The latest records of keys in a partition of a compacted topic, from its confirmed leader."""
     InitProducer: _grpc.UnaryUnaryMultiCallable[_client_pb2.InitProducerRequest, _client_pb2.InitProducerResponse]
     """Allocates a unique id for an idempotent producer."""
 
@@ -89,7 +89,7 @@ class LogAsyncStub(LogStub):
     """Streams committed records from the given offsets, with credit-based flow control."""
     ListOffsets: _aio.UnaryUnaryMultiCallable[_client_pb2.ListOffsetsRequest, _client_pb2.ListOffsetsResponse]  # type: ignore[assignment]
     Lookup: _aio.UnaryUnaryMultiCallable[_client_pb2.LookupRequest, _client_pb2.LookupResponse]  # type: ignore[assignment]
-    """The latest records of keys in a partition of a compacted topic, from its confirmed leader. Feature level 11."""
+    """The latest records of keys in a partition of a compacted topic, from its confirmed leader."""
     InitProducer: _aio.UnaryUnaryMultiCallable[_client_pb2.InitProducerRequest, _client_pb2.InitProducerResponse]  # type: ignore[assignment]
     """Allocates a unique id for an idempotent producer."""
 
@@ -159,7 +159,7 @@ class LogServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.LookupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.LookupResponse, _abc.Awaitable[_client_pb2.LookupResponse]]:
-        """The latest records of keys in a partition of a compacted topic, from its confirmed leader. Feature level 11."""
+        """The latest records of keys in a partition of a compacted topic, from its confirmed leader."""
 
     @_abc_1.abstractmethod
     def InitProducer(
@@ -283,15 +283,15 @@ class AdminStub:
     AlterTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterTopicRequest, _client_pb2.AlterTopicResponse]
     DeleteTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteTopicRequest, _client_pb2.DeleteTopicResponse]
     AddPartitions: _grpc.UnaryUnaryMultiCallable[_client_pb2.AddPartitionsRequest, _client_pb2.AddPartitionsResponse]
-    """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2."""
+    """Raises a topic's partition count. Asking for the current count changes nothing."""
     DeleteRecords: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]
-    """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
+    """Deletes the records of one partition below an offset. Send it to the partition's leader."""
     UpgradeCluster: _grpc.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
     DescribeQuotas: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeQuotasRequest, _client_pb2.DescribeQuotasResponse]
     """Users' quotas and the cluster's count limits. Any node answers."""
     AlterQuotas: _grpc.UnaryUnaryMultiCallable[_client_pb2.AlterQuotasRequest, _client_pb2.AlterQuotasResponse]
-    """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7."""
+    """Changes the values that it names; 0 removes one. Idempotent, and any node takes it."""
     DescribeTopic: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeTopicRequest, _client_pb2.DescribeTopicResponse]
     Status: _grpc.UnaryUnaryMultiCallable[_client_pb2.StatusRequest, _client_pb2.StatusResponse]
     """This node's view of the cluster, with health findings. Call it on every node."""
@@ -322,15 +322,15 @@ class AdminAsyncStub(AdminStub):
     AlterTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterTopicRequest, _client_pb2.AlterTopicResponse]  # type: ignore[assignment]
     DeleteTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteTopicRequest, _client_pb2.DeleteTopicResponse]  # type: ignore[assignment]
     AddPartitions: _aio.UnaryUnaryMultiCallable[_client_pb2.AddPartitionsRequest, _client_pb2.AddPartitionsResponse]  # type: ignore[assignment]
-    """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2."""
+    """Raises a topic's partition count. Asking for the current count changes nothing."""
     DeleteRecords: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]  # type: ignore[assignment]
-    """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
+    """Deletes the records of one partition below an offset. Send it to the partition's leader."""
     UpgradeCluster: _aio.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]  # type: ignore[assignment]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
     DescribeQuotas: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeQuotasRequest, _client_pb2.DescribeQuotasResponse]  # type: ignore[assignment]
     """Users' quotas and the cluster's count limits. Any node answers."""
     AlterQuotas: _aio.UnaryUnaryMultiCallable[_client_pb2.AlterQuotasRequest, _client_pb2.AlterQuotasResponse]  # type: ignore[assignment]
-    """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7."""
+    """Changes the values that it names; 0 removes one. Idempotent, and any node takes it."""
     DescribeTopic: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeTopicRequest, _client_pb2.DescribeTopicResponse]  # type: ignore[assignment]
     Status: _aio.UnaryUnaryMultiCallable[_client_pb2.StatusRequest, _client_pb2.StatusResponse]  # type: ignore[assignment]
     """This node's view of the cluster, with health findings. Call it on every node."""
@@ -388,7 +388,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.AddPartitionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.AddPartitionsResponse, _abc.Awaitable[_client_pb2.AddPartitionsResponse]]:
-        """Raises a topic's partition count. Asking for the current count changes nothing. Needs feature level 2."""
+        """Raises a topic's partition count. Asking for the current count changes nothing."""
 
     @_abc_1.abstractmethod
     def DeleteRecords(
@@ -396,7 +396,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.DeleteRecordsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.DeleteRecordsResponse, _abc.Awaitable[_client_pb2.DeleteRecordsResponse]]:
-        """Deletes the records of one partition below an offset. Send it to the partition's leader. Needs feature level 2."""
+        """Deletes the records of one partition below an offset. Send it to the partition's leader."""
 
     @_abc_1.abstractmethod
     def UpgradeCluster(
@@ -420,7 +420,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.AlterQuotasRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.AlterQuotasResponse, _abc.Awaitable[_client_pb2.AlterQuotasResponse]]:
-        """Changes the values that it names; 0 removes one. Idempotent, and any node takes it. Needs feature level 7."""
+        """Changes the values that it names; 0 removes one. Idempotent, and any node takes it."""
 
     @_abc_1.abstractmethod
     def DescribeTopic(
@@ -795,7 +795,7 @@ def add_SchedulingServicer_to_server(servicer: SchedulingServicer, server: _typi
 
 class TransactionsStub:
     """---------------------------------------------------------------------------------------------------------------------------
-    Transactions. They need feature level 5.
+    Transactions.
 
     The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
     retriable error, repeat the same request.
@@ -817,7 +817,7 @@ class TransactionsStub:
 @_typing.type_check_only
 class TransactionsAsyncStub(TransactionsStub):
     """---------------------------------------------------------------------------------------------------------------------------
-    Transactions. They need feature level 5.
+    Transactions.
 
     The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
     retriable error, repeat the same request.
@@ -835,7 +835,7 @@ class TransactionsAsyncStub(TransactionsStub):
 
 class TransactionsServicer(metaclass=_abc_1.ABCMeta):
     """---------------------------------------------------------------------------------------------------------------------------
-    Transactions. They need feature level 5.
+    Transactions.
 
     The first three calls go to the coordinator of the transactional id; any other node names it in NOT_COORDINATOR. After a
     retriable error, repeat the same request.
@@ -877,7 +877,7 @@ def add_TransactionsServicer_to_server(servicer: TransactionsServicer, server: _
 
 class SecurityStub:
     """---------------------------------------------------------------------------------------------------------------------------
-    Users and permissions. Any node answers. Changes need feature level 7.
+    Users and permissions. Any node answers.
     """
 
     @_typing.overload
@@ -895,7 +895,7 @@ class SecurityStub:
 @_typing.type_check_only
 class SecurityAsyncStub(SecurityStub):
     """---------------------------------------------------------------------------------------------------------------------------
-    Users and permissions. Any node answers. Changes need feature level 7.
+    Users and permissions. Any node answers.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -909,7 +909,7 @@ class SecurityAsyncStub(SecurityStub):
 
 class SecurityServicer(metaclass=_abc_1.ABCMeta):
     """---------------------------------------------------------------------------------------------------------------------------
-    Users and permissions. Any node answers. Changes need feature level 7.
+    Users and permissions. Any node answers.
     """
 
     @_abc_1.abstractmethod

@@ -146,9 +146,7 @@ Global___PublishResponse: _TypeAlias = PublishResponse  # noqa: Y015
 
 @_typing.final
 class ConsumeRequest(_message.Message):
-    """The first request names what to read. Later ones settle deliveries by their `ack_id`.
-    A node of release 0.6 refuses the fields after `start`.
-    """
+    """The first request names what to read. Later ones settle deliveries by their `ack_id`."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -76,7 +76,7 @@ class MirrorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def MirrorGroups(self, request, context):
-        """The same for up to 100 groups that have one coordinator; since 0.4.
+        """The same for up to 100 groups that have one coordinator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -44,8 +44,7 @@ class MqttAdminServiceServicer(object):
     """
 
     def ListSessions(self, request, context):
-        """This and the next need feature level 13.
-        """
+        """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')

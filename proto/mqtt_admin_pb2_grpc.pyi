@@ -36,7 +36,6 @@ class MqttAdminServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> MqttAdminServiceAsyncStub: ...
     ListSessions: _grpc.UnaryUnaryMultiCallable[_mqtt_admin_pb2.ListSessionsRequest, _mqtt_admin_pb2.ListSessionsResponse]
-    """This and the next need feature level 13."""
     EndSessions: _grpc.UnaryUnaryMultiCallable[_mqtt_admin_pb2.EndSessionsRequest, _mqtt_admin_pb2.EndSessionsResponse]
     """Closes their connections, sends their wills, and drops their filters and backlogs."""
     ListRetained: _grpc.UnaryUnaryMultiCallable[_mqtt_admin_pb2.ListRetainedRequest, _mqtt_admin_pb2.ListRetainedResponse]
@@ -51,7 +50,6 @@ class MqttAdminServiceAsyncStub(MqttAdminServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListSessions: _aio.UnaryUnaryMultiCallable[_mqtt_admin_pb2.ListSessionsRequest, _mqtt_admin_pb2.ListSessionsResponse]  # type: ignore[assignment]
-    """This and the next need feature level 13."""
     EndSessions: _aio.UnaryUnaryMultiCallable[_mqtt_admin_pb2.EndSessionsRequest, _mqtt_admin_pb2.EndSessionsResponse]  # type: ignore[assignment]
     """Closes their connections, sends their wills, and drops their filters and backlogs."""
     ListRetained: _aio.UnaryUnaryMultiCallable[_mqtt_admin_pb2.ListRetainedRequest, _mqtt_admin_pb2.ListRetainedResponse]  # type: ignore[assignment]
@@ -68,8 +66,7 @@ class MqttAdminServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _mqtt_admin_pb2.ListSessionsRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_mqtt_admin_pb2.ListSessionsResponse, _abc.Awaitable[_mqtt_admin_pb2.ListSessionsResponse]]:
-        """This and the next need feature level 13."""
+    ) -> _typing.Union[_mqtt_admin_pb2.ListSessionsResponse, _abc.Awaitable[_mqtt_admin_pb2.ListSessionsResponse]]: ...
 
     @_abc_1.abstractmethod
     def EndSessions(

@@ -86,7 +86,7 @@ class SlowTarget:
     async def describe(self):
         self.now += 10
         rounds = (alive := min(self.now, self._dies_at)) // 100
-        report = {"answers": rounds, "source_ends": [5], "copied_ends": [min(rounds, self._copies)]}
+        report = {"answers": rounds, "source_ends": [5], "copied_ends": [min(rounds, self._copies)], "details": {}}
         mirror = TopicMirror(contact_ms=alive * 1000, asked=rounds, report=report)
         return DescribeMirrorResponse(topics=[MirroredTopic(name="t", mirror=mirror)])
 

@@ -13,10 +13,10 @@ from functools import cache
 import pytest
 
 from quorumlog.chaos.sim.cluster.failures import Verdict
-from quorumlog.chaos.sim.cluster.options import NAMES, OLD_LEVELS, Options, draw_options
+from quorumlog.chaos.sim.cluster.options import NAMES, Options, draw_options
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import OPTION_WORK, Tally
-from quorumlog.node.metadata.features import OLDEST_SERVED
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +86,7 @@ def test_publish_and_consume_lose_repeat_and_reorder_nothing_under_faults(monkey
 def test_each_option_is_on_in_some_seeds_and_off_in_others():
     drawn = [draw_options(seed) for seed in range(100)]
     assert all(20 <= sum(name in one.names for one in drawn) <= 60 for name in NAMES)
-    assert {one.level for one in drawn} > set(OLD_LEVELS)
+    assert {one.level for one in drawn} == {OLDEST_SERVED, NEWEST}
 
 
 def test_different_seeds_give_different_traces() -> None:

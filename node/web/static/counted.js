@@ -19,12 +19,14 @@ async function countAll(url, fields, { counted, confirm, consequence }, state) {
     unreadable += page.unreadable ?? 0;
     $("#consequence").textContent = `${count(state.total)} found among ${count(scanned)}${sooner}`;
   }
+  const inexact = state.selections.includes(null);
+  if (inexact) state.selections = [null];
   const lines = [
     filters.length && `Only those with ${filters.join(" and ")}.`,
     unreadable && `Left out because their values could not be read: ${count(unreadable)}.`,
     state.total && consequence,
     state.total && fields.to && !fields.died_in && `They go to ${fields.to}.`,
-    state.total && "Messages that arrive from now on are left alone.",
+    state.total && (inexact ? "Messages that arrive before you confirm are included." : "Messages that arrive from now on are left alone."),
   ];
   const question = confirm.replace("{count}", count(state.total)).replace("{s}", state.total === 1 ? "" : "s");
   $("#question").textContent = state.total ? visible(question) : "No message to act on";
@@ -48,7 +50,7 @@ export async function changeCounted(url, fields, texts) {
   for (const selection of state.selections) {
     toast(`Working: ${count(done)} of ${count(state.total)}. Keep this page open.`, "warn");
     try {
-      const result = await api("POST", url, { to: fields.to, died_in: fields.died_in, selection });
+      const result = await api("POST", url, selection ? { to: fields.to, died_in: fields.died_in, selection } : fields);
       done += result[texts.counted];
       notice = result.notice ?? notice;
     } catch (error) {

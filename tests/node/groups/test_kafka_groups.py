@@ -148,13 +148,14 @@ def test_a_classic_member_that_never_rejoins_a_mixed_group_is_fenced(world):
 @pytest.mark.parametrize(("is_old_entry", "expected"), [(True, -1), (False, -2)])
 def test_a_negative_offset_reads_back_for_kafka_clients_only(world, is_old_entry, expected):
     results = []
-    for offset in (5, -2):
-        Client(world).commit(0, offset, generation=-1)
+    Client(world).commit(0, 5, generation=-1)
     if is_old_entry:  # below feature level 9, it removed the committed offset
         command = GroupCommand.FromString(world.log[-1])
-        command.kafka_commit.keeps_negative = False
-        world.log[-1] = command.SerializeToString()
-    world.elect(from_snapshot=not is_old_entry)
+        command.kafka_commit.offsets[0].offset = -2
+        world._apply(command.SerializeToString())
+    else:
+        Client(world).commit(0, -2, generation=-1)
+    world.elect(from_snapshot=True)
     world.coordinator.offset_fetch(GROUP, [("orders", 0)], results.append)
     world.coordinator.fetch_offsets(pb.FetchOffsetsRequest(group=GROUP), results.append)
     assert [[one.offset for one in result.offsets] for result in results] == [[expected], []]
