@@ -69,7 +69,7 @@ def test_a_pass_ends_where_a_consumer_group_of_the_topic_is():
     unread.commit(world, "audit", 7)
     churn(world)
     world.run(2)
-    assert [one.offset for one in rows_on(world, leader(world))] == [0, 7, 8, 9, 10]
+    assert [one.offset for one in rows_on(world, leader(world))] == [0, 6, 7, 8, 9, 10]  # a pass keeps its last
     churn(world)
     unread.commit(world, "audit", 21)
     freed(world)
