@@ -9,8 +9,8 @@ r"""Codecs turn values and keys into bytes and back. Pass one as `value_codec=` 
 | a protobuf message class | that class | protobuf |
 | an object with `encode` and `decode` | your choice | your choice |
 
-`None` (a tombstone, or no key) bypasses the codec in both directions. The built-in codecs log a warning, once for
-each class and cause, when a value will not read back as it was sent.
+`None` (a tombstone, or no key) bypasses the codec in both directions. The built-in codecs refuse a value that would
+be read back as another. Where no type is declared, a value takes its JSON form, with a warning.
 """
 
 import dataclasses
@@ -23,8 +23,9 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.aliases import reading_written_names
+from quorumlog.util.codec_checks.classes import name_of
 from quorumlog.util.codec_checks.dropped_fields import warn_of_dropped
-from quorumlog.util.codec_checks.round_trip import SampleCheck, SeenTypes, TypeCheck, name_of
+from quorumlog.util.codec_checks.round_trip import RoundTrip
 from quorumlog.util.codec_checks.union_tags import UnionCheck
 from quorumlog.util.typed_json import dumps, is_typed_dict, members_of, reader_for, split
 
@@ -54,25 +55,17 @@ CodecLike: TypeAlias = type[_T] | Codec[_T] | _Union[_T]
 
 
 class _Json:
-    def __init__(self, annotation: Any, name: object) -> None:
+    def __init__(self, annotation: Any) -> None:
         self._read = reader_for(annotation)
-        self._types = TypeCheck(annotation, name)
         self._unions = UnionCheck(annotation)
-        self._sample = SampleCheck(name, self.decode) if self._types.runs_own_code else None
-        self._sampled: set[type] = set()
+        self._round_trip = RoundTrip(annotation, lambda data: self._read(json.loads(data)))
 
     def __reduce__(self) -> str:
         return "JSON"  # the only instance that programs hold
 
     def encode(self, value: Any, /) -> bytes:
         data = dumps(value).encode()
-        try:
-            self._types.check(value)
-        except RecursionError:  # the encoder can go deeper than the check
-            return data
-        if self._sample is not None:
-            self._sample(value, data, new=type(value) not in self._sampled)
-            self._sampled.add(type(value))
+        self._round_trip.check(value, data)
         return data
 
     def decode(self, data: bytes, /) -> Any:
@@ -82,7 +75,7 @@ class _Json:
         return value
 
 
-JSON: Codec[Any] = _Json(Any, "quorumlog.JSON")
+JSON: Codec[Any] = _Json(Any)
 """Compact UTF-8 JSON. Dates, times, durations, UUIDs and decimals become strings, with a warning."""
 
 
@@ -148,7 +141,7 @@ def _codec_for(given: Any) -> Codec[Any] | None:
 
         adapter = TypeAdapter(given)
         dump = partial(adapter.dump_json, by_alias=True, round_trip=True)
-        return _model_codec(given, dump, _model_reader(lambda: adapter.core_schema, adapter.validate_json))
+        return _model_codec(given, dump, adapter.validate_json, lambda: adapter.core_schema)
     return _json_codec(given)
 
 
@@ -160,8 +153,8 @@ def _class_codec(cls: Any) -> Codec[Any] | None:
         return _ClassCodec(bytes, bytes, bytes)
     if hasattr(cls, "model_validate_json"):
         dump = partial(cls.model_dump_json, by_alias=True, round_trip=True)
-        read = _model_reader(lambda: getattr(cls, "__pydantic_core_schema__", None), cls.model_validate_json)
-        return _model_codec(cls, lambda model: dump(model).encode(), read)
+        schema_of = partial(getattr, cls, "__pydantic_core_schema__", None)
+        return _model_codec(cls, lambda model: dump(model).encode(), cls.model_validate_json, schema_of)
     if hasattr(cls, "FromString"):
         # Deterministic, so that equal keys go to the same partition.
         return _ClassCodec(cls, lambda message: message.SerializeToString(deterministic=True), cls.FromString)
@@ -169,7 +162,7 @@ def _class_codec(cls: Any) -> Codec[Any] | None:
 
 
 def _json_codec(annotation: Any) -> Codec[Any]:
-    codec = _Json(annotation, annotation if isinstance(annotation, type) else name_of(annotation))
+    codec = _Json(annotation)
     return _ClassCodec(annotation, codec.encode, codec.decode)
 
 
@@ -193,12 +186,16 @@ def _model_reader(schema_of: Callable[[], Any], validate: Callable[[bytes], Any]
     return read
 
 
-def _model_codec(annotation: Any, dump: Callable[[Any], bytes], decode: Callable[[bytes], Any]) -> Codec[Any]:
-    check = SampleCheck(annotation if isinstance(annotation, type) else name_of(annotation), decode)
-    seen, unions = SeenTypes(), UnionCheck(annotation)
+def _model_codec(
+    annotation: Any, dump: Callable[[Any], bytes], validate: Callable[[bytes], Any], schema_of: Callable[[], Any]
+) -> Codec[Any]:
+    decode = _model_reader(schema_of, validate)
+    round_trip = RoundTrip(annotation, decode, schema_of)
+    unions = UnionCheck(annotation)
 
     def encode(value: object) -> bytes:
-        check(value, data := dump(value), new=seen.add(value))
+        data = dump(value)
+        round_trip.check(value, data)
         return data
 
     def decode_and_check(data: bytes) -> Any:

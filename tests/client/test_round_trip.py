@@ -1,24 +1,31 @@
-"""A value reads back as it was sent, or the sender is warned."""
+"""A value reads back as it was sent, or the send is refused. Only where no type is declared may it change."""
 
 import enum
 import json
 import operator
 import pickle
+from collections import Counter
+from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import reduce
-from typing import Any, Literal, NotRequired, Required, TypedDict
+from typing import Annotated, Any, Generic, Literal, NotRequired, Required, TypedDict, TypeVar
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pydantic
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from quorumlog import JSON
+from quorumlog import JSON, InvalidRequest
 from quorumlog.codecs import codec_for
+from quorumlog.core.producer.serializer import Serializer
+from quorumlog.util.codec_checks.exact_types import ExactTypes
+from quorumlog.util.codec_checks.round_trip import RoundTrip, ValueChanges
+from quorumlog.util.typed_json import dumps
 
 Size = enum.Enum("Size", {"SMALL": "a", "LARGE": 1})
 Opened = make_dataclass("Opened", [("id", int)])
@@ -85,33 +92,94 @@ def test_other_text_is_a_duration_or_is_refused(text):
         assert isinstance(codec_for(timedelta).decode(json.dumps(f"P{text}").encode()), timedelta)
 
 
-def test_each_cause_is_logged_once_however_late_it_comes(caplog):
-    ticket = make_dataclass("Ticket", [("events", list[Opened]), ("seat", int)])
-    zoo = pydantic.create_model("Zoo", cats=list[Cat])
-    reopened = make_dataclass("Reopened", [], bases=(Opened,))
-    good = [ticket([Opened(1)], 1), zoo(cats=[Cat(name="a")])]
-    bad = [ticket([Opened(1), reopened(1)], 1), ticket([], "secret"), zoo(cats=[Lion(name="secret", pride="")])]
-    for value in good * 500 + bad * 2:
-        codec_for(type(value)).encode(value)
-    for message, name in zip(caplog.messages, ["Reopened", "Ticket.seat", "Lion"], strict=True):
-        assert name in message
-        assert "secret" not in message
+Paid = make_dataclass("Paid", [("cents", int)])
+Refunded = make_dataclass("Refunded", [("cents", int)])
+PaidModel = pydantic.create_model("PaidModel", cents=int)
+RefundedModel = pydantic.create_model("RefundedModel", cents=int)
+Reopened = make_dataclass("Reopened", [], bases=(Opened,))
+Ticket = make_dataclass("Ticket", [("events", list[Opened]), ("seat", int)])
+Zoo = pydantic.create_model("Zoo", cats=list[Cat], area=(float | None, 1.0))
+Color = enum.StrEnum("Color", {"ORANGE": "orange"})
+Fruit = enum.StrEnum("Fruit", {"ORANGE": "orange"})
+Note = TypedDict("Note", {"due": str | date, "more": NotRequired[Any]})  # noqa: UP013
 
 
-def test_a_late_cause_inside_a_model_is_logged(caplog):
-    cage = pydantic.create_model("Cage", cat=Cat, notes=dict[str, Any])
-    zoo = pydantic.create_model("Zoo", cages=list[cage], area=float)
+@pytest.mark.parametrize(
+    ("annotation", "good", "bad", "named"),
+    [
+        (Paid | Refunded, Paid(250), Refunded(250), "Refunded would be read as Paid"),
+        (PaidModel | RefundedModel, PaidModel(cents=1), RefundedModel(cents=1), "RefundedModel"),
+        (dict[str, list[Paid | Refunded]], {"a": [Paid(1)]}, {"a": [Paid(1), Refunded(1)]}, "Refunded"),
+        (list[Paid | dict[str, Any]], [{"fee": 1}], [{"cents": 1}], "dict would be read as Paid"),
+        (Opened, Opened(1), Reopened(1), "Reopened"),
+        (Cat, Cat(name="a"), Lion(name="secret", pride=""), "Lion"),
+        (Ticket, Ticket([Opened(1)], 1), Ticket([Opened(1), Reopened(1)], 1), "Ticket.events"),
+        (Ticket, Ticket([], 1), Ticket([], None), "seat"),
+        (Zoo, Zoo(cats=[Cat(name="a")]), Zoo(cats=[Lion(name="secret", pride="")]), "Zoo.cats"),
+        (Zoo, Zoo(cats=[]), Zoo(cats=[], area=float("nan")), "Zoo.area"),
+        (list[Color | Fruit], [Color.ORANGE], [Fruit.ORANGE], "Fruit"),
+        (list[date | str], ["soon"], ["2020-01-01"], "str would be read as date"),
+        (list[list[int] | set[int]], [[1]], [{1}], "set would be read as list"),
+        (Note, {"due": "soon", "more": date.min}, {"due": date.min}, "date would be read as str"),
+        (JSON, {1: "a"}, {1: "a", "1": "b"}, "keys"),
+    ],
+)
+@pytest.mark.parametrize("earlier_sends", [0, 500])
+def test_a_value_that_would_be_read_as_another_is_refused_each_time(annotation, good, bad, named, earlier_sends):
+    serializer = Serializer(value_codec=annotation)
+    for _ in range(earlier_sends):
+        serializer.record(good, None)
+    for _ in range(3):
+        with pytest.raises(InvalidRequest, match=named) as refused:
+            serializer.record(bad, None)
+        assert "secret" not in str(refused.value)
+    assert serializer.record(good, None)
 
-    def send(cat, note, area):
-        caplog.clear()
-        codec_for(zoo).encode(zoo(cages=[cage(cat=cat, notes={"fed": [note]})], area=area))
-        return caplog.text
 
-    cat = Cat(name="a")
-    assert not any(send(cat, "today", 1.0) for _ in range(500))
-    assert "Lion" in send(Lion(name="a", pride="b"), "today", 1.0)
-    assert "Cage.notes" in send(cat, date(2020, 1, 1), 1.0)
-    assert "area" in send(cat, "today", float("nan"))
+def test_values_of_exact_types_are_not_decoded():
+    decoded = []
+    annotation = Ticket | None
+    round_trip = RoundTrip(annotation, lambda data: decoded.append(data) or codec_for(annotation).decode(data))
+    for seat in range(10):
+        round_trip.check(value := Ticket([Opened(seat)], seat), codec_for(annotation).encode(value))
+    assert len(decoded) == 1
+
+
+class Label(str):
+    __slots__ = ()
+
+
+class Page(pydantic.BaseModel, Generic[TypeVar("T")]):
+    size: int
+    cache: list[int] = pydantic.Field(default=[], exclude=True)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (list[datetime], [datetime(2025, 10, 26, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))]),
+        (list[str], [Label("a"), Color.ORANGE]),
+        (list[float], [1]),
+        (list[Decimal], [Decimal("NaN")]),
+        (list[Sequence[int]], [(1, 2)]),
+        (dict[str, int], Counter("ab")),
+        (list[frozenset[int]], [{10, 9, 8}]),
+        (Page, Page[int](size=1, cache=[1])),
+    ],
+)
+def test_a_value_that_keeps_its_meaning_is_sent(annotation, value):
+    codec = codec_for(annotation)
+    assert codec.encode(value) == codec.encode(value)
+
+
+@pytest.mark.parametrize("make", [make_dataclass, model])
+def test_an_untyped_part_takes_its_json_form_with_one_warning_however_late(make, caplog):
+    cage = make("Cage", [("notes", dict[str, Any])])
+    codec = codec_for(cage)
+    for note in ["today"] * 500 + [date(2020, 1, 1), {7: "secret"}] * 3:
+        data = codec.encode(cage(notes={"fed": [note]}))
+    assert data == b'{"notes":{"fed":[{"7":"secret"}]}}'
+    assert ["Cage.notes" in line and "secret" not in line for line in caplog.messages] == [True, True]
 
 
 @dataclass
@@ -131,10 +199,25 @@ class Login(pydantic.BaseModel):
     password: pydantic.SecretStr
 
 
-@pytest.mark.parametrize("value", [Price(1), Salted(1), Login(password="a")])
-def test_what_a_class_changes_itself_is_logged(value, caplog):
-    codec_for(type(value)).encode(value)
-    assert type(value).__name__ in caplog.text
+class Rounded(pydantic.BaseModel):
+    share: Annotated[float, pydantic.PlainSerializer(round)]
+
+
+@pytest.mark.parametrize(
+    ("good", "bad"),
+    [
+        (Price(0), Price(1)),
+        (Rounded(share=1), Rounded(share=0.5)),
+        (None, Salted(1)),
+        (Login(password=""), Login(password="a")),
+    ],
+)
+def test_what_a_class_changes_itself_is_refused(good, bad):
+    codec = codec_for(type(bad))
+    for _ in range(500 if good else 0):
+        codec.encode(good)
+    with pytest.raises(ValueChanges, match=type(bad).__name__):
+        codec.encode(bad)
 
 
 def test_plain_json_warns_of_objects_and_can_be_pickled(caplog):
@@ -185,16 +268,21 @@ def typed_values(draw, depth=3):
 @pytest.mark.slow
 @settings(suppress_health_check=list(HealthCheck), max_examples=300)
 @given(case=typed_values())
-def test_the_sender_is_warned_if_and_only_if_the_value_changes(case, caplog):
+def test_a_value_is_refused_only_if_it_changes_and_never_changes_in_silence(case, caplog):
     caplog.clear()
     cls = make_dataclass("Outer", [("body", case[0])])
-    codec, sent, got = codec_for(cls), cls(case[1]), None
-    data = codec.encode(sent)
+    codec = codec_for(cls)
+    sent = cls(case[1])
+    got = None
     with suppress(ValueError):
-        got = codec.decode(data)
-    if any(line.module == "round_trip" for line in caplog.records):
+        got = codec.decode(dumps(sent).encode())
+    try:
+        codec.encode(sent)
+    except ValueChanges:
         assert got != sent or repr(got) != repr(sent)
-    assert got == sent or caplog.records
+        assert not ExactTypes(cls).holds(sent), "a later value like this would not be decoded"
+    else:
+        assert got == sent or any(line.module == "round_trip" for line in caplog.records)
 
 
 class Visit(TypedDict):
@@ -216,10 +304,10 @@ def test_a_typed_dict_converts_its_keys_and_keeps_unknown_ones(annotation, caplo
 
 
 @pytest.mark.parametrize("value", [{}, {"day": 1}, {"day": date.min, "next": {"day": None}}])
-def test_a_dict_that_breaks_its_type_is_warned_of_and_does_not_decode(value, caplog, monkeypatch):
-    monkeypatch.setattr("quorumlog.util.codec_checks.round_trip._warned", set())
+def test_a_dict_that_breaks_its_type_is_refused_and_does_not_decode(value):
     codec = codec_for(list[Visit])
-    data = codec.encode([value])
-    assert "Visit" in caplog.text
+    codec.encode([{"day": date.min}])
+    with pytest.raises(ValueChanges, match="day"):
+        codec.encode([value])
     with pytest.raises(ValueError, match="day"):
-        codec.decode(data)
+        codec.decode(dumps([value]).encode())

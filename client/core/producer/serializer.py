@@ -6,6 +6,12 @@ from typing import Any
 from quorumlog.codecs import Codec, CodecLike, codec_for
 from quorumlog.core.producer.send_plan import Column, column_of
 from quorumlog.errors import InvalidRequest, Outcome
+from quorumlog.util.codec_checks.round_trip import ValueChanges
+
+_EXACT_TYPES_HINT = (
+    'declare the exact types, and give each class of a union a tag, such as kind: Literal["paid"] = "paid"; '
+    "see docs/reference/python.md#values-that-do-not-read-back"
+)
 
 
 class Serializer:
@@ -43,9 +49,6 @@ def encode_with(name: str, codec: Codec[Any] | None, given: object) -> Any:
         if encoded is None:  # it would be stored as a tombstone
             raise TypeError("encode() returned None")
     except Exception as error:
-        raise InvalidRequest(
-            f"cannot encode the {name}: {error}",
-            hint=f"check that it matches {name}_codec",
-            outcome=Outcome.NOT_APPENDED,
-        ) from error
+        hint = _EXACT_TYPES_HINT if isinstance(error, ValueChanges) else f"check that it matches {name}_codec"
+        raise InvalidRequest(f"cannot encode the {name}: {error}", hint=hint, outcome=Outcome.NOT_APPENDED) from error
     return encoded

@@ -1,1 +1,1 @@
-"""Warnings about values that a codec does not bring back as they were sent."""
+"""Checks that a value reaches its reader as it was sent."""

@@ -26,7 +26,7 @@ def warn_of_dropped(data: bytes, value: Any) -> None:
             _warn(type(value), fields="some")  # protobuf does not send the names of fields
     elif not isinstance(value, str | bytes):
         with suppress(ValueError, RecursionError):  # pydantic may have decoded JSON that `json` refuses
-            for cls, names in _dropped(json.loads(data), value):
+            for cls, names in dropped_fields(json.loads(data), value):
                 _warn(cls, ", ".join(repr(name[:_NAME_CHARACTERS]) for name in sorted(names)[:_NAMES_SHOWN]))
 
 
@@ -40,7 +40,7 @@ def _warn(cls: type, fields: str) -> None:
         )
 
 
-def _dropped(stored: Any, value: Any, *, may_have_aliases: bool = False) -> Iterator[tuple[type, set[str]]]:
+def dropped_fields(stored: Any, value: Any, *, may_have_aliases: bool = False) -> Iterator[tuple[type, set[str]]]:
     """Walk the parsed JSON `stored` beside the decoded `value`. Yield each class that lacks keys, with those keys.
 
     `may_have_aliases` says that pydantic may have given a dataclass's fields aliases. Then names cannot be compared,
@@ -67,7 +67,7 @@ def _dropped(stored: Any, value: Any, *, may_have_aliases: bool = False) -> Iter
         parts = zip(stored, value, strict=False)
     for item, part in parts:
         if type(item) in (dict, list):
-            yield from _dropped(item, part, may_have_aliases=may_have_aliases)
+            yield from dropped_fields(item, part, may_have_aliases=may_have_aliases)
 
 
 @lru_cache(maxsize=1024)
