@@ -37,6 +37,7 @@ from quorumlog.chaos.workloads.catalogue import WORKLOADS, check_workloads
 from quorumlog.cli.arguments import add_output, duration, whole
 from quorumlog.cli.errors import INTERRUPTED, UsageError
 from quorumlog.cli.output import print_json
+from quorumlog.common.extras import install_hint
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import printable
 from quorumlog.errors import InvalidRequest
@@ -106,7 +107,7 @@ def chaos(parser: argparse.ArgumentParser) -> None:
 def run_chaos(arguments: argparse.Namespace) -> int:
     """Run and judge; returns the exit code."""
     if importlib.util.find_spec("rocksdict") is None:  # judging needs no server, running does
-        raise UsageError("chaos run needs: pip install '.[chaos]' in a clone of quorumlog", "")
+        raise UsageError(f"chaos run needs: {install_hint('chaos')}", "")
     if arguments.runs < 1:
         raise UsageError(f"--runs {arguments.runs} would run nothing", "give 1 or more")
     first = orders_of(arguments)

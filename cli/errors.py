@@ -2,6 +2,7 @@
 
 import logging
 
+from quorumlog.common.extras import WHERE_TO_INSTALL, install_command
 from quorumlog.common.text import printable, with_priority
 
 FAILED = 1
@@ -24,6 +25,13 @@ class UsageError(Exception):
         super().__init__(message)
         self.message = message
         self.hint = hint
+
+
+class ExtraMissing(UsageError):
+    """A command or option needs an extra of the package that is not installed."""
+
+    def __init__(self, feature: str, extra: str) -> None:
+        super().__init__(f"{feature} needs: {install_command(extra)}", f"run it {WHERE_TO_INSTALL}")
 
 
 class CommandFailed(Exception):

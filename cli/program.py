@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from quorumlog.cli.errors import FAILED, USAGE, CommandFailed, UsageError, describe
+from quorumlog.cli.errors import FAILED, USAGE, ExtraMissing, UsageError, describe
 from quorumlog.cli.parser import Parser
 
 if TYPE_CHECKING:
@@ -169,9 +169,7 @@ def _run_extra(name: str, point: EntryPoint | None, rest: Sequence[str]) -> int:
     except ModuleNotFoundError as error:
         if error.name is not None and error.name.split(".")[0] == "quorumlog" and point is not None:
             raise  # a part of the package itself: a bug, not something to install
-        sys.stderr.write(
-            describe(CommandFailed(f"{name} needs: pip install '.[{extra}]'", "run it in a clone of quorumlog"))
-        )
+        sys.stderr.write(describe(ExtraMissing(name, extra)))
         return USAGE
     parser = Parser(prog=f"quorumlog {name}", description=(verb.__doc__ or "").strip())
     verb(parser)

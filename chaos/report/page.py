@@ -12,6 +12,7 @@ from quorumlog.chaos.checkers.verdict import Finding, Verdict
 from quorumlog.chaos.history.events import COMMAND, NOTE, History
 from quorumlog.chaos.report.timeline import SECOND, Timeline, timeline
 from quorumlog.chaos.report.transcript import Entry, transcript
+from quorumlog.common.extras import install_hint
 
 SAID: Final = {
     Finding.PASSED: "What clients were told is possible, and enough happened for that to mean something.",
@@ -154,7 +155,7 @@ def _picture(happened: Timeline) -> str:
     try:
         from quorumlog.chaos.report.picture import draw
     except ModuleNotFoundError:
-        return "<p>There is no picture without matplotlib: pip install '.[chaos]' in a clone of quorumlog</p>"
+        return f"<p>There is no picture without matplotlib: {install_hint('chaos')}</p>"
     return draw(happened)
 
 

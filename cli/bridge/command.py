@@ -6,7 +6,7 @@ from importlib.util import find_spec
 
 from quorumlog.cli.arguments import add_bootstrap, duration, positive
 from quorumlog.cli.bridge.metrics import add_metrics, exported_counts
-from quorumlog.cli.errors import UsageError
+from quorumlog.cli.errors import ExtraMissing
 from quorumlog.common.paths import path_argument
 
 MODES = {
@@ -95,7 +95,7 @@ def run_rocketmq(arguments: argparse.Namespace) -> int:
 def run_zmq(arguments: argparse.Namespace) -> int:
     """Run until a signal."""
     if find_spec("zmq") is None:
-        raise UsageError("bridge zmq needs: pip install '.[zmq]'", "run it in a clone of quorumlog")
+        raise ExtraMissing("bridge zmq", "zmq")
     from quorumlog.cli.bridge.zeromq import run
 
     with exported_counts("zmq", arguments.metrics) as counts:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from quorumlog.aio.telemetry.switch import export_bridge
-from quorumlog.cli.errors import CommandFailed, UsageError
+from quorumlog.cli.errors import CommandFailed, ExtraMissing, UsageError
 from quorumlog.cli.output import note
 from quorumlog.tools.bridges.counts import BridgeCounts
 
@@ -34,7 +34,7 @@ def exported_counts(bridge: str, address: str | None) -> Iterator[BridgeCounts]:
 
                 port = stack.enter_context(metrics_page(host.strip("[]"), port))
             except ImportError:
-                raise UsageError("--metrics needs: pip install '.[otel]'", "run it in a clone of quorumlog") from None
+                raise ExtraMissing("--metrics", "otel") from None
             except (OSError, UnicodeError) as error:
                 hint = "choose a free port and an address of this machine with --metrics"
                 raise CommandFailed(f"cannot listen on {address}: {error}", hint) from None

@@ -20,7 +20,7 @@ from quorumlog.cli.arguments import (
     pairs,
     positive_32,
 )
-from quorumlog.cli.errors import FAILED, CommandFailed, UsageError
+from quorumlog.cli.errors import FAILED, CommandFailed, ExtraMissing, UsageError
 from quorumlog.cli.output import Progress, note, print_json, print_table
 from quorumlog.common.paths import is_remote, path_argument
 from quorumlog.common.text import printable, size
@@ -274,7 +274,7 @@ def _folder(place: Path | BucketUrl, timeout: float, verifies: bool) -> Folder:
     try:
         from quorumlog.tools.backup.s3.bucket import Bucket
     except ModuleNotFoundError:
-        raise UsageError("a backup in S3 needs: pip install '.[s3]'", "run it in a clone of quorumlog") from None
+        raise ExtraMissing("a backup in S3", "s3") from None
     return Folder(Bucket(place, timeout), verifies=verifies)
 
 

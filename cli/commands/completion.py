@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 
 from quorumlog.cli.commands.backup import folder_argument
-from quorumlog.cli.errors import UsageError
+from quorumlog.cli.errors import ExtraMissing
 from quorumlog.common.paths import path_argument
 
 
@@ -19,7 +19,7 @@ def run_completion(arguments: argparse.Namespace) -> int:
     try:
         import shtab
     except ModuleNotFoundError:
-        raise UsageError("completion needs: pip install '.[completion]'", "run it in a clone of quorumlog") from None
+        raise ExtraMissing("completion", "completion") from None
     parser = arguments.full_parser()
     _mark_paths(parser, shtab.FILE)
     print(shtab.complete(parser, arguments.shell))

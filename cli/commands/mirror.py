@@ -24,7 +24,7 @@ from quorumlog.cli.arguments import (
     pairs,
     positive_32,
 )
-from quorumlog.cli.errors import FAILED, UsageError
+from quorumlog.cli.errors import FAILED, ExtraMissing, UsageError
 from quorumlog.cli.output import Cell, Progress, ServiceProgress, note, print_json, print_table
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import printable, size
@@ -129,7 +129,7 @@ def _source(arguments: argparse.Namespace) -> Source:
         if user or password_file or arguments.source_tls:
             raise UsageError("a Kafka source takes its TLS and login only from --source-config", "put them there")
         if find_spec("aiokafka") is None:
-            raise UsageError("a Kafka source needs: pip install '.[mirror]'", "run it in a clone of quorumlog")
+            raise ExtraMissing("a Kafka source", "mirror")
         from quorumlog.tools.mirror.kafka_source import KafkaSource
 
         config = read_login(arguments.source_config) if arguments.source_config else KafkaLogin()

@@ -7,6 +7,7 @@ from typing import TypeAlias
 
 from quorumlog.archive.disk import DiskStore
 from quorumlog.archive.store import Store
+from quorumlog.common.extras import install_hint
 from quorumlog.errors import InvalidRequest
 from quorumlog.s3.settings import BucketUrl, parse_url
 
@@ -33,7 +34,7 @@ def check_installed(location: Location) -> None:
     """Raise InvalidRequest if a package is missing that an archive at this location needs."""
     for package in ["pyarrow"] if isinstance(location, Path) else ["pyarrow", "obstore"]:
         if find_spec(package) is None:
-            hint = "run pip install '.[archive]' in a clone of quorumlog"
+            hint = f"run {install_hint('archive')}"
             raise InvalidRequest(f"the archive needs {package}", hint=hint)
 
 

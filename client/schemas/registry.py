@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+from quorumlog.common.extras import install_hint
 from quorumlog.errors import InvalidRequest, RegistryUnavailable
 from quorumlog.util.clock import monotonic
 from quorumlog.util.schema_frames import SchemaMismatch, schema_id_of
@@ -45,7 +46,7 @@ class SchemaRegistry:
         try:
             from quorumlog.schemas.deserializers import check_config
         except ImportError as error:
-            hint = "run pip install '.[schemas]' in a clone of quorumlog"
+            hint = f"run {install_hint('schemas')}"
             raise InvalidRequest("a schema registry needs confluent-kafka's deserializers", hint=hint) from error
         self._config = {**_DEFAULTS, **(config or {}), **_url_settings(str(url))}
         try:

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from quorumlog.common.extras import install_hint
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
 from quorumlog.util.durations import stored_ms
@@ -40,9 +41,7 @@ class TableBuilder:
         try:
             import pyarrow as pa
         except ModuleNotFoundError:
-            raise InvalidRequest(
-                "Arrow and Parquet need pyarrow", hint="run pip install '.[arrow]' in a clone of quorumlog"
-            ) from None
+            raise InvalidRequest("Arrow and Parquet need pyarrow", hint=f"run {install_hint('arrow')}") from None
         if wanted is not None and not (isinstance(wanted, pa.Schema) and wanted.names):
             hint = 'pass that of an earlier table, or one like pyarrow.schema({"offset": "int64", "total": "double"})'
             raise InvalidRequest(f"schema={wanted!r:.80} is not a pyarrow.Schema with columns", hint=hint)

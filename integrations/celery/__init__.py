@@ -3,11 +3,13 @@
 See docs/applications/celery.md.
 """
 
+from quorumlog.common.extras import install_hint
+
 try:
     import celery  # noqa: F401
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "quorumlog.celery needs Celery: run pip install '.[celery]' in a clone of quorumlog", name=error.name
+        f"quorumlog.celery needs Celery: run {install_hint('celery')}", name=error.name
     ) from error
 
 from quorumlog.celery.outbox import aenqueue, enqueue

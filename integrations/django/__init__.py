@@ -1,10 +1,12 @@
 """A backend for Django's tasks; see docs/applications/django.md."""
 
+from quorumlog.common.extras import install_hint
+
 try:
     import django.tasks  # noqa: F401
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "quorumlog.django needs Python 3.12 and Django 6: run pip install '.[django]' in a clone of quorumlog",
+        f"quorumlog.django needs Python 3.12 and Django 6: run {install_hint('django')}",
         name=error.name,
     ) from error
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NoReturn, Self
 
+from quorumlog.common.extras import install_hint
 from quorumlog.errors import Fatal
 from quorumlog.util.signals import handling
 
@@ -111,7 +112,7 @@ class DevCluster:
             cause = f"ended: {said[-1]}" if in_time else f"is not ready after {START_SECONDS:g} s: {said[-1]}"
             raise DevClusterFailed(
                 f"quorumlog dev {cause}",
-                hint="local nodes need: pip install '.[node]' in a clone of quorumlog; "
+                hint=f"local nodes need: {install_hint('node')}; "
                 "with pytest, --quorumlog-python can name another environment",
             )
 

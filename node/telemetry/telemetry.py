@@ -12,6 +12,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
+from quorumlog.common.extras import install_hint
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.observer import Observer
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-NEEDS_EXTRA: Final = "needs: pip install '.[otel]' in a clone of quorumlog"
+NEEDS_EXTRA: Final = f"needs: {install_hint('otel')}"
 PROMETHEUS_TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 PUSH_SECONDS: Final = 60.0
 """The default for OTEL_METRIC_EXPORT_INTERVAL, in seconds."""

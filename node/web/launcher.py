@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from typing import Final
 from urllib.parse import urlsplit
 
+from quorumlog.common.extras import install_hint
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import ROUTINE_ERRORS, Refusal, RefusalLog
 from quorumlog.node.clock import Clock
@@ -51,7 +52,7 @@ def check_installed(config: NodeConfig) -> None:
         and config.console_address
         and not all(map(find_spec, ("confluent_kafka", "fastavro")))
     ):
-        raise ConfigError("schema_registry_url needs an extra: pip install '.[schemas]' in a clone of quorumlog")
+        raise ConfigError(f"schema_registry_url needs an extra: {install_hint('schemas')}")
 
 
 class ConsoleLauncher:

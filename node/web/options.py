@@ -4,9 +4,11 @@ from dataclasses import dataclass, field
 from importlib.util import find_spec
 from typing import Final, NamedTuple, TypedDict
 
+from quorumlog.common.extras import install_hint
+
 OPTIONS_VARIABLE: Final = "QUORUMLOG_CONSOLE_OPTIONS"
 """Other users of the machine could read a command line."""
-INSTALL_HINT: Final = "pip install '.[console]' in a clone of quorumlog"
+INSTALL_HINT: Final = install_hint("console")
 SIGN_ON_PATH: Final = "/login/oidc"
 CALLBACK_PATH: Final = "/login/oidc/callback"
 

@@ -12,6 +12,7 @@ from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.producing.detached import DetachedProducer
+from quorumlog.common.extras import install_hint
 from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.core import ProducerSettings
 from quorumlog.core.queues.job import JobTracer
@@ -66,7 +67,7 @@ def _instruments() -> "Instruments | None":
 
         return find_instruments()
     except ImportError as error:  # no warning: the variables may be meant for other programs
-        _log.info("no telemetry is exported: %s; that needs: pip install '.[otel]' in a clone of quorumlog", error)
+        _log.info("no telemetry is exported: %s; that needs: %s", error, install_hint("otel"))
     except Exception as error:  # noqa: BLE001 # the exporters raise that very class for some values
         _log.warning("no telemetry is exported: %s; correct the OTEL_* variables", error)
     return None
