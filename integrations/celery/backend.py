@@ -16,9 +16,11 @@ from celery.app.task import Context
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import AsyncResult, ResultSet, result_from_tuple
 from quorumlog.celery import chords
-from quorumlog.celery.countdowns import check_countdown
 from quorumlog.celery.deduplication import watch_redelivered_member
+from quorumlog.celery.groups import unread_members
 from quorumlog.celery.keeper import ChordKeeper
+from quorumlog.celery.saved_chords import TOPIC_SUFFIX, SavedChords
+from quorumlog.celery.settings import configure
 from quorumlog.celery.store import TIMEOUT_SECONDS, Store, through_outages, value_of
 from quorumlog.celery.url import Url
 from quorumlog.errors import Retriable
@@ -48,21 +50,38 @@ def _watch_received_member(request: Any, **_: object) -> None:
             backend.keeper.watch(chords.Member(backend, body, tag, request.id), request)
 
 
+def _adopt_chords(sender: Any, **_: object) -> None:
+    """Receives the signal `worker_ready`."""
+    backend = sender.app.backend
+    if isinstance(backend, Backend) and backend.keeper is not None:
+        backend.keeper.start_adopting()
+
+
+def _save_chords(**_: object) -> None:
+    """Receives the signals for the end of a worker, and of a process of its pool."""
+    for keeper in list(_keepers.values()):
+        keeper.save_before_exit()
+
+
 os.register_at_fork(after_in_child=_keepers.clear)
-signals.before_task_publish.connect(check_countdown)
 signals.task_received.connect(watch_redelivered_member)
 signals.task_received.connect(_watch_received_member)
+signals.worker_ready.connect(_adopt_chords)
+signals.worker_process_shutdown.connect(_save_chords)
+signals.worker_shutdown.connect(_save_chords)
 
 
 class Backend(KeyValueStoreBackend):
     """Keeps the states and results of tasks in a compacted topic."""
 
     supports_autoexpire = supports_native_join = supports_result_compression = True
+    supports_eventlet = False
 
     def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url or "quorumlog://", expires_type=float, **options)
         self._url = Url(self.url)
         self.thread_safe = True  # or Celery creates one, with its connections, for each thread and greenlet
+        configure(app)
 
     @cached_property
     def store(self) -> Store:
@@ -74,7 +93,10 @@ class Backend(KeyValueStoreBackend):
         """This process's keeper of slow chords, or None if results never expire."""
         if not self.expires:
             return None
-        return _keepers.get(self) or _keepers.setdefault(self, ChordKeeper(self.store, self.expires))
+        if self not in _keepers:
+            saved = SavedChords(self, self.store.beside(TOPIC_SUFFIX))
+            _keepers.setdefault(self, ChordKeeper(self.store, saved, self.expires))
+        return _keepers[self]
 
     def close(self) -> None:
         """Close the connections. The next use opens new ones."""
@@ -300,12 +322,6 @@ class Backend(KeyValueStoreBackend):
     def _changes(self, known: dict[str, Record | None], wait: float, timeout: float) -> dict[str, Record | None]:
         records = self.store.read([self.get_key_for_task(one) for one in known], list(known.values()), wait, timeout)
         return {task_id: new for (task_id, old), new in zip(known.items(), records, strict=True) if new != old}
-
-
-def unread_members(results: Iterable[Any]) -> list[AsyncResult]:
-    """Return the tasks of the groups among these results that are not known to have ended."""
-    members = (one for group in results if isinstance(group, ResultSet) for one in group.results)
-    return [one for one in members if isinstance(one, AsyncResult) and not one._cache]
 
 
 def _is_first_success(state: str, request: Any) -> bool:

@@ -198,9 +198,9 @@ class Member:
 
     def __init__(self, backend: Any, body: dict[str, Any], tag: _Tag, task_id: str) -> None:
         self._backend = backend
-        self._body = body
+        self.body = body
         self._tag = tag
-        self._task_id = task_id
+        self.task_id = task_id
         self.has_header = "header" in tag
         """Whether its message names all members."""
         self.chord_name: str = tag["run"]
@@ -212,6 +212,8 @@ class Member:
         """The key of its part, after the prefix."""
         self.prefix: bytes = backend.get_key_for_chord(self.chord_name, "/")
         """Begins all keys of the chord."""
+        self.written: dict[bytes, bytes] = {}
+        """The records that this member has stored and that must not expire, by key."""
         self._errbacks_already_run: list[Any] = []
         """Set by `_join` when it finds a failed member, so that `_fail_chord` does not repeat that one's errbacks."""
 
@@ -222,7 +224,7 @@ class Member:
         `called` has the errbacks that have already run for this member.
         """
         result = self._backend.encode_result(result, state)
-        outcome = ensure_bytes(self._backend.encode([self._task_id, state, result, list(called)]))
+        outcome = ensure_bytes(self._backend.encode([self.task_id, state, result, list(called)]))
         offset = self._write_part(outcome, may_have_ended)
         # An earlier run may have claimed the body, and then nobody else sends it. So search even past later parts.
         stop_after_offset = inf if may_have_ended else offset
@@ -234,7 +236,31 @@ class Member:
                 self._backend.keeper.watch(self)
         elif self._claim_body(offset, may_have_ended):
             self._end_chord(header.tree, parts)
-            self._write(SENT, b"1")
+            self._mark_as_over()
+
+    def end_if_complete(self, last_write_offset: int) -> None:
+        """Send the body if no part is missing, for members that have searched while parts had expired.
+
+        `last_write_offset` is that of the caller's latest write to the result topic.
+        """
+        header = self._header()
+        parts = None if header is None else self._all_parts(header.shuffled, inf)
+        if header is not None and parts is not None and self._claim_body(last_write_offset, may_have_ended=False):
+            self._end_chord(header.tree, parts)
+            self._mark_as_over()
+
+    def is_over(self) -> bool:
+        """Whether the result topic still shows that the chord has ended."""
+        return self._read([SENT])[0] is not None or self._body_has_ended()
+
+    def _body_has_ended(self) -> bool:
+        body_id = self.body["options"].get("task_id")
+        return bool(body_id) and self._backend.get_state(body_id) in states.READY_STATES
+
+    def _mark_as_over(self) -> None:
+        self._write(SENT, b"1")
+        if self._backend.keeper is not None:
+            self._backend.keeper.note_end(self)
 
     def store_header(self) -> None:
         """Store the names of all members, if this one's message has them."""
@@ -263,8 +289,7 @@ class Member:
 
         `last_write_offset` is that of the caller's latest write to the result topic.
         """
-        body_id = self._body["options"].get("task_id")
-        if body_id and self._backend.get_state(body_id) in states.READY_STATES:  # its result can outlive `#sent`
+        if self._body_has_ended():  # its result can outlive `#sent`
             return False
         if not self._claim_body(last_write_offset, may_have_ended=False):
             return False
@@ -272,7 +297,7 @@ class Member:
             raise ChordError(cause)  # Celery takes the failure from the exception that is being handled
         except ChordError as error:
             self._fail_chord(self._untagged_body(), error)
-        self._write(SENT, b"1")
+        self._mark_as_over()
         return True
 
     def _claim_body(self, last_write_offset: int, may_have_ended: bool) -> bool:
@@ -343,8 +368,8 @@ class Member:
         return parts
 
     def _untagged_body(self) -> Signature:
-        options = {name: value for name, value in self._body["options"].items() if name != _TAG}
-        return maybe_signature({**self._body, "options": options}, app=self._backend.app)
+        options = {name: value for name, value in self.body["options"].items() if name != _TAG}
+        return maybe_signature({**self.body, "options": options}, app=self._backend.app)
 
     def _end_chord(self, tree: _Tree, parts: dict[str, _Part]) -> None:
         """Send the body with the members' results. If a member or the sending has failed, fail the chord."""
@@ -403,6 +428,8 @@ class Member:
 
     def _write(self, name: str, value: bytes) -> int:
         key = self.prefix + name.encode()
+        if self.is_kept(key):
+            self.written[key] = value
         return through_outages("store a part of a chord", lambda: self._store.write(key, value), Retriable)
 
 

@@ -1,19 +1,22 @@
 """`configure`, which gives a Celery app the settings and hooks with which it loses no task."""
 
 import logging
+import threading
 from functools import partial
 from typing import Any
 
 from kombu.exceptions import OperationalError
 
 from celery import Celery
-from celery.exceptions import ImproperlyConfigured
 from celery.utils.imports import instantiate
-from quorumlog.celery.expiry import keep_expired_tasks
 from quorumlog.celery.groups import read_together
-from quorumlog.celery.steps import ConsumerStep, PoolCheck
+from quorumlog.celery.late import renew_sender, update_tasks
+from quorumlog.celery.sending import send_safely
+from quorumlog.celery.steps import ConsumerStep, PoolCheck, join_starting_worker
 
 _log = logging.getLogger("quorumlog")
+_configuring = threading.RLock()
+"""Several threads may load an app's backend at once."""
 
 
 def _log_retry(error: Exception, _seconds: float) -> None:
@@ -34,44 +37,44 @@ _OPTIONS: dict[str, dict[str, Any]] = {
     "task_publish_retry_policy": {"max_retries": 100_000, "retry_errors": (OperationalError,), "errback": _log_retry},
 }
 """Settings that are dicts. These entries are merged with the app's own."""
+SETTING_NAMES = (*_SETTINGS, *_OPTIONS)
 
 
 def configure(app: Celery) -> None:
     """Make an app lose no task: confirm publishes, acknowledge late, and wait through outages.
 
-    Call it after creating the app. What the app sets itself wins, whether before or after this call.
+    The result backend `quorumlog://` calls this itself. Any other app calls it after `Celery()`.
+    What the app or a task sets itself wins, whether before or after this call.
     Its workers may hold a task for days, and go on through another node when theirs is lost.
     A task fails when it has crashed five pool processes, and is revoked when its `expires` passes in the queue.
-
-    Raises:
-        ImproperlyConfigured: a task is already in use, and has read the unsafe settings.
     """
     if not isinstance(app, Celery):
         raise TypeError(f"configure takes a Celery app, not {type(app).__name__}")
-    if app.configured:  # Celery has read its settings already, and tasks may have copied the unsafe defaults
-        for name in "acks_late", "reject_on_worker_lost":
-            if not _is_set(app.conf, f"task_{name}") and not all(getattr(one, name) for one in app._tasks.values()):
-                raise ImproperlyConfigured(
-                    "the app's tasks are already in use: call configure(app) right after Celery()"
-                )
-        _apply(app)
-    # Apply the settings on these signals, because reading them now would load Django's settings too early.
-    # They are applied more than once, because the app may replace a dict until it first sends a task.
-    app.on_after_configure.connect(_apply)
-    app.on_after_finalize.connect(_apply)
-    app.amqp_cls = partial(_create_amqp, app.amqp_cls)
-    if "amqp" in vars(app):  # it was created before this call
-        keep_expired_tasks(app.amqp)
-    read_together(app)  # a group's results are read in batches
-    app.steps["worker"].add(PoolCheck)  # refuses eventlet
-    app.steps["consumer"].add(ConsumerStep)  # holds tasks for long, counts crashes, and notices a lost connection
+    with _configuring:
+        if ConsumerStep in app.steps["consumer"]:
+            return
+        app.steps["worker"].add(PoolCheck)  # refuses eventlet
+        app.steps["consumer"].add(ConsumerStep)  # holds tasks for long, counts crashes, and notices a lost connection
+        # Apply the settings on these signals, because reading them now would load Django's settings too early.
+        # They are applied more than once, because the app may replace a dict until it first sends a task.
+        app.on_after_configure.connect(_apply)
+        app.on_after_finalize.connect(_apply)
+        app.amqp_cls = partial(_create_amqp, app.amqp_cls)
+        read_together(app)  # a group's results are read in batches
+        if app.configured:  # Celery has read its settings already
+            _apply(app)
+            update_tasks(app)
+            join_starting_worker(app)
+        if "amqp" in vars(app):
+            send_safely(app.amqp)
+            renew_sender(app)
 
 
 def _create_amqp(amqp_cls: object, app: Celery) -> object:
     """Create the app's `amqp`, and apply the settings first: `send_task` gets here without either signal."""
     _apply(app)
     amqp = instantiate(amqp_cls, app=app)
-    keep_expired_tasks(amqp)
+    send_safely(amqp)
     return amqp
 
 

@@ -1,14 +1,15 @@
 """The bootsteps (Celery's hooks into a worker's start) that `configure` adds."""
 
+from functools import partial
 from typing import Any
 
 from amqp.exceptions import RecoverableConnectionError
 from kombu.utils.compat import detect_environment
 
-from celery import bootsteps
+from celery import Celery, bootsteps
 from celery.concurrency import solo
 from celery.exceptions import ImproperlyConfigured
-from quorumlog.celery.backend import Backend
+from celery.utils.imports import instantiate
 from quorumlog.celery.crashes import limit_crashes
 
 _HOLD_MS = 10 * 365 * 86_400_000
@@ -20,7 +21,7 @@ class PoolCheck(bootsteps.Step):
 
     def __init__(self, worker: Any, **_: object) -> None:
         is_eventlet = detect_environment() == "eventlet" or "eventlet" in worker.pool_cls.__module__
-        if is_eventlet and isinstance(worker.app.backend, Backend):
+        if is_eventlet and not getattr(worker.app.backend, "supports_eventlet", True):
             raise ImproperlyConfigured("quorumlog does not support eventlet: use the pool gevent, threads or prefork")
 
 
@@ -57,6 +58,26 @@ class ConsumerStep(bootsteps.StartStopStep):
             return drain(**options)
 
         connection.drain_events = drain_events
+
+
+def join_starting_worker(app: Celery) -> None:
+    """Add the steps to a worker that has chosen its own already, as `app.Worker()` has when it loads the backend.
+
+    The only hook left is a task's `Strategy`, which gets the consumer before that asks for any message.
+    """
+    for task in app._tasks.values():
+        task.Strategy = partial(_join_and_create_strategy, task.Strategy)
+
+
+def _join_and_create_strategy(strategy: object, task: Any, app: Celery, consumer: Any, **options: object) -> object:
+    if not any(isinstance(step, ConsumerStep) for step in consumer.steps):
+        PoolCheck(consumer.controller)
+        heartbeat = consumer.amqheartbeat
+        consumer.steps.insert(-1, ConsumerStep(consumer))  # the last step is the event loop
+        if consumer.amqheartbeat != heartbeat:
+            raise RecoverableConnectionError("quorumlog connects again, because the solo pool sends no heartbeats")
+        consumer.update_strategies()  # an earlier task's has the old settings
+    return instantiate(strategy, task, app, consumer, **options)
 
 
 class _LongHolding:

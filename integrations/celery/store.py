@@ -1,8 +1,9 @@
 """Values that expire, by key, in a compacted topic."""
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from math import ceil, inf
 from typing import TypeVar
 
@@ -33,6 +34,10 @@ class Store:
         self._producer = client.producer(delivery_timeout=TIMEOUT_SECONDS, detached=True)
         self._retention_checked = False
 
+    def beside(self, suffix: str) -> "Store":
+        """Return a store whose values never expire, in the topic with this suffix. It closes with this one."""
+        return Store(self._client, self._topic + suffix, None)
+
     def read(
         self,
         keys: Sequence[bytes],
@@ -58,23 +63,30 @@ class Store:
     def scan(self) -> Iterator[Record]:
         """Yield all records of the topic, the oldest first."""
         start = {self._topic: {_PARTITION: 0}}
+        try:
+            self._client.topics.describe(self._topic)
+        except UnknownTopic:
+            return
         with self._client.consumer(partitions=start, stop="latest", reset="earliest") as records:
             yield from records
 
-    def renew(self, records: Sequence[Record]) -> None:
-        """Write records again, so that retention keeps them for another `expires_seconds`."""
-        headers = {_RENEWED: b""}
+    def renew(self, values: Mapping[bytes, bytes | None]) -> None:
+        """Write values again, so that retention keeps them for another `expires_seconds`."""
+        self.write_all(values, {_RENEWED: b""})
+
+    def write_all(self, values: Mapping[bytes, bytes | None], headers: Mapping[str, bytes]) -> None:
+        """Store values in their order, and wait for all together. None deletes a key."""
+        if values and not self._retention_checked:
+            self._prepare()
+        send = partial(self._producer.send, self._topic, partition=_PARTITION, headers=headers, timeout=TIMEOUT_SECONDS)
         try:
-            sends = [
-                self._producer.send(
-                    self._topic, one.value, key=one.key, partition=_PARTITION, headers=headers, timeout=TIMEOUT_SECONDS
-                )
-                for one in records
-            ]
-            for sent in sends:
+            for sent in [send(value, key=key) for key, value in values.items()]:
                 sent.result()
         except DeliveryFailed as error:
             raise error.batches[0].error from None
+        except UnknownTopic:
+            self._retention_checked = False
+            raise
 
     def write(self, key: bytes, value: bytes | str | None) -> int:
         """Return the offset when a majority has stored the value. None deletes the key."""

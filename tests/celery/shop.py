@@ -121,7 +121,8 @@ def close_order(parts, order):
 
 def create_app(broker, backend, **settings):
     app = Celery(broker=broker, backend=backend, set_as_current=False)
-    configure(app)
+    if not (backend or "").startswith("quorumlog://"):
+        configure(app)
     app.conf.update(result_chord_retry_interval=0.1, **settings)
     for function in add, total, repeat, note, crash, lengths, echo, close_order:
         app.task(function, name=function.__name__, shared=False, lazy=False)

@@ -217,13 +217,6 @@ def test_get_looks_for_a_failed_member_with_one_lookup(app, monkeypatch):
     assert len(lookups) == 2  # the members, and the body
 
 
-def test_a_countdown_beyond_result_expires_is_warned_of(new_app, caplog):
-    app = new_app(result_expires=3600)
-    for seconds in 3000, 4000:
-        capture(chord([app.tasks["echo"].s(1).set(countdown=seconds)], app.tasks["total"].s()))
-        assert ("result_expires" in caplog.text) == (seconds > 3600)
-
-
 OLD_PROCESS = """
 import sys
 from celery import Celery, chord

@@ -54,10 +54,19 @@ def test_send_task_confirms_although_the_options_were_replaced(app):
     assert app.connection_for_write().transport_options["confirm_publish"]
 
 
-def test_a_call_that_comes_too_late_is_refused(app):
-    assert not app.task(add, shared=False).acks_late  # this task has taken its settings already
-    with pytest.raises(ImproperlyConfigured):
-        configure(app)
+def test_the_backend_updates_tasks_that_have_copied_celerys_defaults_but_not_their_own_choices(app):
+    class Early(app.Task):
+        acks_late = False
+
+    app.conf.task_annotations = {"annotated": {"acks_late": False}}
+    options = {"plain": {}, "own": {"acks_late": False}, "inherited": {"base": Early}, "annotated": {}}
+    tasks = {name: app.task(add, name=name, shared=False, lazy=False, **own) for name, own in options.items()}
+    app.finalize()
+    assert not tasks["plain"].acks_late
+    assert app.backend
+    tasks["later"] = app.task(add, name="later", shared=False)
+    assert {name for name, task in tasks.items() if task.acks_late} == {"plain", "later"}
+    assert all(task.reject_on_worker_lost for task in tasks.values())
 
 
 def test_eventlet_is_refused(app):

@@ -98,6 +98,19 @@ def test_a_slow_chord_outlives_the_pool_processes_that_ran_its_members(new_app, 
     assert result.get(WAIT) == [1, None]
 
 
+def test_a_chord_runs_its_body_when_workers_return_after_its_results_have_expired(new_app, start):
+    app = new_app(result_expires=3)
+    echo = app.tasks["echo"]
+    result = chord([echo.s(1), echo.s(2).set(queue="later")], echo.s()).delay()
+    first = start(app, f"{WORKER} -P threads", result_expires=3)
+    until(lambda: any(one.copies for one in app.backend.keeper._saved.read().values()), seconds=4 * WAIT)
+    first.kill()
+    outlast_retention(app)
+    start(app, f"{WORKER} -P threads -Q celery,later", result_expires=3)
+    assert result.get(4 * WAIT) == [1, 2]
+    until(lambda: not app.backend.keeper._saved.read())
+
+
 class SlowChord:
     """Plays a worker with the members of one chord, and moves its keeper's clock."""
 
@@ -191,6 +204,25 @@ def test_a_chord_that_cannot_end_fails_once_with_the_cause(new_app, monkeypatch,
     slow.finish(1)
     slow.tend_after(first_hour + patience_hours + 1)
     slow.finish(2)
+    assert take_bodies(app) == ["errback"]
+
+
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CPendingDeprecationWarning")
+def test_a_worker_that_has_seen_no_member_fails_a_chord_that_cannot_end(new_app, monkeypatch):
+    stopped = new_app(**EXPIRES_IN_AN_HOUR)
+    slow = SlowChord(stopped, monkeypatch, size=2)
+    slow.finish(0)
+    stopped.backend.keeper.save_before_exit()
+    stopped.backend.close()
+    other_app = new_app(**EXPIRES_IN_AN_HOUR)
+    other_app.main = "other"
+    assert not other_app.backend.keeper._saved.read()
+    app = new_app(**EXPIRES_IN_AN_HOUR)
+    slow.backend = app.backend
+    app.backend.keeper.start_adopting()
+    for hours in 0.5, 1 + keeper.PATIENCE_EXPIRIES:
+        slow.tend_after(hours)
+    assert app.AsyncResult(slow.result.id).state == states.FAILURE
     assert take_bodies(app) == ["errback"]
 
 

@@ -1,8 +1,10 @@
-"""Workers of each pool, with `configure`, while nodes die.
+"""Workers of each pool, while nodes die.
 
 The task `note(file, text, seconds)` of shop.py adds a line to the file, sleeps, and returns the text.
 """
 
+import os
+import signal
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,7 +15,7 @@ from celery.exceptions import Retry
 
 from quorumlog.proto.names import stored_name
 from tests.celery.helpers import lines
-from tests.celery.shop import WORKER
+from tests.celery.shop import WORKER, create_app
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT, until
 
@@ -84,6 +86,26 @@ def test_retry_waits_through_an_outage_in_a_process_that_has_not_yet_published(c
         assert isinstance(retrying.result(), Retry)
     with app.connection_for_read() as connection:
         assert connection.SimpleQueue(app.amqp.queues["celery"]).get(timeout=WAIT).headers["retries"] == 1
+
+
+@pytest.mark.parametrize("task", ["add", "ignored"])
+def test_the_task_that_loads_the_backend_is_stored_when_delay_returns(cluster, new_app, name, client, task):
+    with create_app(f"amqp://{cluster.amqp_addresses[0]}/{name}", f"quorumlog://{cluster.bootstrap}/{name}") as app:
+        for count in 1, 2:
+            app.tasks[task].delay(*[1, 1][: 2 if task == "add" else 1])
+            assert sum(client.offsets(stored_name(name, "celery"), at="latest").values()) == count
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+def test_a_worker_without_the_command_line_gets_the_safe_settings(new_app, start, tmp_path, pool):
+    app = new_app()
+    (tmp_path / "own_worker.py").write_text(f"import shop; shop.app.Worker(pool_cls={pool!r}, concurrency=1).start()")
+    result = app.tasks["note"].delay("runs", "once", 3)  # longer than the consumer timeout
+    first = start(app, "own_worker")
+    until(lambda: lines(tmp_path / "runs"), seconds=4 * WAIT)
+    os.killpg(first.pid, signal.SIGKILL)
+    start(app, "own_worker")
+    assert (result.get(4 * WAIT), lines(tmp_path / "runs")) == ("once", ["once", "once"])
 
 
 def test_a_refused_login_is_not_waited_out(new_app):
