@@ -13,7 +13,7 @@ from uuid import UUID
 from quorumlog.aio.sql.backlog import OutboxStatus, RefusedRow, read_status
 from quorumlog.aio.sql.drivers import Database, database_of, run_blocking
 from quorumlog.aio.sql.inbox import add_to_inbox, prune_inbox
-from quorumlog.aio.sql.relaying import BATCH_SIZE, Relay, check_connect
+from quorumlog.aio.sql.relaying import BATCH_SIZE, KEEP_SENT, Relay, check_connect
 from quorumlog.aio.sql.rows import add_row
 from quorumlog.aio.sql.schema import alembic_include_name, create
 from quorumlog.aio.sql.sent import move_back
@@ -88,7 +88,7 @@ def relay(
     batch_size: int = BATCH_SIZE,
     until_idle: bool = False,
     stop: threading.Event | None = None,
-    keep_sent: Duration | None = None,
+    keep_sent: Duration | None = KEEP_SENT,
 ) -> int:
     """Send each committed row of the outbox exactly once, and return how many were sent.
 
@@ -101,7 +101,7 @@ def relay(
         batch_size: the most rows in one transaction. A batch also ends at 8 MiB.
         until_idle: return once all rows are sent, except those that are refused, held back or not due.
         stop: return when this is set. In the main thread, SIGTERM and Ctrl-C set it.
-        keep_sent: keep a copy of each sent row for this long, for `resend`. Give all relays the same value.
+        keep_sent: keep a copy of each sent row for this long, for `resend`; None: keep none.
 
     Raises:
         InvalidRequest: the database is not supported, has no tables, or another database has the name.

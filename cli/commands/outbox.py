@@ -18,7 +18,7 @@ from quorumlog.aio.sql.dialects import DIALECTS
 from quorumlog.aio.sql.drivers import Database, database_of, resolved, run_blocking
 from quorumlog.aio.sql.failures import is_database_error
 from quorumlog.aio.sql.publisher import adopt
-from quorumlog.aio.sql.relaying import BATCH_SIZE
+from quorumlog.aio.sql.relaying import BATCH_SIZE, KEEP_SENT
 from quorumlog.aio.sql.schema import script
 from quorumlog.aio.sql.sent import move_back
 from quorumlog.aio.sql.store import ensure_identity
@@ -47,7 +47,13 @@ def outbox(parser: argparse.ArgumentParser) -> None:
         "--batch-size", type=positive, default=BATCH_SIZE, metavar="N", help=f"rows at once (default {BATCH_SIZE})"
     )
     relay.add_argument("--until-idle", action="store_true", help="exit when no row can be sent")
-    relay.add_argument("--keep-sent", type=duration, metavar="DURATION", help="keep sent rows this long, for resend")
+    relay.add_argument(
+        "--keep-sent",
+        type=lambda text: None if text == "none" else duration(text),
+        default=KEEP_SENT,
+        metavar="DURATION|none",
+        help=f"keep sent rows this long, for resend (default {KEEP_SENT})",
+    )
     add_bootstrap(relay)
     relay.set_defaults(run=partial(_run, _relay))
 
@@ -56,7 +62,7 @@ def outbox(parser: argparse.ArgumentParser) -> None:
     add_output(status)
     status.set_defaults(run=partial(_run, _status))
 
-    resend = verbs.add_parser("resend", help="put rows that --keep-sent has kept back into the outbox")
+    resend = verbs.add_parser("resend", help="put sent rows back into the outbox, as after a restore")
     resend.add_argument(
         "--since", required=True, type=_since, metavar="WHEN", help="an age such as 2h, or a date and time"
     )
@@ -139,7 +145,7 @@ def _resend(open_database: Open, arguments: argparse.Namespace) -> None:
     count = _use(open_database, move)
     print(f"rows put back for the relay to send: {count}")
     if not count:
-        note("warning: no rows are kept from that time; only a relay with --keep-sent keeps them")
+        note("warning: no rows are kept from that time; see the relay's --keep-sent")
 
 
 def _adopt(open_database: Open, arguments: argparse.Namespace) -> None:

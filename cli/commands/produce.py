@@ -17,6 +17,7 @@ from quorumlog.cli.input_stop import InputStop
 from quorumlog.cli.output import Progress, note, note_ignored
 from quorumlog.cli.queue_names import add_vhost, resolve
 from quorumlog.common.paths import path_argument
+from quorumlog.core.message_ids import keeping_id
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.refusals import needing
 from quorumlog.errors import DeliveryFailed, QuorumlogError, UnknownPartition
@@ -193,7 +194,7 @@ class _Sender:
                 self._topic,
                 record.value,
                 key=record.key,
-                headers=record.headers + self._headers or None,
+                headers=keeping_id(headers) if (headers := record.headers + self._headers) else None,
                 partition=record.partition if keep_partition else arguments.partition,
                 timestamp=None if self._delayed else record.timestamp,
                 delay=arguments.delay,

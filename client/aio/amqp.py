@@ -7,6 +7,8 @@ from typing import Self
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.core.message_ids import ID_HEADER, received_id
+from quorumlog.core.producer.send_plan import headers_for
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import exchange_arguments, queue_arguments, queue_type
@@ -319,6 +321,13 @@ class Amqp:
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> bool:
         """Publish a message at least once, and return whether it had a route. `properties` have pika's names."""
+        if (
+            properties
+            and isinstance(headers := properties.get("headers"), Mapping)
+            and received_id(headers.get(ID_HEADER))
+        ):
+            own_id = headers_for(f"{exchange}/{routing_key}", body, None, {ID_HEADER: headers[ID_HEADER]})
+            properties = {**properties, "headers": {**headers, **dict(own_id)}}
         request = pb.PublishAmqpRequest(
             vhost=vhost,
             exchange=exchange,

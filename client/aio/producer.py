@@ -18,6 +18,7 @@ from quorumlog.aio.producing.send_tracer import SendTracer
 from quorumlog.aio.producing.transactional_id import TransactionalId
 from quorumlog.aio.timers import HalfMessage, Preparing
 from quorumlog.aio.transaction import Transaction, TransactionManager
+from quorumlog.core.message_ids import ForwardedHeaders
 from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers, headers_size_bytes
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
@@ -29,6 +30,7 @@ from quorumlog.core.producer.send_plan import (
     Column,
     HeadersLike,
     check_record,
+    headers_for,
     headers_of,
     plan_chunks,
 )
@@ -163,14 +165,16 @@ class Producer(Typed[SentV, SentK]):
             OffsetConflict: the partition does not end at `expected_offset`.
         """
         seconds = None if timeout is None else limit("timeout", timeout)
+        if self._serializer.has_codec:
+            value, key = self._serializer.record(value, key)
         pairs = headers_of(headers) if headers is not None else ()  # once: they may come from an iterator
+        if pairs and type(pairs) is ForwardedHeaders:
+            pairs = pairs.for_message(topic, *check_record(value, key))
         if priority is not None or ttl is not None or tag is not None:
             pairs += option_headers(priority, ttl, tag)
             if priority:
                 self._on_priority(topic)
         timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
-        if self._serializer.has_codec:
-            value, key = self._serializer.record(value, key)
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
             return SendFuture(await self._append(append, timeout), 0)
@@ -221,7 +225,8 @@ class Producer(Typed[SentV, SentK]):
             DeliveryFailed: it was not stored, or is left to the checker; also TimedOut, and what `send` raises.
         """
         deadline, timing = Deadline(limit("timeout", timeout)), half_timing(checker, check_after)
-        pairs, (data, key_data) = headers_of(headers or ()), self._serializer.record(value, key)
+        data, key_data = self._serializer.record(value, key)
+        pairs = headers_for(topic, data, key_data, headers)
 
         async def store() -> HalfMessage:
             seen = self.progress(topic)

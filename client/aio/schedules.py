@@ -13,8 +13,9 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.timers import resolve
 from quorumlog.codecs import CodecLike
 from quorumlog.core.cron import misleading_step, standard_rule, zone_name
+from quorumlog.core.message_ids import without_id
 from quorumlog.core.producer.rows import row_of
-from quorumlog.core.producer.send_plan import HeadersLike
+from quorumlog.core.producer.send_plan import HeadersLike, headers_for
 from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.core.refusals import needing
@@ -71,7 +72,9 @@ class Schedules:
             UnknownTopic: there is no such topic.
         """
         value, key = Serializer(value_codec, key_codec).record(value, key)
-        deadline, row = Deadline(limit("timeout", timeout)), row_of(value, key, headers)
+        deadline = Deadline(limit("timeout", timeout))
+        # With an id, the inbox would take every later run for a repeat.
+        row = row_of(value, key, without_id(headers_for(topic, value, key, headers)))
         schedule = pb.Schedule(name=valid_name("schedule", name), cron=standard_rule(cron), zone=zone_name(zone))
         schedule.skip_if_pending = bool(skip_if_pending)
         with needing("write"):

@@ -8,8 +8,9 @@ from typing import Any, Self, TypeVar
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.producer import Producer as AsyncProducer
 from quorumlog.aio.producing.conditional import Append
+from quorumlog.core.message_ids import ForwardedHeaders
 from quorumlog.core.producer.options import option_headers
-from quorumlog.core.producer.send_plan import HeadersLike, headers_of
+from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_of
 from quorumlog.core.producer.timing import timing_of
 from quorumlog.errors import ForkedProcess, leaving, producer_closed
 from quorumlog.futures import BulkFuture, SendFuture
@@ -117,14 +118,16 @@ class Producer(Typed[SentV, SentK]):
             timeout: how long to wait for room in the buffer and for the topic lookup; the delivery itself has
                 `delivery_timeout`.
         """
+        if self._serializer.has_codec:
+            value, key = self._serializer.record(value, key)
         pairs = headers_of(headers) if headers is not None else ()
+        if pairs and type(pairs) is ForwardedHeaders:
+            pairs = pairs.for_message(topic, *check_record(value, key))
         if priority is not None or ttl is not None or tag is not None:
             pairs += option_headers(priority, ttl, tag)
             if priority:
                 self._producer._on_priority(topic)
         timing = None if delay is None and at is None else timing_of(delay, at, timestamp)
-        if self._serializer.has_codec:
-            value, key = self._serializer.record(value, key)
         if expected_offset is not None:
             append = Append(topic, partition, expected_offset, [value], [key], timestamp, pairs, timing is not None)
             return SendFuture(self._portal.call(self._producer._append(append, timeout), timeout), 0)

@@ -16,6 +16,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 from django.utils.json import normalize_json
 from quorumlog.aio.sql.drivers import database_of
+from quorumlog.aio.sql.relaying import KEEP_SENT
 from quorumlog.codecs import JSON
 from quorumlog.core.producer.timing import valid_name
 from quorumlog.core.queues.settings import QueueChanges, to_policy
@@ -54,7 +55,7 @@ class Backend(BaseTaskBackend):
         try:
             self.name = valid_name("application", options["name"])
             self._keep_seconds = limit("keep_results", options.get("keep_results", "14d"))
-            self.keep_sent = limit("keep_sent", options.get("keep_sent"))
+            self.keep_sent = limit("keep_sent", options.get("keep_sent", KEEP_SENT))
             to_policy(cast("QueueChanges", self._settings))
         except InvalidRequest as error:
             raise InvalidTaskBackend(f"{where}: {error}") from None

@@ -15,9 +15,9 @@ def test_kept_rows_are_sent_again_unchanged_and_before_waiting_ones(db, connect,
         return relay(client, connect, name=topic, until_idle=True, **options)
 
     send(db, topic, "not kept")
-    run()
+    run(keep_sent=None)
     send(db, topic, "old")
-    run(keep_sent="2d")
+    run()
     db.execute("update quorumlog_sent set sent_ms = sent_ms - 3 * 3600000")
     send_all(db, topic, 2, key=b"\xff", headers={"a": b"\0"})
     run(keep_sent="2d")

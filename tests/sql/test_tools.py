@@ -79,8 +79,12 @@ def test_the_documented_privileges_are_enough(url, db, client, topic):
     with pytest.raises(Exception, match="denied"):
         run(application)
     with pytest.raises(Exception, match="quorumlog_sent"):
-        run(user_with(url, needed), keep_sent="1h")
-    assert run(user_with(url, needed)) == 1
+        run(user_with(url, needed))
+    sql.create_tables(db)
+    db.commit()
+    with pytest.raises(InvalidRequest, match="quorumlog_sent"):
+        run(user_with(url, needed | {"sent": "select"}))
+    assert run(user_with(url, needed), keep_sent=None) == 1
 
 
 @on_postgresql

@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from quorumlog.aio.client import Client
+from quorumlog.core.message_ids import keeping_id
 from quorumlog.errors import QuorumlogError, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
@@ -166,7 +167,12 @@ async def _keep(client: Client, topic: TopicState, kept_name: str) -> int:
             if count > copied:
                 timestamp = _EPOCH + timedelta(milliseconds=round(record.timestamp * 1000))
                 await producer.send(
-                    kept_name, record.value, key=record.key, headers=record.headers, partition=0, timestamp=timestamp
+                    kept_name,
+                    record.value,
+                    key=record.key,
+                    headers=keeping_id(record.headers),
+                    partition=0,
+                    timestamp=timestamp,
                 )
     # The original is about to be deleted, so read the copy back and compare.
     if await _count_kept(client, topic.name, kept_name) != count:

@@ -46,7 +46,7 @@ from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetcher import FetchSettings, OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
 from quorumlog.core.producer.core import DELIVERY_SECONDS, LINGER_SECONDS, ProducerSettings
-from quorumlog.core.producer.send_plan import HeadersLike, headers_of
+from quorumlog.core.producer.send_plan import HeadersLike, headers_for
 from quorumlog.core.producer.serializer import Serializer
 from quorumlog.core.queues.settings import positive
 from quorumlog.core.replies import reply_to
@@ -431,7 +431,8 @@ class Client(ClientBase):
             settings = ProducerSettings(delivery_timeout=DELIVERY_SECONDS, detached=True)
             self._requester = Requester(self._cluster, self._adopt(make_producer(self._cluster, settings)))
             self._remember(self._requester)
-        reply = await self._requester.request(topic, value, key, headers_of(headers or ()), limit("timeout", timeout))
+        pairs = headers_for(topic, value, key, headers)
+        reply = await self._requester.request(topic, value, key, pairs, limit("timeout", timeout))
         return decode_reply(reply, codec)
 
     async def reply(

@@ -13,7 +13,7 @@ from quorumlog.aio.client import Client
 from quorumlog.aio.sql.backlog import OutboxStatus, RefusedRow, read_status
 from quorumlog.aio.sql.drivers import Database, database_of, resolved
 from quorumlog.aio.sql.inbox import add_to_inbox, prune_inbox
-from quorumlog.aio.sql.relaying import BATCH_SIZE, Relay, check_connect
+from quorumlog.aio.sql.relaying import BATCH_SIZE, KEEP_SENT, Relay, check_connect
 from quorumlog.aio.sql.rows import add_row
 from quorumlog.aio.sql.schema import alembic_include_name, create
 from quorumlog.aio.sql.sent import move_back
@@ -74,7 +74,7 @@ async def relay(
     name: str,
     batch_size: int = BATCH_SIZE,
     until_idle: bool = False,
-    keep_sent: Duration | None = None,
+    keep_sent: Duration | None = KEEP_SENT,
 ) -> int:
     """Send each committed row exactly once, until cancelled. `connect` returns a connection or an awaitable of one."""
 

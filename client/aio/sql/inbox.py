@@ -9,8 +9,8 @@ from uuid import UUID
 from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.attempts import Attempt, require_transaction
 from quorumlog.aio.sql.drivers import Database
-from quorumlog.aio.sql.rows import ID_HEADER
 from quorumlog.core.handlers import HANDLED
+from quorumlog.core.message_ids import ID_HEADER
 from quorumlog.core.queues.job import Job
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.names import NAME_CHARACTERS_MAX

@@ -16,7 +16,7 @@ from quorumlog.aio.sql.drivers import Database
 from quorumlog.aio.sql.failures import is_database_error, is_mistake
 from quorumlog.aio.sql.publisher import TIMEOUT_SECONDS, Delivery, Publisher
 from quorumlog.aio.sql.retries import Retries
-from quorumlog.aio.sql.sent import age_ms
+from quorumlog.aio.sql.sent import age_ms, require_sent
 from quorumlog.aio.sql.store import LEASE_SECONDS, Batch, Lease, LeaseTaken, Store
 from quorumlog.aio.telemetry.switch import outbox_gauges
 from quorumlog.common.text import printable
@@ -30,6 +30,8 @@ from quorumlog.util.durations import Duration
 BATCH_SIZE = 5000
 BATCH_SIZE_MAX = 20_000
 """So that a receipt fits into one record."""
+KEEP_SENT = "14d"
+"""Long enough for the restore of last week's backup."""
 POLL_SECONDS = 0.1
 POLL_SHARE = 0.025
 """Of one database core. A long snapshot keeps deleted rows, and each poll has to pass them."""
@@ -102,7 +104,7 @@ class Relay:
             database = await self._open()
             try:
                 if self._keep_ms:
-                    await schema.require_sent(database)
+                    await require_sent(database)
                 await database.end_read()
                 await self._take_turn(Store(database, self._name, self._owner, self._keep_ms))
             finally:

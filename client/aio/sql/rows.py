@@ -8,14 +8,12 @@ from typing import NamedTuple
 from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.drivers import Database
 from quorumlog.aio.telemetry.switch import with_current_trace
-from quorumlog.core.producer.batch import Headers
+from quorumlog.core.message_ids import ID_HEADER
 from quorumlog.core.producer.options import option_headers
 from quorumlog.core.producer.send_plan import HeadersLike, check_record, headers_of
 from quorumlog.core.producer.timing import timing_of, valid_name
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.durations import When
-
-ID_HEADER = "ql-id"
 
 _INSERT = """
     INSERT INTO quorumlog_outbox (id, topic, key_hash, since_ms, due_ms, headers, {key}, value)
@@ -36,9 +34,9 @@ class Row(NamedTuple):
     key: bytes | None
     value: bytes | None
 
-    def record_headers(self) -> Headers:
+    def record_headers(self) -> tuple[tuple[str, bytes | str | None], ...]:
         """The headers to send. Raises InvalidRequest if the column is damaged."""
-        identity = ID_HEADER, self.id.encode()
+        identity = ID_HEADER, self.id  # as text, which `send` does not take for a forwarded id
         if self.headers is None:
             return (identity,)
         try:

@@ -85,14 +85,6 @@ async def check(database: Database) -> None:
     await _check_version(database)
 
 
-async def require_sent(database: Database) -> None:
-    """Add the table of sent rows if it is missing. Raises InvalidRequest if that is not allowed."""
-    await create(database)
-    if not await _exists(database, SENT):
-        hint = "call quorumlog.sql.create_tables(db) as the tables' owner, and commit"
-        raise InvalidRequest(f"keep_sent needs the table {SENT}, which this connection cannot create", hint=hint)
-
-
 async def insert(database: Database, statement: str, **parameters: object) -> bool:
     """Run an INSERT that selects from `quorumlog_format` by `:version`, which saves a round trip for `check`."""
     try:

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 from quorumlog.aio.sql import schema
 from quorumlog.aio.sql.drivers import Database
+from quorumlog.aio.sql.failures import DENIED, code_of
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.clock import wall_seconds
 from quorumlog.util.durations import Duration, When, seconds, timestamp_ms
@@ -18,6 +19,11 @@ _KEEP = f"""
 _EXPIRED = """
     SELECT count(*), max(sent_ms) FROM (
         SELECT sent_ms FROM quorumlog_sent WHERE sent_ms <= {now} - :age ORDER BY sent_ms LIMIT :count) expired"""
+# They change nothing, but need the privileges for keeping and pruning.
+_PROBES = (
+    "INSERT INTO quorumlog_sent SELECT * FROM quorumlog_sent WHERE 1 = 0",
+    "DELETE FROM quorumlog_sent WHERE 1 = 0",
+)
 # With their old numbers, the rows go before newer ones that still wait.
 _RESEND = f"""
     INSERT INTO quorumlog_outbox (since_ms, due_ms, {_COLUMNS}) {{own_numbers}}
@@ -27,6 +33,27 @@ _RESEND = f"""
 def age_ms(name: str, age: Duration) -> int:
     """Return an age that reaches back to 1970 at most."""
     return round(min(seconds(name, age), wall_seconds()) * 1000)
+
+
+async def require_sent(database: Database) -> None:
+    """Add the table of sent rows if it is missing. Raises InvalidRequest if this connection cannot create or use it."""
+    otherwise = "; or keep no rows: keep_sent=None, --keep-sent none"
+    await schema.create(database)
+    if not await database.dialect.exists(database, schema.SENT):
+        hint = f"call quorumlog.sql.create_tables(db) as the tables' owner, and commit{otherwise}"
+        raise InvalidRequest(f"keep_sent needs the table {schema.SENT}, which this connection cannot create", hint=hint)
+    if database.vendor == "sqlite":  # it has no privileges, and a probe would wait for its write lock
+        return
+    try:
+        for statement in _PROBES:
+            await database.execute(statement)
+    except Exception as error:
+        if code_of(error) not in DENIED:
+            raise
+        hint = f"grant it SELECT, INSERT and DELETE{otherwise}"
+        raise InvalidRequest(
+            f"keep_sent needs the table {schema.SENT}, which this user may not use", hint=hint
+        ) from error
 
 
 async def keep(database: Database, numbers: Sequence[int]) -> None:
@@ -46,7 +73,7 @@ async def move_back(database: Database, since: When | timedelta | str) -> int:
     """Move kept rows back to the outbox, and return their number."""
     await schema.check(database)
     if not await database.dialect.exists(database, schema.SENT):
-        raise InvalidRequest("this database keeps no sent rows", hint="only a relay with keep_sent keeps them")
+        raise InvalidRequest("this database keeps no sent rows", hint="a relay with keep_sent=None keeps none")
     if isinstance(since, timedelta | str):
         [(since_ms,)] = await database.query("SELECT {now} - :age", age=age_ms("since", since))
     else:

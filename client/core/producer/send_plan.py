@@ -5,6 +5,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import add
 from typing import Any, NamedTuple, TypeAlias
 
+from quorumlog.core.message_ids import ID_HEADER, ForwardedHeaders, ReceivedId, received_id
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers
 from quorumlog.core.producer.partitioner import StickyPartitioner
 from quorumlog.errors import InvalidRequest, Outcome, RecordTooLarge
@@ -63,7 +64,7 @@ def _as_bytes(name: str, given: object) -> bytes | None:
 
 
 def headers_of(headers: HeadersLike) -> Headers:
-    """Return headers as pairs, in their order.
+    """Return headers as pairs, in their order: as `ForwardedHeaders` if they have the id of a received message.
 
     Raises:
         InvalidRequest: a name is no string, cannot be encoded or is reserved, or a value is not bytes.
@@ -80,10 +81,14 @@ def headers_of(headers: HeadersLike) -> Headers:
         pass
     checked: list[tuple[str, bytes | None]] = []
     immutable = True
+    source: ReceivedId | None = None
     for pair in given:
         name, value = pair
         if type(name) is not str or name not in _checked_names:
             _check_name(name)
+            if name == ID_HEADER:
+                source = received_id(value)
+                immutable = False  # an equal id may be that of another delivery
         if type(value) is bytes and type(pair) is tuple:
             checked.append(pair)
         elif type(value) is str and type(pair) is tuple and value.isascii():
@@ -91,10 +96,20 @@ def headers_of(headers: HeadersLike) -> Headers:
         else:
             checked.append((name, _as_bytes(f"header {name!r}", value)))
             immutable = False
+    if source is not None:
+        forwarded = ForwardedHeaders(checked)
+        forwarded.source = source
+        return forwarded
     pairs = tuple(checked)
     if immutable:
         _latest_headers = given, pairs
     return pairs
+
+
+def headers_for(topic: str, value: object, key: object, headers: HeadersLike | None) -> Headers:
+    """Return the headers of a message whose value and key are encoded. A forwarded id is replaced by its own."""
+    pairs = headers_of(headers or ())
+    return pairs.for_message(topic, *check_record(value, key)) if isinstance(pairs, ForwardedHeaders) else pairs
 
 
 def _check_name(name: object) -> None:
@@ -114,7 +129,7 @@ def _check_name(name: object) -> None:
         )
     if len(_checked_names) >= _CHECKED_NAMES_MAX:
         _checked_names.clear()
-    if type(name) is str:
+    if type(name) is str and name != ID_HEADER:  # `headers_of` looks at that one each time
         _checked_names.add(name)
 
 

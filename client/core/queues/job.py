@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from quorumlog.core.handlers import Handled, note_position
+from quorumlog.core.message_ids import ID_HEADER, ReceivedId
 from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.core.replies import ReplyFuture, is_request, reply_to
 from quorumlog.core.sends import JobSends, log_failed_send
@@ -161,7 +162,7 @@ class Job(Typed[AnyV, AnyK], Handled):
         self._stream = session.stream
         self._record = record
         self._values: dict[str, Any] | None = None
-        """The decoded "key" and "value". Created on demand: each container of a job costs garbage collections."""
+        """The decoded "key" and "value", and the id. Created on demand: each container costs garbage collections."""
         self._future: SettleFuture | None = None
         self._settlement: pb.Settlement | None = None
         self._replying: ReplyFuture | None = None
@@ -213,7 +214,14 @@ class Job(Typed[AnyV, AnyK], Handled):
     @property
     def headers(self) -> tuple[tuple[str, bytes | None], ...]:
         """Name and value of each header, in order."""
-        return plain_headers(headers_of(self._record))
+        headers = plain_headers(headers_of(self._record))
+        for index, (name, value) in enumerate(headers):
+            if name == ID_HEADER and value:
+                if self._values is None:
+                    self._values = {}
+                marked = name, self._values.setdefault(ID_HEADER, ReceivedId(value))
+                return (*headers[:index], marked, *headers[index + 1 :])
+        return headers
 
     @property
     def timestamp(self) -> float:

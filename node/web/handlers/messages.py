@@ -9,6 +9,7 @@ from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.fetcher import FetchSettings
 from quorumlog.core.consumer.positions import Where, to_start
+from quorumlog.core.message_ids import keeping_id
 from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
@@ -199,7 +200,7 @@ async def _send(account: Account, name: str, record: InputRecord) -> RecordMetad
         name,
         record.value,
         key=record.key,
-        headers=record.headers,
+        headers=keeping_id(record.headers),
         partition=record.partition,
         timestamp=record.timestamp,
         timeout=TIMEOUT,
