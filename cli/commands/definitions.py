@@ -84,6 +84,7 @@ def _print_report(plan: Plan, *, dry_run: bool) -> None:
     rows = [(kind, count, plan.existing[kind]) for kind, count in plan.report()["imported"].items()]
     print_table(["kind", "to-import" if dry_run else "imported", "existing"], rows)
     lines = [f"{'would skip' if dry_run else 'skipped'} {one}" for one in plan.skipped]
+    lines += [f"{'would import' if dry_run else 'imported'} in part {one}" for one in plan.partial]
     lines += [f"refused {one}" for one in plan.refused] + [f"warning: {one}" for one in plan.warnings]
     for line in lines + ["dry run: nothing was changed"] * dry_run:
         print(printable(line))

@@ -21,13 +21,11 @@ from quorumlog.proto.amqp.arguments import (
     APPLY_TO,
     DELAYED_PREFIX,
     IGNORED_KEYS,
-    LIMIT_KEYS,
-    NOT_FOR_STREAMS,
     PATTERN_CHARACTERS_MAX,
     QUEUE_KEYS,
     STREAM_KEYS,
-    STREAM_ONLY_KEYS,
     check_policy_definition,
+    is_policy_for,
 )
 from quorumlog.proto.amqp.declared import queue_arguments, queue_type, without_policy
 from quorumlog.proto.amqp.patterns import SYNTAX_HINT
@@ -38,24 +36,6 @@ POLICIES_MAX: Final = 256
 """The most policies in one virtual host. A declaration may be matched against them all."""
 CHANGE_BYTES_MAX: Final = 12 << 20
 _ALTERED: Final = ("max_attempts", "ttl_ms", "max_length", "max_bytes", "drop_head", "rate", "max_running")
-_FOREIGN_KEYS: Final = {
-    "classic_queues": (
-        "delivery-limit",
-        "dead-letter-strategy",
-        "target-group-size",
-        "max-in-memory-length",
-        "max-in-memory-bytes",
-        *STREAM_ONLY_KEYS,
-    ),
-    "quorum_queues": ("queue-mode", "queue-master-locator", *STREAM_ONLY_KEYS),
-    "streams": (
-        *(name.removeprefix("x-") for name in NOT_FOR_STREAMS),
-        *LIMIT_KEYS,
-        "target-group-size",
-        "queue-master-locator",
-    ),
-}
-"""As in RabbitMQ, one such key keeps a whole policy from that type of queue."""
 
 
 def check_policy(policy: pb.AmqpPolicy) -> None:
@@ -80,9 +60,7 @@ def check_policy(policy: pb.AmqpPolicy) -> None:
 
 @lru_cache(maxsize=4 * POLICIES_MAX)
 def _is_for(kind: str, apply_to: str, definition: bytes) -> bool:
-    if (kind in _FOREIGN_KEYS and apply_to in ("all", "queues")) or kind == apply_to == "streams":
-        return decode_table(definition).keys().isdisjoint(_FOREIGN_KEYS[kind])
-    return apply_to in ("all", kind)
+    return is_policy_for(kind, apply_to, decode_table(definition))
 
 
 def _best(policies: Iterable[pb.AmqpPolicy], name: str, kind: str) -> pb.AmqpPolicy:

@@ -75,6 +75,31 @@ NOT_FOR_STREAMS: Final = (QUEUE_ARGUMENTS - STREAM_ARGUMENTS) | {
     *("x-queue-mode", "x-queue-version", "x-quorum-initial-group-size"),
     *("x-max-in-memory-length", "x-max-in-memory-bytes"),
 }
+FOREIGN_KEYS: Final = {
+    "classic_queues": (
+        "delivery-limit",
+        "dead-letter-strategy",
+        "target-group-size",
+        "max-in-memory-length",
+        "max-in-memory-bytes",
+        *STREAM_ONLY_KEYS,
+    ),
+    "quorum_queues": ("queue-mode", "queue-master-locator", *STREAM_ONLY_KEYS),
+    "streams": (
+        *(name.removeprefix("x-") for name in NOT_FOR_STREAMS),
+        *LIMIT_KEYS,
+        "target-group-size",
+        "queue-master-locator",
+    ),
+}
+"""As in RabbitMQ, one such key keeps a whole policy from that type of queue."""
+
+
+def is_policy_for(kind: str, apply_to: str, definition: Mapping[str, object]) -> bool:
+    """Whether a policy can apply to "classic_queues", "quorum_queues", "streams" or "exchanges"."""
+    if (kind in FOREIGN_KEYS and apply_to in ("all", "queues")) or kind == apply_to == "streams":
+        return definition.keys().isdisjoint(FOREIGN_KEYS[kind])
+    return apply_to in ("all", kind)
 
 
 def age_ms(value: object) -> int:

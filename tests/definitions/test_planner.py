@@ -41,11 +41,8 @@ def test_an_edited_file_of_release_3_imports_alike(encoding):
     current["policies"][0]["apply-to"] = "classic_queues"
     new = plan_of(current)
     assert (steps(plan), plan.security) == (steps(new), new.security)
-    assert {one.place for one in plan.skipped} == {
-        "policies[0]",
-        "users[2]",
-        "permissions[2]",
-    }
+    assert {one.place for one in plan.skipped} == {"users[2]", "permissions[2]"}
+    assert [one.place for one in plan.partial] == ["policies[0]"]
 
 
 @pytest.mark.parametrize(
@@ -94,9 +91,37 @@ def test_an_emptied_policy_still_hides_a_lower_one():
     document = sample()
     document["policies"] += [
         {"vhost": "shop", "name": name, "pattern": pattern, "priority": priority, "definition": {"ha-mode": "all"}}
-        for name, pattern, priority in [("high", "", 1), ("low", "", -1), ("pcre", "(?<!a)$", 2)]
+        for name, pattern, priority in [("high", "", 1), ("low", "", -1)]
     ]
     assert [one["name"] for one in steps(plan_of(document))["policies"]] == ["cap", "high"]
+    document["policies"][1]["pattern"] = "(?<!a)$"
+    with pytest.raises(DefinitionsInvalid, match=r"policies\[1\].pattern.*'cap'"):
+        plan_of(document)
+
+
+@pytest.mark.parametrize(
+    ("apply_to", "more", "targets"),
+    [
+        ("classic_queues", {"delivery-limit": 3}, []),
+        ("quorum_queues", {"queue-mode": "lazy"}, []),
+        ("quorum_queues", {"ha-mode": "all"}, []),
+        ("queues", {"ha-mode": "all", "delivery-limit": 3}, []),
+        ("all", {"ha-sync-mode": "automatic"}, ["classic_queues"]),
+        ("all", {"ha-mode": "all", "alternate-exchange": "lost"}, ["classic_queues", "exchanges"]),
+        ("queues", {"federation-upstream-set": "all"}, ["queues"]),
+    ],
+)
+def test_a_policy_applies_only_where_rabbitmq_applied_it(apply_to, more, targets):
+    policy = {"vhost": "/", "name": "cap", "pattern": "", "apply-to": apply_to, "definition": {"max-length": 5, **more}}
+    plan = plan_of({"policies": [policy]})
+    assert [one["apply_to"] for one in steps(plan)["policies"]] == targets
+    assert bool(plan.skipped) == (not targets)
+
+
+def test_our_own_export_keeps_a_policy_that_rabbitmq_would_not_apply():
+    policy = {"vhost": "/", "name": "safe", "pattern": "", "apply-to": "classic_queues"}
+    policy["definition"] = {"dead-letter-strategy": "at-least-once"}
+    assert plan_of({"product_name": "quorumlog", "policies": [policy]}).imported["policies"] == 1
 
 
 def test_one_vhost_is_selected_or_placed():
@@ -134,7 +159,7 @@ def test_tags_and_patterns_are_exported_as_written_beside_acls():
     assert all(exported[kind] == document[kind] for kind in ("permissions", "topic_permissions"))
     assert plan_of(exported).security == plan.security
     document["topic_permissions"][0]["write"] = "(?<!a)b"
-    [skipped], [limit] = (plan := plan_of(document)).skipped, plan.security.grants.topic_permissions
+    [skipped], [limit] = (plan := plan_of(document)).partial, plan.security.grants.topic_permissions
     assert ("lookbehind" in skipped.reason, limit.write) == (True, "")
 
 

@@ -103,7 +103,7 @@ def test_definitions_move_in_and_on(tmp_path, monkeypatch, capsys):
             site.amqp("ann", "ann-pässword", "shop")
     with Site(1) as site:
         http = Http(console_address(site, 1, "management_address"), f"admin:{PASSWORD}")
-        assert [one["name"] for one in http("POST /api/definitions", exported)["skipped"]] == ["admin"]
+        assert [one["name"] for one in http("POST /api/definitions", exported)["partial"]] == ["admin"]
         assert http("GET /api/definitions") | {"users": []} == exported | {"users": []}
         assert site.native.acls.list() == acls
         check_logins(site)

@@ -56,11 +56,11 @@ def add_limits(document: Json, limits: dict[LimitOwner, int]) -> Json:
 def plan_limits(plan: Plan, entry: Entry, owner: LimitOwner, given: object) -> None:
     """Take the limit that quorumlog enforces, and report the others. A negative value means that there is none."""
     if not isinstance(given := given or {}, dict):
-        plan.skip(entry, "its limits are not an object; see quorumlog limit")
+        plan.leave_out(entry, "its limits are not an object; see quorumlog limit")
         return
     for name, value in given.items():
         is_number = type(value) is int and value < UNLIMITED
         if name == limit_name(owner[0]) and is_number and value:
             plan.limits[owner] = entry, max(value, 0)
         elif not (is_number and value < 0):
-            plan.skip(entry, f"the limit {name!r:.40} of {value!r:.40} is not supported; see quorumlog limit")
+            plan.leave_out(entry, f"the limit {name!r:.40} of {value!r:.40} is not supported; see quorumlog limit")

@@ -59,6 +59,9 @@ class Plan:
     imported: Counter[str] = field(default_factory=Counter)
     existing: Counter[str] = field(default_factory=Counter)
     skipped: list[Omission] = field(default_factory=list)
+    """The entries of which nothing is imported."""
+    partial: list[Omission] = field(default_factory=list)
+    """The entries that are imported, each with a part that is not."""
     refused: list[Omission] = field(default_factory=list)
     """The entries that the cluster refused while the plan was applied."""
     warnings: list[str] = field(default_factory=list)
@@ -69,8 +72,12 @@ class Plan:
         self.imported[kind] += 1
 
     def skip(self, entry: Entry, reason: str) -> None:
-        """Report what is left out."""
+        """Report an entry that is not imported."""
         self.skipped.append(Omission.of(entry, reason))
+
+    def leave_out(self, entry: Entry, part: str) -> None:
+        """Report a part that an imported entry lacks."""
+        self.partial.append(Omission.of(entry, part))
 
     def report(self) -> Json:
         """The outcome, without any hashes."""
@@ -81,6 +88,7 @@ class Plan:
             "imported": {kind: self.imported[kind] for kind in kinds},
             "existing": {kind: self.existing[kind] for kind in kinds},
             "skipped": list(map(asdict, self.skipped)),
+            "partial": list(map(asdict, self.partial)),
             "refused": list(map(asdict, self.refused)),
             "warnings": self.warnings,
         }

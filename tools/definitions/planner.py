@@ -17,7 +17,7 @@ def make_plan(document: Entry, present: Present, vhost: str | None = None) -> Pl
     lists, topology = _select(plan, document, vhost), TopologyPlanner(plan, present)
     for entry in {one.name(): one for one in lists["vhosts"]}.values():
         topology.vhost(entry)
-    topology.policies(lists["policies"])
+    topology.policies(document, lists["policies"])
     for kind, add in ("exchanges", topology.exchange), ("queues", topology.queue), ("bindings", topology.binding):
         for entry in lists[kind]:
             add(entry)

@@ -6,15 +6,14 @@ from dataclasses import asdict
 from typing import Final
 
 from quorumlog.proto.amqp import arguments as rules
-from quorumlog.proto.amqp.patterns import is_malformed, unsupported_syntax
 from quorumlog.tools.definitions.document import Entry, Json
 from quorumlog.tools.definitions.export import exchange_json, is_built_in, queue_json
 from quorumlog.tools.definitions.limits import plan_limits
 from quorumlog.tools.definitions.plan import Plan, Present
+from quorumlog.tools.definitions.policies import PolicyPlanner
 from quorumlog.tools.definitions.users import tags_of
 
 _BUILT_IN: Final = {f"amq.{kind}": kind for kind in ("direct", "fanout", "topic", "headers")} | {"amq.match": "headers"}
-_NO_EFFECT: Final = {"queue-leader-locator": "balanced"}
 
 
 class TopologyPlanner:
@@ -38,7 +37,7 @@ class TopologyPlanner:
         kind = metadata.get("default_queue_type", str, entry.get("default_queue_type", str, "undefined"))
         if kind not in rules.QUEUE_TYPES:
             if kind != "undefined":
-                self._plan.skip(entry, f"the default queue type {kind!r:.60} is not supported")
+                self._plan.leave_out(entry, f"the default queue type {kind!r:.60} is not supported")
             kind = self.vhosts.get(name, "classic")
         given, present = Entry(entry.place, entry.fields | metadata.fields), self._present.topology
         changed: Json = {}
@@ -48,7 +47,7 @@ class TopologyPlanner:
             changed["tags"] = tags
         plan_limits(self._plan, entry, ("vhost", name), given.fields.get("limits"))
         if given.fields.get("protected_from_deletion"):
-            self._plan.skip(entry, "its protection from deletion is not supported")
+            self._plan.leave_out(entry, "its protection from deletion is not supported")
         if self.vhosts.get(name) == kind and not changed:
             self._plan.existing["vhosts"] += 1
         else:
@@ -61,50 +60,17 @@ class TopologyPlanner:
             raise entry.invalid("vhost", f'{vhost!r} is neither in "vhosts" nor in the cluster')
         return vhost
 
-    def policies(self, entries: list[Entry]) -> None:
+    def policies(self, document: Entry, entries: list[Entry]) -> None:
         """Plan policies, which replace existing ones of the same name."""
-        lowest: dict[str, int] = {}
-        last = {(self.vhost_of(entry), entry.name()): entry for entry in entries}
-        for entry in sorted(last.values(), key=lambda one: one.get("priority", int, 0)):
-            vhost, priority = self.vhost_of(entry), entry.get("priority", int, 0)
-            if (wanted := self._policy(entry, hides_others=lowest.get(vhost, priority) < priority)) is None:
-                continue
-            lowest.setdefault(vhost, priority)
-            if self._policies.get((vhost, entry.name())) == wanted:
-                self._plan.existing["policies"] += 1
-            else:
-                self._plan.add("policies", entry, wanted)
-
-    def _policy(self, entry: Entry, *, hides_others: bool) -> Json | None:
-        given, pattern = entry.table("definition"), entry.get("pattern", str)
-        apply_to, priority = entry.get("apply-to", str, "all"), entry.get("priority", int, 0)
-        if not given:
-            raise entry.invalid("definition", "it is missing or empty")
-        if abs(priority) >= 2**63:
-            raise entry.invalid("priority", "it must be a 64-bit number")
-        if definition := {key: value for key, value in given.items() if key in rules.POLICY_KEYS}:
-            with _checking(entry, "definition"):
-                rules.check_policy_definition(definition)
-        if apply_to not in rules.APPLY_TO:
-            self._plan.skip(entry, f"a policy cannot apply to {apply_to!r:.60}")
-            return None
-        if not _fits_re2(entry, pattern):
-            others = "; policies of a lower priority apply in its place" * hides_others
-            self._plan.skip(entry, f"the pattern {pattern!r:.200} is too long, or not in RE2's syntax{others}")
-            return None
-        if unknown := sorted(given.keys() - definition.keys()):
-            why = "queues are always replicated" if all(key.startswith("ha-") for key in unknown) else "not supported"
-            self._plan.skip(entry, f"{', '.join(unknown)} ({why})")
-        # Keep a policy with no supported keys if its queues would otherwise get the TTL or length limit of a lower one.
-        if not (definition or hides_others):
-            return None
-        if "ha-mode" in given and apply_to in ("all", "queues"):  # RabbitMQ 3 keeps such a policy off quorum queues
-            if apply_to == "queues" or rules.ALTERNATE not in definition:
-                apply_to = "classic_queues"
-            else:
-                self._plan.warnings.append(f"without ha-mode, policy {entry.name()!r} applies to quorum queues too")
-        wanted = {"pattern": pattern, "apply_to": apply_to, "priority": priority}
-        return {"vhost": self.vhost_of(entry), "name": entry.name(), "definition": definition or _NO_EFFECT, **wanted}
+        by_vhost: dict[str, dict[str, Entry]] = {}
+        for entry in entries:
+            by_vhost.setdefault(self.vhost_of(entry), {})[entry.name()] = entry
+        for vhost, by_name in by_vhost.items():
+            for entry, wanted in PolicyPlanner(self._plan, document, vhost, list(by_name.values())).policies():
+                if self._policies.get((vhost, wanted["name"])) == wanted:
+                    self._plan.existing["policies"] += 1
+                else:
+                    self._plan.add("policies", entry, wanted)
 
     def exchange(self, entry: Entry) -> None:
         """Plan an exchange. An existing one stays as it is."""
@@ -194,15 +160,6 @@ def _routing(exchange: Json) -> str:
 
 def _identity(binding: Json) -> str:
     return repr(sorted((binding | {"arguments": sorted(binding["arguments"].items())}).items()))
-
-
-def _fits_re2(entry: Entry, pattern: str) -> bool:
-    """A client has no RE2, so this knows only the common differences from PCRE. The node has the last word."""
-    if len(pattern) > rules.PATTERN_CHARACTERS_MAX:
-        return False
-    if is_malformed(pattern):
-        raise entry.invalid("pattern", f"{pattern!r:.60} is not a regular expression")
-    return not unsupported_syntax(pattern)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from functools import partial
 from itertools import groupby
+from math import inf
 
 from quorumlog.aio.client import Client
 from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, QuorumlogError
@@ -69,14 +70,22 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
         "bindings": amqp.bind,
     }
 
+    refused_priorities: dict[str, int] = {}  # of each virtual host's highest refused policy
+
     async def take(kind: str, step: tuple[Entry, Json]) -> None:
         entry, arguments = step
         show(f"importing {entry.place}")
+        if kind == "policies" and refused_priorities.get(arguments["vhost"], -inf) > _priority(step):
+            plan.imported[kind] -= 1
+            plan.refused.append(Omission.of(entry, "it would apply in the place of a refused policy"))
+            return
         try:
             await calls[kind](**arguments, timeout=timeout)
         except (AmqpRefused, LimitExceeded) as error:
             plan.imported[kind] -= 1
             plan.refused.append(Omission.of(entry, error.message))
+            if kind == "policies":
+                refused_priorities.setdefault(arguments["vhost"], _priority(step))
 
     known = set((await amqp.describe(timeout=timeout)).vhosts) if plan.steps["vhosts"] else None
     for kind in KINDS:
@@ -94,6 +103,6 @@ async def carry_out(client: Client, plan: Plan, timeout: float, show: Callable[[
             if error.code not in ("NOT_AUTHORIZED", "LIMIT_EXCEEDED", "INVALID_REQUEST"):
                 raise
             plan.imported["limits"] -= 1
-            plan.skip(entry, f"its limit: {error.message}")
+            plan.leave_out(entry, f"its limit: {error.message}")
     if plan.security.ByteSize():  # last, since a deny may apply to the importing user
         await client.acls.import_state(plan.security, timeout=timeout)

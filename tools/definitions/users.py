@@ -99,7 +99,7 @@ class UserPlanner:
         for key, (entry, grant) in self._grants.items():
             for right in RIGHTS:
                 if fault := _pattern_fault(pattern := getattr(grant, right, "")):
-                    plan.skip(entry, f"{right} {pattern!r:.200} grants nothing: {fault}")
+                    plan.leave_out(entry, f"{right} {pattern!r:.200} grants nothing: {fault}")
                     setattr(grant, right, "")
             if self._present_grants.get(key) == grant:
                 plan.existing[key.kind] += 1
@@ -141,11 +141,15 @@ class UserPlanner:
         if (current := self._present_users.get(name)) is not None:
             plan.existing["users"] += 1
             if current.credentials[:1] != credentials[:1]:
-                plan.skip(entry, "its password: the user exists and keeps its own, but gets the file's permissions")
+                plan.leave_out(
+                    entry, "its password: the user exists and keeps its own, but gets the file's permissions"
+                )
         elif credentials:
             plan.security.users.add(name=name, credentials=credentials)
         elif entry.fields.get("password_hash"):
-            plan.skip(entry, "it has no password that we can check; its permissions go to a certificate of that name")
+            plan.leave_out(
+                entry, "it has no password that we can check; its permissions go to a certificate of that name"
+            )
         return True
 
     def _agrees(self, name: str, acls: list[Acl]) -> bool:
@@ -160,7 +164,9 @@ class UserPlanner:
         if given == depicted and (has_tags or tags_of(user) == to_tags(acls)):
             return True
         if any(acl.principal == name for acl in acls):
-            self._plan.skip(self._users[name], f"what {ACLS} allows it, since its tags or permissions say otherwise")
+            self._plan.leave_out(
+                self._users[name], f"what {ACLS} allows it, since its tags or permissions say otherwise"
+            )
         return False
 
 

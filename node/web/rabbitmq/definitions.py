@@ -20,7 +20,7 @@ async def download(call: ManagementCall, vhost: str | None = None) -> Json:
 
 
 async def upload(call: ManagementCall, vhost: str | None = None) -> Json | None:
-    """Answer 204 as RabbitMQ does, or the report if something was skipped."""
+    """Answer 204 as RabbitMQ does, or the report if something was left out."""
     await call.client.acls.export_state(timeout=TIMEOUT)  # only for administrators, as on RabbitMQ
     if vhost is not None:
         await call.topology(vhost)
@@ -29,4 +29,4 @@ async def upload(call: ManagementCall, vhost: str | None = None) -> Json | None:
     await carry_out(call.client, plan, TIMEOUT)
     if plan.refused:
         raise invalid(f"all but {len(plan.refused)} were imported; the first refusal is of {plan.refused[0]}")
-    return plan.report() if plan.skipped else None
+    return plan.report() if plan.skipped or plan.partial else None
