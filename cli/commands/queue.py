@@ -76,7 +76,9 @@ def queue(parser: argparse.ArgumentParser) -> None:
     create.add_argument(
         "-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help="of its own topic; repeatable"
     )
-    create.add_argument("--if-not-exists", action="store_true", help="succeed if the queue exists")
+    create.add_argument(
+        "--if-not-exists", action="store_true", help="accept an existing queue; raise limits by which it keeps less"
+    )
     alter = add("alter", _alter, "change the settings of a queue")
     _add_settings(alter)
     tags = alter.add_mutually_exclusive_group()

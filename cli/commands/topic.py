@@ -9,7 +9,6 @@ from quorumlog.cli.arguments import add_common, open_client, pair, pairs, positi
 from quorumlog.cli.commands.group import resolve_offsets
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import note, plain, print_json, print_table
-from quorumlog.core.existing import compare_topic
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import ClusterStatus, TopicDescription
 from quorumlog.errors import QuorumlogError, TopicExists, UnknownTopic
@@ -35,7 +34,9 @@ def topic(parser: argparse.ArgumentParser) -> None:
         help="replication factor (default 3, or the number of nodes if that is lower)",
     )
     create.add_argument("-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help=CONFIG_HELP)
-    create.add_argument("--if-not-exists", action="store_true", help="succeed if the topic already exists")
+    create.add_argument(
+        "--if-not-exists", action="store_true", help="accept an existing topic; raise its retention if it keeps less"
+    )
     create.add_argument("-d", "--dry-run", action="store_true", help="validate without creating the topic")
     create.set_defaults(run=run_create)
 
@@ -83,21 +84,25 @@ def run_create(arguments: argparse.Namespace) -> int:
     configs = pairs("-c", arguments.config)
     with open_client(arguments) as client:
         began = monotonic()
+        create = partial(
+            client.topics.create,
+            arguments.name,
+            partitions=arguments.partitions,
+            replicas=arguments.replicas,
+            configs=configs,
+            validate_only=arguments.dry_run,
+            timeout=arguments.timeout,
+        )
         try:
-            created = client.topics.create(
-                arguments.name,
-                partitions=arguments.partitions,
-                replicas=arguments.replicas,
-                configs=configs,
-                validate_only=arguments.dry_run,
-                timeout=arguments.timeout,
-            )
+            created = create()
         except TopicExists:
             if not arguments.if_not_exists:
                 raise
-            found = client.topics.describe(arguments.name, timeout=arguments.timeout)
-            compare_topic(found, arguments.partitions, arguments.replicas, configs)
-            return _changed(arguments, found, "already exists, and is unchanged")
+            before = client.topics.describe(arguments.name, timeout=arguments.timeout)
+            found = create(if_not_exists=True)
+            raised = "would keep more" if arguments.dry_run else "now keeps more"
+            outcome = "is unchanged" if found.configs == before.configs else raised
+            return _changed(arguments, found, f"already exists, and {outcome}")
     # A dry run is not waited for.
     time_is_over = monotonic() - began >= arguments.timeout and not arguments.dry_run
     if time_is_over and (leaderless := sum(part.leader is None for part in created.partitions)):

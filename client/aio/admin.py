@@ -9,7 +9,7 @@ from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
 from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_start, whole_number
-from quorumlog.core.existing import compare_topic, without_units
+from quorumlog.core.existing import compare_topic, configs_to_raise, log_raised, without_units
 from quorumlog.core.metadata import describe
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import TopicDescription
@@ -54,12 +54,15 @@ class Topics:
             partitions: the number of partitions; 1 by default.
             replicas: the replication factor; by default 3, or the number of nodes if that is less.
             configs: such as `{"retention.ms": "7d", "retention.bytes": "10GiB"}`; `describe` lists every name.
-            if_not_exists: accept an existing topic of this name. Each given setting that differs is logged once.
+            if_not_exists: accept an existing topic of this name. If it keeps less than `configs` asks for, its
+                retention is raised, and never lowered. Each other given setting that differs is logged once.
             validate_only: check the request without creating anything.
             timeout: for the whole call.
 
         Raises:
-            TopicExists: the topic exists and `if_not_exists` is false.
+            TopicExists: the topic exists and `if_not_exists` is false, or its `cleanup.policy` removes more than the
+                given one.
+            NotAuthorized: its retention is too low, and the user may not raise it.
             InvalidRequest: a name, number or setting is invalid.
         """
         _check_name(name)
@@ -92,12 +95,34 @@ class Topics:
             )
             if not if_not_exists and not alike:
                 raise
+            found = await self._keep_at_least(found, configs, deadline, validate_only=validate_only)
             compare_topic(found, partitions, replicas, configs)
             return found
         if validate_only:
             return describe(answer.topic)
         await self._wait_for_leaders(answer.topic, deadline)
         return self._cluster.cache.description(name) or describe(answer.topic)
+
+    async def _keep_at_least(
+        self,
+        found: TopicDescription,
+        configs: Mapping[str, str | int] | None,
+        deadline: Deadline,
+        *,
+        validate_only: bool = False,
+    ) -> TopicDescription:
+        """Raise the configs with which an existing topic keeps less than these, and return its description."""
+        if not (higher := configs_to_raise(found, configs)):
+            return found
+        try:
+            altered = await self.alter(found.name, set=higher, validate_only=validate_only, timeout=deadline.left())
+        except QuorumlogError as error:
+            error.add_note(f"topic {found.name} exists, and keeps less than was asked for: {higher}")
+            raise
+        if validate_only:
+            return altered
+        log_raised(f"topic {found.name}", higher)
+        return await self.describe(found.name, timeout=deadline.left())
 
     async def _wait_for_leaders(self, topic: pb.TopicMetadata, deadline: Deadline) -> None:
         """Wait until the topic and its leaders are known: what follows would otherwise wait for that."""

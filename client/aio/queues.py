@@ -19,7 +19,14 @@ from quorumlog.aio.queueing.scan import Match, OnProgress, Scan
 from quorumlog.aio.queueing.search import search
 from quorumlog.aio.queueing.selection import Selection
 from quorumlog.core.consumer.positions import Where, one_of, text, to_start, whole_number
-from quorumlog.core.existing import TOPIC_SETTINGS, compare_queue, compare_topic
+from quorumlog.core.existing import (
+    KEEPING_CONFIGS,
+    TOPIC_SETTINGS,
+    compare_queue,
+    compare_topic,
+    log_raised,
+    settings_to_raise,
+)
 from quorumlog.core.queues.settings import (
     Backoff,
     Overflow,
@@ -44,17 +51,31 @@ _Create = TypeVar("_Create", bound=Callable[..., Any])
 
 
 def _comparing(create: _Create) -> _Create:
-    """Add the warnings of `if_not_exists`. Only a wrapper can tell which arguments were given."""
+    """Add the comparison of `if_not_exists`. Only a wrapper can tell which arguments were given."""
 
     @wraps(create)
     async def call(self: "Queues", name: str, *, timeout: Timeout = DEFAULT_TIMEOUT, **given: Any) -> QueueInfo:
         deadline = _deadline(timeout)
         found: QueueInfo = await create(self, name, timeout=timeout, **given)
-        if given.get("if_not_exists"):
-            compare_queue(found, given)
-            if any(of_topic := [given.get(setting) for setting in TOPIC_SETTINGS]):
-                with suppress(QuorumlogError):  # the queue exists, which is all that was asked for
-                    compare_topic(await Topics(self._cluster).describe(found.topic, timeout=deadline.left()), *of_topic)
+        if not given.get("if_not_exists"):
+            return found
+        if higher := settings_to_raise(found, given):
+            try:
+                found = await self.alter(name, timeout=deadline.left(), **higher)
+            except QuorumlogError as error:
+                error.add_note(f"queue {name} exists, and keeps less than was asked for: {higher}")
+                raise
+            log_raised(f"queue {name}", higher)
+        compare_queue(found, given)
+        partitions, replicas, configs = (given.get(setting) for setting in TOPIC_SETTINGS)
+        if partitions or replicas or configs:
+            topics = Topics(self._cluster)
+            try:
+                topic = await topics.describe(found.topic, timeout=deadline.left())
+                compare_topic(await topics._keep_at_least(topic, configs, deadline), partitions, replicas, configs)
+            except QuorumlogError:
+                if any(config in KEEPING_CONFIGS for config in configs or ()):  # otherwise only a warning is missed
+                    raise
         return found
 
     return cast("_Create", call)
@@ -119,11 +140,13 @@ class Queues:
             partitions: of its own topic; None: 1, which serves any number of workers.
             replicas: of its own topic.
             configs: of its own topic, such as `max.message.bytes`.
-            if_not_exists: return an existing queue of this name. Each given setting that differs is logged once.
+            if_not_exists: return an existing queue of this name. If it drops messages that a given setting keeps, it
+                gets that setting. Each other given setting that differs is logged once.
             timeout: for the whole call.
 
         Raises:
-            QueueExists: the queue exists, and `if_not_exists` was not given.
+            QueueExists: the queue exists, and `if_not_exists` was not given; or it lacks the given order, or skips
+                messages that were asked for, by its `topic`, `tags`, `coalesce` or `follow_retention`.
             TopicExists: a topic has the name; pass `topic=` to attach to it.
             InvalidRequest: a bad setting, or settings that exclude each other.
         """

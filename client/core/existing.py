@@ -1,18 +1,27 @@
-"""Warns of the settings that `if_not_exists=True` has left unapplied."""
+"""Compares what `if_not_exists=True` has found with what was asked for.
+
+A setting with which the topic or queue would keep less is raised, or else refused. Any other difference is logged.
+"""
 
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import cache
+from math import inf
 from typing import Any, cast
 
 from quorumlog.common.units import UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.core.queues.settings import QueueChanges, QueueInfo, info_of, to_policy
 from quorumlog.descriptions import TopicDescription
+from quorumlog.errors import QueueExists, TopicExists
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queues.rates import per_second
 
 TOPIC_SETTINGS = ("partitions", "replicas", "configs")
+_POLICY = "cleanup.policy"
+_RETENTIONS = ("retention.ms", "retention.bytes")
+KEEPING_CONFIGS = (*_RETENTIONS, "delete.retention.ms", "min.compaction.lag.ms", _POLICY)
+"""The configs that decide how much a topic keeps."""
 _ANEW = "create it anew"
 
 
@@ -25,6 +34,89 @@ def without_units(configs: Mapping[str, str]) -> dict[str, str]:
     return stored
 
 
+def configs_to_raise(found: TopicDescription, configs: Mapping[str, str | int] | None) -> dict[str, str]:
+    """Return the given configs with which the topic would keep more than it does.
+
+    Raises:
+        TopicExists: its cleanup policy removes more than the given one. Its other readers may rely on that policy.
+    """
+    current = _configs_of(found)
+    given = {name: str(value) for name, value in (configs or {}).items() if name in KEEPING_CONFIGS}
+    policy = given.pop(_POLICY, None)
+    # A topic that is not compacted has no configs of compaction.
+    higher = {name: one for name, one in given.items() if _amount(name, one) > _amount(name, current.get(name, one))}
+    if policy is not None:
+        extra = _parts(current[_POLICY]) - _parts(policy)
+        if all(_amount(name, (current | higher)[name]) == inf for name in _RETENTIONS):
+            extra.discard("delete")
+        if extra:
+            raise TopicExists(
+                f"topic {found.name} exists with {_POLICY}={current[_POLICY]}, which keeps less than {policy}",
+                hint=f"run quorumlog topic alter {found.name} -c {_POLICY}={policy}, or choose another name",
+            )
+    return higher
+
+
+def _amount(name: str, text: str) -> float:
+    """How much a config's value keeps. An invalid one counts as unlimited, so that the cluster gets to refuse it."""
+    with suppress(ValueError):
+        if (number := int(without_units({name: text})[name])) >= 0:
+            return number
+    return inf
+
+
+def _parts(text: str) -> set[str]:
+    return {part.strip() for part in text.split(",")} - {""}
+
+
+def _configs_of(topic: TopicDescription) -> dict[str, str]:
+    return {_POLICY: "delete"} | {one.name: one.value for one in topic.config_entries} | dict(topic.configs)
+
+
+def settings_to_raise(found: QueueInfo, given: Mapping[str, Any]) -> QueueChanges:
+    """Return the arguments of `queues.create` with which the queue would keep messages that it now drops.
+
+    Raises:
+        QueueExists: it takes other messages than were asked for, or does not keep their order.
+    """
+    asked = _as_settings(found, given)
+    conflicts = {
+        "topic": asked.get("topic") not in (None, found.topic),
+        "ordered_by": asked.get("ordered_by") and not found.ordered_by,
+        "tags": "tags" in asked and found.tags and not (asked["tags"] and set(asked["tags"]) <= set(found.tags)),
+        "coalesce": found.coalesce and not asked.get("coalesce", True),
+        "follow_retention": found.follow_retention and not asked.get("follow_retention", True),
+    }
+    for name, is_conflict in conflicts.items():
+        if is_conflict:
+            raise QueueExists(
+                f"queue {found.name} exists with {name}={getattr(found, name)!r}, not {given[name]!r}",
+                hint=f"{_fix_for(name)}, or leave {name} out",
+            )
+    higher = []
+    if asked.get("dead_letters") and not found.dead_letters:
+        higher.append("dead_letters")
+    limits = ["ttl"]
+    if not (found.dead_letters or higher):
+        limits.append("max_attempts")
+    if found.overflow == "drop-head":  # "reject" tells the sender, and loses nothing
+        limits += ["max_length", "max_bytes"]
+        if asked.get("overflow") == "reject":
+            higher.append("overflow")
+    higher += [name for name in limits if name in asked and _limit(asked[name]) > _limit(getattr(found, name))]
+    return cast("QueueChanges", {name: given[name] for name in higher})
+
+
+def _limit(value: float | None) -> float:
+    return inf if value is None else value
+
+
+def log_raised(subject: str, settings: Mapping[str, object]) -> None:
+    """Tell of a change that the caller may not expect of a `create`."""
+    changes = ", ".join(f"{name}={value}" for name, value in settings.items())
+    logging.getLogger("quorumlog").warning("%s existed, but kept less than was asked for: set %s", subject, changes)
+
+
 def compare_topic(
     found: TopicDescription, partitions: int | None, replicas: int | None, configs: Mapping[str, str | int] | None
 ) -> None:
@@ -34,7 +126,7 @@ def compare_topic(
         _warn(subject, "partitions", count, partitions, alter if partitions > count else _ANEW)
     if replicas is not None and all(len(one.replicas) != replicas for one in found.partitions):
         _warn(subject, "replicas", len(found.partitions[0].replicas), replicas, "reassign its partitions")
-    current = {one.name: one.value for one in found.config_entries} | dict(found.configs)
+    current = _configs_of(found)
     for name, value in (configs or {}).items():
         if name not in current or _config_value(name, current[name]) != _config_value(name, str(value)):
             _warn(subject, name, current.get(name), str(value), alter)
@@ -43,25 +135,31 @@ def compare_topic(
 def _config_value(name: str, text: str) -> object:
     with suppress(ValueError):
         return float(text if name.endswith(".ratio") else without_units({name: text})[name])
-    return {part.strip() for part in text.split(",")}
+    return _parts(text)
 
 
 def compare_queue(found: QueueInfo, given: Mapping[str, Any]) -> None:
     """Warn of each of these arguments of `queues.create` that differs from the queue's setting."""
-    changes = {name: value for name, value in given.items() if name in QueueChanges.__annotations__}
-    asked = info_of(pb.Queue(policy=to_policy(cast("QueueChanges", changes))[0]))
-    for name, value in given.items():
-        if name == "name" or not hasattr(found, name):
-            continue
-        current, wanted = getattr(found, name), getattr(asked, name) if name in changes else value
-        if name == "dead_letters" and value is True:
-            wanted = f"{found.name}.dead"
-        elif name == "topic" and not found.attached:
-            current = None
+    for name, wanted in _as_settings(found, given).items():
+        current = None if name == "topic" and not found.attached else getattr(found, name)
         if _queue_value(name, current) != _queue_value(name, wanted):
-            _warn(
-                f"queue {found.name}", name, current, wanted, "use quorumlog queue alter" if name in changes else _ANEW
-            )
+            _warn(f"queue {found.name}", name, current, wanted, _fix_for(name))
+
+
+def _as_settings(found: QueueInfo, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return arguments of `queues.create` in the form in which a `QueueInfo` has them."""
+    changes = {name: value for name, value in given.items() if name in QueueChanges.__annotations__}
+    info = info_of(pb.Queue(policy=to_policy(cast("QueueChanges", changes))[0]))
+    settings = {
+        name: getattr(info, name) if name in changes else value for name, value in given.items() if hasattr(found, name)
+    }
+    if given.get("dead_letters") is True:
+        settings["dead_letters"] = f"{found.name}.dead"
+    return settings
+
+
+def _fix_for(setting: str) -> str:
+    return "use quorumlog queue alter" if setting in QueueChanges.__annotations__ else _ANEW
 
 
 def _queue_value(name: str, value: Any) -> object:

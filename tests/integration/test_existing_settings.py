@@ -1,9 +1,11 @@
-"""`if_not_exists` names the given settings that it does not apply."""
+"""`if_not_exists` keeps at least what was asked for, and names the given settings that it does not apply."""
 
 import threading
+from functools import partial
 
 import pytest
 
+from quorumlog import QueueExists, TopicExists
 from quorumlog.cli.main import main
 from tests.harness.waiting import until
 
@@ -25,7 +27,7 @@ def test_only_given_settings_that_differ_are_logged_and_only_once(quorumlog_clie
     assert not warned(topics, "t", partitions=2, configs={"retention.ms": "1d", "cleanup.policy": "compact,delete"})
     same = {"retention.ms": "24h", "cleanup.policy": "delete,compact", "retention.bytes": -1, "segment.ms": "7d"}
     assert not warned(topics, "t", replicas=1, configs=same | {"min.cleanable.dirty.ratio": ".50"})
-    assert warned(topics, "t", partitions=1, replicas=3, configs={"retention.ms": "7d"}) == [
+    assert warned(topics, "t", partitions=1, replicas=3, configs={"retention.ms": "1h"}) == [
         "partitions",
         "replicas",
         "retention.ms",
@@ -33,10 +35,10 @@ def test_only_given_settings_that_differ_are_logged_and_only_once(quorumlog_clie
 
     assert not warned(queues, "q", lease="1m", ttl=5, rate="60/m", priorities=3, dead_letters=True, max_bytes="1MiB")
     assert not warned(queues, "q", lease=60, rate="1/s", backoff=[1, "10m"], topic=None, tags=None, partitions=1)
-    assert warned(queues, "q", lease=30, ttl=None, ordered_by="key", partitions=2) == [
+    assert warned(queues, "q", lease=30, ttl=1, priorities=1, partitions=2) == [
         "lease",
         "ttl",
-        "ordered_by",
+        "priorities",
         "partitions",
     ]
 
@@ -44,3 +46,26 @@ def test_only_given_settings_that_differ_are_logged_and_only_once(quorumlog_clie
     assert main(["queue", "create", "q", "--if-not-exists", "--max-attempts", "2"]) == 0
     assert main(["topic", "create", "t", "--if-not-exists", "--partitions", "5"]) == 0
     assert logged() == ["max_attempts", "partitions"]
+
+
+def test_an_existing_topic_keeps_at_least_what_is_asked_for(quorumlog_client):
+    def create(**options):
+        return dict(quorumlog_client.topics.create("t", if_not_exists=True, **options).configs)
+
+    assert create(configs={"retention.bytes": 1 << 30}) == {"retention.bytes": str(1 << 30)}
+    with pytest.raises(TopicExists, match="policy"):
+        create(configs={"cleanup.policy": "compact"})
+    create(configs={"retention.ms": "30d"}, validate_only=True)
+    assert "retention.ms" not in create()
+    assert main(["topic", "create", "t", "--if-not-exists", "-c", "retention.ms=-1", "-c", "retention.bytes=1MiB"]) == 0
+    assert create(configs={"retention.ms": "1d"}) == {"retention.bytes": str(1 << 30), "retention.ms": "-1"}
+
+
+def test_an_existing_queue_keeps_at_least_what_is_asked_for(quorumlog_client):
+    create = partial(quorumlog_client.queues.create, "q", if_not_exists=True)
+    create(ttl=60, max_length=5, max_bytes=1000, overflow="drop-head", dead_letters=None, max_attempts=2)
+    assert create(max_attempts=9).max_attempts == 9
+    found = create(ttl=None, max_length=50, max_bytes=10, dead_letters=True)
+    assert (found.ttl, found.max_length, found.max_bytes, found.dead_letters) == (None, 50, 1000, "q.dead")
+    with pytest.raises(QueueExists, match="ordered_by"):
+        create(ordered_by="key")
