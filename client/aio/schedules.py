@@ -12,7 +12,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.timers import resolve
 from quorumlog.codecs import CodecLike
-from quorumlog.core.cron import misleading_step, standard_rule, zone_name
+from quorumlog.core.cron import remarks_on, standard_rule, zone_name
 from quorumlog.core.message_ids import without_id
 from quorumlog.core.producer.rows import row_of
 from quorumlog.core.producer.send_plan import HeadersLike, headers_for
@@ -86,8 +86,8 @@ class Schedules:
             await self._produce(batch, deadline)
             found = {one.partition: one for one in await self.list(topic, timeout=deadline.left()) if one.name == name}
             if (stored := found.pop(partition, None)) is not None and not found:
-                if warning := misleading_step(schedule.cron):
-                    logging.getLogger("quorumlog").warning("schedule %s: %s", name, warning)
+                for remark in remarks_on(cron):
+                    logging.getLogger("quorumlog").warning("schedule %s: %s", name, remark)
                 return stored
             if any(one.paused for one in found.values()):
                 await self.pause(name, topic, timeout=deadline.left())

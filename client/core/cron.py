@@ -24,6 +24,10 @@ _FIELDS = (
     _Field("months", "year", range(1, 13), "JAN FEB MAR APR MAY JUN JUL AUG SEP OCT NOV DEC"),
     _Field("days", "week", range(7), "SUN MON TUE WED THU FRI SAT"),
 )
+_WEEKDAYS = _FIELDS[-1].names.split()
+_WEEKDAY_NUMBER = re.compile(r"(?<![#/\d])[0-7](?!\d)")
+_WEEKS = {"1-7": 1, "8-14": 2, "15-21": 3, "22-28": 4, "29-31": 5}
+"""The days of the month among which each weekday comes for the nth time."""
 _RANGE = re.compile(r"(\w{1,3})-(\w{1,3})(?:/([1-9]\d?))?", re.ASCII)
 _STEP = re.compile(r"([^/]+)/([1-9]\d{0,8})", re.ASCII)
 # For `@every`: (unit in seconds, units per next larger unit, cron rule template).
@@ -70,8 +74,63 @@ def _unwrapped(term: str, field: _Field) -> str:
     return ",".join((names[first:] + names[: last + 1])[:: int(match[3] or 1)])
 
 
-def misleading_step(rule: str) -> str | None:
-    """Return a warning if a step `/n` does not mean "every n", else None. `rule` must be valid.
+def remarks_on(rule: str) -> list[str]:
+    """Say where a valid rule, as the user wrote it, probably runs at other times than were meant."""
+    parts = rule.split()
+    if len(parts) not in (5, 6):
+        return []
+    remarks = _misleading_step(standard_rule(rule)), _either_day(parts), _quartz_weekdays(parts)
+    return [remark for remark in remarks if remark is not None]
+
+
+def _either_day(parts: list[str]) -> str | None:
+    """Classic cron runs when the day of the month or of the week matches. Celery, Spring and systemd need both."""
+    *time, days, months, weekdays = parts
+    if days.startswith(("*", "?")) or weekdays.startswith(("*", "?")):
+        return None
+    remark = (
+        f"cron rule {' '.join(parts)!r} runs on day {days} of the month and also on every {weekdays}, "
+        "not only when both match as in Celery"
+    )
+    weeks = [_WEEKS.get(term) for term in days.split(",")]
+    names = _weekday_names(weekdays)
+    if names and all(weeks):
+        meant = ",".join(f"{name}#{week}" for week in weeks for name in names)
+        return f"{remark}; for that, write {' '.join([*time, '*', months, meant])!r}"
+    return f"{remark}; for a month's first Monday write MON#1, and otherwise check the date in the handler"
+
+
+def _quartz_weekdays(parts: list[str]) -> str | None:
+    """A `?` is a sign of Quartz or EventBridge, which count the days of the week from Sunday as 1."""
+    *time, days, months, weekdays = parts
+    numbers = _WEEKDAY_NUMBER.findall(weekdays)
+    if days != "?" or not numbers or "0" in numbers or weekdays == "1-7":
+        return None
+    meant = _WEEKDAY_NUMBER.sub(lambda number: _WEEKDAYS[int(number[0]) - 1], weekdays)
+    meant = re.sub(
+        r"([A-Z]{3})L", lambda last: f"{_WEEKDAYS.index(last[1])}L" if last[1] in _WEEKDAYS else last[0], meant
+    )
+    return (
+        f"cron rule {' '.join(parts)!r} counts Monday as 1, so it runs a day later than in Quartz; "
+        f"for Quartz's days, write {' '.join([*time, '*', months, meant])!r}"
+    )
+
+
+def _weekday_names(field: str) -> list[str]:
+    """Return the days of a list of names, numbers and ranges, or none for any other form."""
+    places = {name: place for place, name in enumerate(_WEEKDAYS)} | {str(place): place for place in range(8)}
+    names = []
+    for term in field.upper().split(","):
+        first, _, last = term.partition("-")
+        if first not in places or (last or first) not in places:
+            return []
+        length = (places[last or first] - places[first]) % 7 + 1
+        names += [_WEEKDAYS[(places[first] + step) % 7] for step in range(length)]
+    return names
+
+
+def _misleading_step(rule: str) -> str | None:
+    """Return a remark if a step `/n` does not mean "every n".
 
     For example, `*/45` in the minutes field runs at :00 and :45 of each hour, not every 45 minutes.
     """

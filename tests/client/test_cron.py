@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog import InvalidRequest
-from quorumlog.core.cron import misleading_step, standard_rule, zone_name
+from quorumlog.core.cron import remarks_on, standard_rule, zone_name
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.proto import client_pb2 as pb
 
@@ -28,7 +28,7 @@ RULES = {
 def test_rules_become_what_nodes_accept(rule):
     assert standard_rule(rule) == RULES[rule]
     assert next_run_ms(pb.Schedule(cron=RULES[rule]), 0) > 0
-    assert misleading_step(RULES[rule]) is None
+    assert bool(remarks_on(rule)) == (" L " in rule)
 
 
 @pytest.mark.parametrize("interval", ["90m", "7s", "2d", "0", "500ms", "inf", "often", ""])
@@ -40,13 +40,30 @@ def test_an_interval_that_cron_cannot_keep_is_refused(interval):
 @pytest.mark.parametrize("rule", ["*/90 * * * *", "0 */36 * * *", "*/45 * * * * *", "0 0 1/45 * *"])
 def test_a_misleading_step_keeps_its_meaning_and_gets_a_warning(rule):
     assert standard_rule(rule) == rule
-    assert misleading_step(rule)
+    assert remarks_on(rule)
+
+
+@pytest.mark.parametrize(
+    ("rule", "meant"),
+    [
+        ("0 6 1-7 * MON", "0 6 * * MON#1"),
+        ("0 6 1-7,15-21 * 6-7", "0 6 * * SAT#1,SUN#1,SAT#3,SUN#3"),
+        ("0 0 6 ? * 2-6", "0 0 6 * * MON-FRI"),
+        ("0 0 6 ? * 6#3", "0 0 6 * * FRI#3"),
+        ("0 0 6 ? * 6L", "0 0 6 * * 5L"),
+    ],
+)
+def test_a_rule_of_another_dialect_gets_the_form_that_was_meant(rule, meant):
+    (remark,) = remarks_on(rule)
+    assert repr(meant) in remark
+    assert next_run_ms(pb.Schedule(cron=meant), 0) > 0
+    assert not remarks_on(meant)
 
 
 @given(st.lists(st.text("0159*/-,?SUN²", min_size=1, max_size=7), min_size=4, max_size=7))
 def test_rewriting_any_rule_again_changes_nothing(fields):
     rule = standard_rule(" ".join(fields))
-    misleading_step(rule)
+    remarks_on(" ".join(fields))
     assert standard_rule(rule) == rule
 
 

@@ -9,6 +9,7 @@ from quorumlog.aio.queueing.delayed import Place, search_delayed
 from quorumlog.aio.queueing.scan import WITHHELD, Scan
 from quorumlog.aio.queueing.search import record_of
 from quorumlog.aio.schedules import CONCURRENT_CALLS
+from quorumlog.core.cron import remarks_on
 from quorumlog.core.queues.job import headers_of
 from quorumlog.errors import NotAuthorized, QuorumlogError
 from quorumlog.node.web.accounts import TIMEOUT, Account
@@ -76,7 +77,12 @@ async def put(account: Account, arguments: Arguments) -> Json:
         headers=record.headers,
         timeout=TIMEOUT,
     )
-    return schedule_json(schedule)
+    return schedule_json(schedule) | _remarks(arguments)
+
+
+def _remarks(arguments: Arguments) -> Json:
+    remarks = remarks_on(arguments.text("cron", ""))
+    return {"warnings": remarks} if remarks else {}
 
 
 async def alter(account: Account, arguments: Arguments, topic: str, name: str) -> Json:
@@ -104,7 +110,7 @@ async def alter(account: Account, arguments: Arguments, topic: str, name: str) -
         )
     if arguments.has("paused"):
         await (schedules.pause if paused else schedules.resume)(name, topic, timeout=TIMEOUT)
-    return schedule_json((await schedules._find(name, topic, Deadline(TIMEOUT)))[0])
+    return schedule_json((await schedules._find(name, topic, Deadline(TIMEOUT)))[0]) | _remarks(arguments)
 
 
 async def run(account: Account, _: Arguments, topic: str, name: str) -> Json:
