@@ -1,12 +1,15 @@
 """Where `quorumlog consume` writes: standard output, or a Parquet file."""
 
 import argparse
-import secrets
+import os
+import stat
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from quorumlog.archive.disk import sync_folder
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.formats import formatter, record_json
 from quorumlog.cli.output import note
@@ -14,8 +17,11 @@ from quorumlog.cli.streams import reason
 from quorumlog.records import Record
 from quorumlog.schemas.reading import Reader
 from quorumlog.tools.forms.text import counted
-from quorumlog.util.arrow import TableBuilder, parquet_writer
+from quorumlog.util.arrow import TableBuilder, parquet_metadata, parquet_writer
 from quorumlog.util.schema_frames import schema_id_of
+
+_GROUP = b"quorumlog.group"
+"""The key in a Parquet file's metadata that names the group which has committed its rows."""
 
 Write = Callable[[list[Record]], None]
 
@@ -55,29 +61,60 @@ def _decoded(reader: Reader, records: list[Record]) -> Iterator[Record]:
 
 
 @contextmanager
-def parquet_file(path: Path, columns: str | bool, reader: Reader, topics: list[str]) -> Iterator[Write]:
+def parquet_file(
+    path: Path, columns: str | bool, reader: Reader, topics: list[str], group: str | None
+) -> Iterator[Write]:
     """Write beside `path` and rename, so that a failed export leaves an existing file as it was."""
     try:
         if path == Path("-") or (path.exists() and not path.is_file()):
             raise UsageError(f"--parquet {path} is not a regular file", "give a file name, such as orders.parquet")
         target = path.resolve()
-        temporary = target.with_name(f".{target.name}.{secrets.token_hex(4)}")
-        try:
-            with _writer(temporary, target, columns, reader, ",".join(sorted(topics))) as write:
+        _check_replaceable(target, group)
+        metadata = {} if group is None else {_GROUP: group.encode()}
+        # The folder is private, because the new file gets the old one's mode only when it is complete.
+        with tempfile.TemporaryDirectory(prefix=".quorumlog-", dir=target.parent) as folder:
+            temporary = Path(folder, target.name)
+            with _writer(temporary, target, columns, reader, ",".join(sorted(topics)), metadata) as write:
                 yield write
-            temporary.replace(target)
-        finally:
-            temporary.unlink(missing_ok=True)
+            _check_replaceable(target, group)  # another export may have taken the name meanwhile
+            _replace(temporary, target)
     except OSError as error:
         raise CommandFailed(
             f"cannot write {path}: {reason(error)}", "choose a writable folder with free space"
         ) from error
 
 
+def _check_replaceable(target: Path, group: str | None) -> None:
+    """Refuse to replace a file that may have the only copy of rows whose offsets are committed."""
+    if not target.exists() or not target.stat().st_size:
+        return
+    hint = "give each export a new file name, or move the old file away"
+    if group is not None:
+        raise CommandFailed(f"{target} exists, and group {group} would not export its rows again", hint)
+    if (owner := parquet_metadata(target).get(_GROUP)) is not None:
+        raise CommandFailed(f"{target} has rows that group {owner.decode(errors='replace')} has committed", hint)
+
+
+def _replace(temporary: Path, target: Path) -> None:
+    """Rename durably, and let no more users read the new file than could read the old one."""
+    if target.exists():
+        old = target.stat()
+        mode = stat.S_IMODE(old.st_mode)
+        try:
+            os.chown(temporary, old.st_uid if os.geteuid() == 0 else -1, old.st_gid)
+        except PermissionError:
+            mode &= ~stat.S_IRWXG
+        temporary.chmod(mode)
+    temporary.replace(target)
+    sync_folder(target.parent)
+
+
 @contextmanager
-def _writer(path: Path, target: Path, columns: str | bool, reader: Reader, topics: str) -> Iterator[Write]:
+def _writer(
+    path: Path, target: Path, columns: str | bool, reader: Reader, topics: str, metadata: dict[bytes, bytes]
+) -> Iterator[Write]:
     if columns is False:
-        with parquet_writer(path) as write:
+        with parquet_writer(path, metadata) as write:
             yield lambda records: write(list(_decoded(reader, records)) if reader.registry else records)
         return
     TableBuilder()  # reports a missing pyarrow
@@ -88,7 +125,7 @@ def _writer(path: Path, target: Path, columns: str | bool, reader: Reader, topic
         note(f"using the columns of {earlier}; for others, export to another folder or list them after --columns")
         columns = str(earlier)
     writer = ColumnWriter(reader, None if columns is True else parse_columns(columns), topics, is_listed=is_listed)
-    with writer.open(path) as write_both:
+    with writer.open(path, metadata) as write_both:
         yield lambda records: write_both(records, list(_decoded(reader, records)))
     if not writer.has_fields:
         note("no fields were found, so this file lacks the columns of later ones; delete it if it has no records")

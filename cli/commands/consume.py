@@ -101,7 +101,9 @@ def run_consume(arguments: argparse.Namespace) -> int:
     _check(arguments)
     reader, path, columns = reader_of(arguments), arguments.parquet, arguments.columns
     output = (
-        parquet_file(path, columns, reader, _topics(arguments)) if path else nullcontext(printer(arguments, reader))
+        parquet_file(path, columns, reader, _topics(arguments), arguments.group)
+        if path
+        else nullcontext(printer(arguments, reader))
     )
     with (
         open_client(arguments) as client,

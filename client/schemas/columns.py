@@ -95,7 +95,9 @@ class ColumnWriter:
         """How many values were not objects. Their fields are null."""
 
     @contextmanager
-    def open(self, path: Path) -> Iterator[Callable[[Sequence[Record], Sequence[Record]], None]]:
+    def open(
+        self, path: Path, metadata: dict[bytes, bytes]
+    ) -> Iterator[Callable[[Sequence[Record], Sequence[Record]], None]]:
         """Like `parquet_writer`, but the function takes the records twice: as stored, and as the file shows them."""
         with tempfile.TemporaryFile(dir=path.parent) as spool:  # the types are known only after the last row
 
@@ -110,7 +112,7 @@ class ColumnWriter:
             with path.open("xb") as file:
                 while True:
                     try:
-                        self._write_file(spool, end, fields, file)
+                        self._write_file(spool, end, fields, file, metadata)
                         break
                     except TimeDoesNotFit as error:
                         wider = [one.with_type(widened(one.type, one.name, error.path)) for one in fields]
@@ -121,9 +123,11 @@ class ColumnWriter:
                 file.flush()
                 os.fsync(file.fileno())
 
-    def _write_file(self, spool: IO[bytes], end: int, fields: list[Any], file: BinaryIO) -> None:
+    def _write_file(
+        self, spool: IO[bytes], end: int, fields: list[Any], file: BinaryIO, metadata: dict[bytes, bytes]
+    ) -> None:
         builder, self.without_fields = TableBuilder(), 0
-        schema = pa.schema([*builder.schema, *fields], {_TOPICS: self._topics})
+        schema = pa.schema([*builder.schema, *fields], {_TOPICS: self._topics, **metadata})
         spool.seek(0)
         file.seek(0)
         file.truncate()

@@ -104,8 +104,20 @@ class TableBuilder:
         return table
 
 
+def parquet_metadata(path: Path) -> dict[bytes, bytes]:
+    """Return the keys and values that a Parquet file's writer has added. Another kind of file has none."""
+    TableBuilder()  # reports a missing pyarrow
+    from pyarrow.parquet import read_schema
+
+    with path.open("rb") as file:
+        try:
+            return dict(read_schema(file).metadata or {})
+        except (ValueError, OSError):
+            return {}
+
+
 @contextmanager
-def parquet_writer(path: Path) -> Iterator[Callable[[Sequence[Record]], None]]:
+def parquet_writer(path: Path, metadata: dict[bytes, bytes]) -> Iterator[Callable[[Sequence[Record]], None]]:
     """Yield a function that appends records to a new Parquet file, which is complete and synced after the block."""
     builder = TableBuilder()
     from pyarrow.parquet import ParquetWriter
@@ -116,7 +128,7 @@ def parquet_writer(path: Path) -> Iterator[Callable[[Sequence[Record]], None]]:
             writer.write_table(builder.take())
 
     with path.open("xb") as file:
-        with ParquetWriter(file, builder.schema) as writer:
+        with ParquetWriter(file, builder.schema.with_metadata(metadata)) as writer:
             yield write
             if builder.rows:
                 writer.write_table(builder.take())

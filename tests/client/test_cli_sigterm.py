@@ -117,6 +117,8 @@ def test_consume_writes_and_commits_what_it_has_read(cluster, tmp_path):
     assert consume(cluster, "-g", "g", "--format", "%o") == [b"0", b"1", b"2"]
     consume(cluster, "-g", "g", "--parquet", path)
     assert cluster.groups["g"].committed["t", 0][0] == 6
-    consume(cluster, "--parquet", path)  # half an export replaces no file
     assert parquet.read_table(path)["offset"].to_pylist() == [3, 4, 5]
+    path.write_bytes(b"old")
+    consume(cluster, "--parquet", path)  # half an export replaces no file
+    assert path.read_bytes() == b"old"
     assert list(tmp_path.iterdir()) == [path]
