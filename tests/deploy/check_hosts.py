@@ -34,7 +34,7 @@ from tests.setup.console import console_status
 from tests.setup.wheels import with_version
 
 pytestmark = [pytest.mark.usefixtures("own_network"), pytest.mark.timeout(1800)]
-PREVIOUS = RELEASES["0.6"].commit
+PREVIOUS = RELEASES["0.7"].commit
 BOOTSTRAP = "10.0.0.1:7070,10.0.0.2:7070,10.0.0.3:7070"
 CRYPTOGRAPHY_VERSION = 'version("cryptography")'
 
@@ -352,7 +352,7 @@ def set_up_from_bundles(hosts, operator):
     return administer.splitlines()[0], "prod/pki/client-admin"
 
 
-@pytest.mark.checks("run: under systemd, from 0.6 and back", "quorumlog-host")
+@pytest.mark.checks("run: under systemd, from 0.7 and back", "quorumlog-host")
 @pytest.mark.parametrize("set_up", [set_up_from_bundles, set_up_by_hand])
 def test_upgrading_and_going_back(operator, files, tmp_path, set_up):
     upgrade, raise_level = guide("upgrading.md", "Steps")
@@ -381,7 +381,7 @@ def test_upgrading_and_going_back(operator, files, tmp_path, set_up):
             upgrade_all()
             for host in hosts:
                 print(host.run(roll_back))
-            assert versions() == {"0.6.0"}
+            assert versions() == {"0.7.0"}
             upgrade_all()
             operator(f"{admin}\n{raise_level}")
             if set_up is set_up_from_bundles:

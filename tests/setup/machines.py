@@ -1,14 +1,17 @@
 """A host in a folder. The installer, pip and the nodes are real; child processes stand in for systemd."""
 
+import importlib
 import os
 import re
 import subprocess
 import sys
 import sysconfig
 from pathlib import Path
+from unittest import mock
 
 from quorumlog.node.setup.host.machine import Machine, run
 from quorumlog.node.setup.host.main import main
+from quorumlog.node.setup.host.releases import Releases
 
 
 def use_no_index(monkeypatch):
@@ -49,6 +52,17 @@ class FolderMachine(Machine):
     def run_installer(self, program, *arguments):
         """Run a bundle or `quorumlog-host`, and return its exit code."""
         return main([str(program), *map(str, arguments)], self)
+
+    def run_own_installer(self, *arguments):
+        """Run the `quorumlog-host` that is installed here, which may be an older release's, on this machine."""
+        with mock.patch.dict(sys.modules), mock.patch.object(sys, "path", [str(self.installer), *sys.path]):
+            for name in list(sys.modules):
+                if name.partition(".")[0] == "quorumlog" and name != Machine.__module__:
+                    del sys.modules[name]
+            installed = importlib.import_module(main.__module__)
+            sys.modules[Releases.__module__].Releases.create_environment = Releases.create_environment
+        assert installed.__file__.startswith(str(self.installer))
+        return installed.main(["quorumlog-host", *map(str, arguments)], self)
 
     @property
     def pids(self):

@@ -9,12 +9,17 @@ from pathlib import Path
 import pytest
 
 import quorumlog
+from quorumlog.node.metadata.features import OLDEST_SERVED
 from quorumlog.node.setup.host.environments import version
+from quorumlog.node.setup.host.nodes import nodes_of
+from quorumlog.node.setup.host.readiness import wait_until_ready
 from quorumlog.node.setup.host.releases import Releases
 from quorumlog.node.setup.plan import PORTS
-from tests.compat.release import RELEASES, in_history
+from tests.compat.nodes import unpack
+from tests.compat.release import PREVIOUS, RELEASES, in_history
+from tests.compat.sample_data import RECORDS
 from tests.docs.markdown import ROOT
-from tests.mqtt.clients import Device
+from tests.harness.waiting import WAIT
 from tests.setup.console import console_status
 from tests.setup.steps import administrator, assert_record_is_kept, copy_releases, write_record
 
@@ -102,54 +107,84 @@ def test_a_cluster_is_set_up_renewed_and_gets_another_host(setup, machine, wheel
     assert_record_is_kept()
 
 
-@pytest.mark.skipif(not in_history(), reason="needs the git history")
-def test_upgrading_and_going_back(setup, machine, wheel, capsys):
-    def refused(*arguments):
-        """Expect the command to fail and leave the node alone. Returns its error output."""
-        before = what_runs(host)
-        capsys.readouterr()
-        assert host.run_installer("quorumlog-host", *arguments) == 1
-        assert what_runs(host) == before
-        return capsys.readouterr().err
+def refused(host, capsys, *arguments):
+    """Expect `quorumlog-host` to fail and leave the node alone. Returns its error output."""
+    before = what_runs(host)
+    capsys.readouterr()
+    assert host.run_installer("quorumlog-host", *arguments) == 1
+    assert what_runs(host) == before
+    return capsys.readouterr().err
 
+
+def set_up_with_previous_release(setup, host, wheel):
     subprocess.run(["git", "clone", "-qsn", ROOT, "old"], check=True)
-    subprocess.run(["git", "-C", "old", "checkout", "-q", RELEASES["0.5"].commit], check=True)
-    host = machine("host")
+    subprocess.run(["git", "-C", "old", "checkout", "-q", RELEASES[PREVIOUS].commit], check=True)
     assert setup("create", "127.0.0.1", "--from", wheel) == 0
     assert host.run_installer("prod/127.0.0.1.pyz", "--from=old") == setup("finish") == 0
     write_record(replicas=1)
+
+
+@pytest.mark.skipif(not in_history(), reason="needs the git history")
+def test_upgrading_and_going_back(setup, machine, wheel, capsys):
+    host = machine("host")
+    set_up_with_previous_release(setup, host, wheel)
     old = Releases(host).current
 
     # A release that cannot be imported is refused. One whose node exits is rolled back.
-    assert "SyntaxError" in refused("upgrade", changed_wheel(wheel, "node/server.py", "\n("))
+    assert "SyntaxError" in refused(host, capsys, "upgrade", changed_wheel(wheel, "node/server.py", "\n("))
     assert list(host.releases.iterdir()) == [old]
     exits = "\nimport sys\nif 'node' in sys.argv: sys.exit(1)"
     assert host.run_installer("quorumlog-host", "upgrade", changed_wheel(wheel, "node/server.py", exits)) == 1
     assert Releases(host).current == old
     assert_record_is_kept()
 
-    # A good release is installed. Going back is refused while the operator has a setting that the old one lacks.
-    assert host.run_installer("quorumlog-host", "upgrade", wheel) == 0
+    # The old release's own installer says that it cannot build the new clone, and installs the new wheel.
+    assert host.run_own_installer("upgrade", ROOT) == 1
+    assert "deploy/quorumlog-host upgrade ." in capsys.readouterr().err
+    assert host.run_own_installer("upgrade", wheel) == 0
     assert version(Releases(host).current) == quorumlog.__version__
-    assert "rollback" in subprocess.check_output([host.installer, "--help"], text=True)
+    assert "--migrate" in subprocess.check_output([host.installer, "upgrade", "--help"], text=True)
+
+    # Going back is refused while the operator has a setting that the old release lacks.
     assert host.run_installer("prod/127.0.0.1.pyz") == 0
     file = host.settings / "node.toml"
     settings = file.read_text()
-    assert "mqtt_address" in settings
-    file.write_text(settings + "from_the_future = 1\n")
-    assert "from_the_future" in refused("rollback")
+    file.write_text(settings + "migrate = true\n")
+    assert "migrate" in refused(host, capsys, "rollback")
     file.write_text(settings)
     assert host.run_installer("quorumlog-host", "rollback") == 0
     assert Releases(host).current == old
 
-    # Once the feature level is raised, MQTT works, and there is no way back.
-    assert host.run_installer("quorumlog-host", "upgrade", wheel) == host.run_installer("prod/127.0.0.1.pyz") == 0
+    # The clone's installer upgrades too. Once the feature level is raised, there is no way back.
+    assert host.run_installer("quorumlog-host", "upgrade", ROOT) == 0
     with administrator() as client:
         client.cluster.upgrade()
-    device = Device()
-    tls = Path("prod/pki/client-admin")
-    device.tls_set(tls / "ca.crt", tls / "tls.crt", tls / "tls.key")
-    with device.open(f"127.0.0.1:{PORTS['mqtt']}"):
-        device.send("state", b"on")
-    assert "feature level" in refused("rollback")
+    assert "feature level" in refused(host, capsys, "rollback")
     assert_record_is_kept()
+
+
+@pytest.mark.skipif(not in_history(), reason="needs the git history")
+def test_a_host_below_level_13_is_upgraded_only_with_migrate(setup, machine, wheel, capsys):
+    host = machine("host")
+    set_up_with_previous_release(setup, host, wheel)
+    (node,) = nodes_of(host)
+    host.stop([UNIT])
+    shutil.rmtree(node.path("data"))
+    unpack("data", "0.3", Path()).rename(node.path("data"))
+    host.start([UNIT])
+    wait_until_ready(host, [node], WAIT)
+
+    before = what_runs(host)
+    assert "--migrate" in refused(host, capsys, "upgrade", wheel)
+    assert host.run_own_installer("upgrade", wheel) == 1
+    assert "--migrate" in capsys.readouterr().err
+    assert what_runs(host) == before
+    too_old = shutil.copy(wheel, wheel.name.replace(quorumlog.__version__, "0.6.0"))
+    assert "too old" in refused(host, capsys, "upgrade", too_old, "--migrate")
+
+    assert host.run_installer("quorumlog-host", "upgrade", wheel, "--migrate") == 0
+    assert version(Releases(host).current) == quorumlog.__version__
+    wait_until_ready(host, [node], WAIT)
+    with administrator() as client:
+        assert client.cluster.status().feature_level == OLDEST_SERVED
+        assert set(client.offsets("flushed").values()) == {len(RECORDS)}

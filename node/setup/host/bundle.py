@@ -38,7 +38,7 @@ from quorumlog.node.setup.host.nodes import (
 from quorumlog.node.setup.host.program import MANIFEST, SOFTWARE
 from quorumlog.node.setup.host.readiness import wait_until_ready
 from quorumlog.node.setup.host.rejoining import check_may_set_aside, data_set_aside, former_nodes, set_aside
-from quorumlog.node.setup.host.releases import Releases, works
+from quorumlog.node.setup.host.releases import Releases, check_not_too_old, works
 from quorumlog.node.setup.host.switching import RunOptions, repair, restart
 
 _MEMORY_BYTES_MIN: Final = 512 << 20
@@ -109,7 +109,6 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, options
     release = _use_software(machine, installed, choice, options)
 
     # Write the nodes' files, and record what was installed.
-    _drop_unknown_settings(manifest, release)
     machine.add_user()
     if manifest["first_password"]:
         write(machine.settings / _FIRST_PASSWORD_FILE, manifest["first_password"].encode(), 0o640, machine.group)
@@ -134,16 +133,6 @@ def install_bundle(machine: Machine, path: Path, choice: SoftwareChoice, options
         say("note: after a boot, the node does not wait for the clock to be set: see Clocks in docs/cluster/cluster.md")
     say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}. You can delete {path}.")
     say(f"Next: once each host has run its bundle, run on your own machine: {manifest['next']}")
-
-
-def _drop_unknown_settings(manifest: dict[str, Any], release: Path) -> None:
-    """Remove the settings from the manifest that an older release would refuse."""
-    given = manifest["nodes"][0]["settings"]  # all nodes of a host get settings of the same names
-    unknown = [name for name in settings.unknown_to(version(release)) if name in given]
-    for name in unknown:
-        say(f"leaving out {name}, which quorumlog {version(release)} lacks: run a bundle again after the upgrade")
-        for entry in manifest["nodes"]:
-            del entry["settings"][name]
 
 
 def _node_update(
@@ -236,6 +225,7 @@ def _use_software(machine: Machine, installed: Path | None, choice: SoftwareChoi
         raise SetupFailed("quorumlog is installed already: to change its release, run `quorumlog-host upgrade`")
     release = installed or releases.current
     assert release is not None, "a host without a release has just installed one"
+    check_not_too_old(version(release), "upgrade this host first, as docs/cluster/upgrading.md says")
     # `release` is a real folder. `machine.current` is normally a link, so they are equal only without that link.
     is_manual_installation = release == machine.current
     if not is_manual_installation:

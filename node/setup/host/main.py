@@ -21,7 +21,7 @@ from quorumlog.node.setup.host.bundle import install_bundle
 from quorumlog.node.setup.host.dependencies import SoftwareChoice
 from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
 from quorumlog.node.setup.host.program import MANIFEST, NAME
-from quorumlog.node.setup.host.switching import RunOptions, repair, roll_back, upgrade
+from quorumlog.node.setup.host.switching import RunOptions, migrate, repair, roll_back, upgrade
 
 TIMEOUT_SECONDS: Final = 600.0
 _SOURCES_HELP: Final = "a clone, a wheel, or a folder of wheels; with the wheels of all dependencies, no index is used"
@@ -38,7 +38,9 @@ def main(argv: Sequence[str], machine: Machine | None = None) -> int:
         if missing := list(machine.missing_prerequisites()):
             raise SetupFailed("\n  ".join(["nothing was changed, because", *missing]))
         with _installation_lock(machine):
-            if arguments.command == "upgrade":
+            if arguments.command == "upgrade" and arguments.migrate:
+                migrate(machine, _choice(arguments), options)
+            elif arguments.command == "upgrade":
                 upgrade(machine, _choice(arguments), options)
             elif arguments.command == "repair":
                 repair(machine, _choice(arguments), options)
@@ -103,7 +105,7 @@ def _bundle_parser(path: Path) -> argparse.ArgumentParser:
 
 def _parser() -> argparse.ArgumentParser:
     """The arguments of `quorumlog-host`."""
-    help_text = "Change the quorumlog release on this host. It never raises the cluster's feature level."
+    help_text = "Change the quorumlog release on this host. Only --migrate raises the feature level."
     parser = argparse.ArgumentParser(prog=NAME, description=help_text)
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     upgrading = commands.add_parser("upgrade", help="install a release, and restart the nodes when that is safe")
@@ -113,6 +115,8 @@ def _parser() -> argparse.ArgumentParser:
         command.add_argument("sources", type=Path, nargs="*", metavar="PATH", help=help_text)
         _add_version_options(command)
         _add_timeout_and_force(command)
+    help_text = "for data below feature level 13: the cluster stops until most hosts have run this; no way back"
+    upgrading.add_argument("--migrate", action="store_true", help=help_text)
     _add_timeout_and_force(commands.add_parser("rollback", help="go back to the release from before the last upgrade"))
     return parser
 

@@ -21,10 +21,7 @@ from quorumlog.node.setup.host.machine import Machine, SetupFailed, write
 _RECORD_FILE: Final = "bundle.json"
 _CHECK_DATA_SCRIPT: Final = """
 import sys
-try:
-    from quorumlog.node.storage.datadir.identity import FormatTooNew, decode_identity
-except ImportError:  # release 0.1
-    from quorumlog.node.storage.identity import FormatTooNew, decode_identity
+from quorumlog.node.storage.datadir.identity import FormatTooNew, decode_identity
 try:
     decode_identity(open(sys.argv[1], "rb").read(), sys.argv[1])
 except FormatTooNew:
@@ -33,6 +30,17 @@ except Exception as error:
     sys.exit(str(error))
 """
 """Run with a release's Python on a node's identity file. It fails if that release cannot open the data."""
+_NEW_FORMAT_SCRIPT: Final = """
+import pathlib, sys
+from quorumlog.node.errors import NodeError
+from quorumlog.node.storage.datadir.files import DataFolder
+from quorumlog.node.storage.datadir.old_format import require_new_format
+try:
+    require_new_format(DataFolder(pathlib.Path(sys.argv[1])), int(sys.argv[2]), None, migrate=True)
+except NodeError as error:
+    sys.exit(str(error))
+"""
+"""Run with a release's Python on a stopped node's data folder and id. It does what the node's `--migrate` does."""
 
 
 def read_settings(path: Path) -> str:
@@ -118,32 +126,39 @@ def nodes_of(machine: Machine) -> list[Node]:
     return [node for node in nodes if machine.is_enabled(node.unit) or machine.is_running(node.unit)]
 
 
-def check_runs(machine: Machine, release: Path, node: Node, text: str) -> None:
-    """Raise SetupFailed if the release would refuse the node's data, or `text` as its settings file.
+def check_runs(machine: Machine, release: Path, node: Node, text: str | None = None, *, migrate: bool = False) -> None:
+    """Raise SetupFailed if the release would refuse the node's data, or its settings file, or `text` in place of that.
 
     The checks run in the release's own Python, as the service's user.
     """
     # If the text is unchanged, check the real file, which also shows that the service can read it. Otherwise a copy.
-    if node.file.exists() and text == read_settings(node.file):
-        _check_data_and_settings(machine, release, node)
+    if text is None or (node.file.exists() and text == read_settings(node.file)):
+        _check_data_and_settings(machine, release, node, migrate=migrate)
         return
     with tempfile.NamedTemporaryFile(dir=machine.settings, prefix=f".{node.file.name}") as file:
         Path(file.name).write_text(text, "utf-8")
         os.chown(file.name, -1, machine.group)
         os.chmod(file.name, 0o640)
         try:
-            _check_data_and_settings(machine, release, Node(Path(file.name), node.variables))
+            _check_data_and_settings(machine, release, Node(Path(file.name), node.variables), migrate=migrate)
         except SetupFailed as error:  # the copy is gone when the operator reads this
             raise SetupFailed(str(error).replace(file.name, str(node.file))) from error
 
 
-def _check_data_and_settings(machine: Machine, release: Path, node: Node) -> None:
+def begin_migration(machine: Machine, release: Path, node: Node) -> None:
+    """Give a stopped node's data the new format, if it needs that. The node then migrates it at its next start."""
+    if node.identity is not None:
+        command = python_of(release), "-I", "-c", _NEW_FORMAT_SCRIPT, node.identity.parent
+        machine.run_as_service(f"cannot migrate {node.name}", *command, str(node.setting("node_id")), variables={})
+
+
+def _check_data_and_settings(machine: Machine, release: Path, node: Node, *, migrate: bool) -> None:
     python = python_of(release)
     name = f"quorumlog {version(release)}"
     if node.identity is not None:
         failure = f"{name} cannot open the data of {node.name}"
         machine.run_as_service(failure, python, "-I", "-c", _CHECK_DATA_SCRIPT, node.identity, variables={})
-    failure = f"{name} cannot use the settings of {node.name}; correct or remove what it names"
+    failure = f"{name} would not start {node.name}"
     # --insecure skips the check for TLS, because the unit's command line decides whether the node may do without.
     check = "-I", "-m", "quorumlog", "config", "check", "--insecure", f"--config={node.file}"
-    machine.run_as_service(failure, python, *check, variables=node.variables)
+    machine.run_as_service(failure, python, *check, *(["--migrate"] if migrate else []), variables=node.variables)

@@ -31,6 +31,8 @@ _DOCTOR: Final = "run `quorumlog doctor` on your own machine"
 """The hint says "your own machine", because a host has no administrator's certificate."""
 _UNINITIALIZED: Final = "belongs to no cluster"
 """What /readyz says for a node that has yet to join."""
+_MIGRATING: Final = "to be migrated"
+"""What /readyz says for a node that waits until a majority has the new release."""
 _LACKING_REPLICAS: Final = re.compile(r"(?m)^quorumlog_raft_(?:underreplicated|repairing)(?:\{.*\})? [1-9]")
 """Matches a line of /metrics that counts more than zero under-replicated or repairing partitions."""
 # Prints each member's client address by node id. Its arguments are a node's address and TLS folder. It logs in with
@@ -125,8 +127,12 @@ def wait_until_safe(machine: Machine, release: Path, nodes: Sequence[Node], seco
     wait(obstacle, seconds, fix)
 
 
-def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float) -> None:
-    """Return when each node is ready, or waits to become a member. Raises NodeExited or SetupFailed."""
+def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float, *, or_migrating: bool = False) -> None:
+    """Return when each node is ready, or waits to become a member. Raises NodeExited or SetupFailed.
+
+    With `or_migrating`, a node may also wait for the other hosts to be migrated.
+    """
+    accepted = (_UNINITIALIZED, _MIGRATING) if or_migrating else (_UNINITIALIZED,)
     earlier_restarts = {node.unit: machine.restart_count(node.unit) for node in nodes}
 
     def obstacle() -> str | None:
@@ -136,7 +142,7 @@ def wait_until_ready(machine: Machine, nodes: Sequence[Node], seconds: float) ->
             if restarts - earlier_restarts[node.unit] > RESTARTS_MAX or not machine.is_running(node.unit):
                 raise NodeExited(f"{node.name} has exited: see journalctl -u {node.unit}")
         reasons = (_why_not_ready(_local_http_address(node)) for node in nodes if node.setting("http_address"))
-        return next((reason for reason in reasons if reason and _UNINITIALIZED not in reason), None)
+        return next((reason for reason in reasons if reason and not any(one in reason for one in accepted)), None)
 
     wait(obstacle, seconds, f"the nodes keep running. Run this again to wait longer, or {_DOCTOR}")
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shlex
 import shutil
 import tempfile
@@ -21,12 +22,13 @@ from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.dependencies import Dependencies, SoftwareChoice
 from quorumlog.node.setup.host.environments import python_of, python_series, site_of, version
 from quorumlog.node.setup.host.machine import UNITS, Machine, SetupFailed, link, run, say, write
-from quorumlog.node.setup.host.program import program
 
 EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3", "arrow")
 """The extras (groups of optional dependencies) of quorumlog that every host gets."""
 _OPTIONAL_EXTRAS: Final = {"schemas": "confluent_kafka", "zmq": "zmq", "completion": "shtab"}
 """Further extras, each with a module that it brings. One is installed if the release being replaced has that module."""
+_OLDEST_RELEASE: Final = (0, 7)
+"""The oldest that this installer installs. It upgrades a host from any release."""
 _COMPLETE_MARKER: Final = "complete"
 """An empty file in a release's folder, written when its installation has finished."""
 _OLD_UNIT_HASHES: Final = frozenset(
@@ -51,6 +53,12 @@ def works(release: Path) -> bool:
     except SetupFailed:
         return False
     return True
+
+
+def check_not_too_old(release_version: str, fix: str) -> None:
+    """Raise SetupFailed with the advice `fix` if this installer cannot run nodes of that version."""
+    if tuple(map(int, re.findall(r"\d+", release_version)[:2])) < _OLDEST_RELEASE:
+        raise SetupFailed(f"quorumlog {release_version} is too old for this installer, which needs 0.7 or later: {fix}")
 
 
 def _check_loads(release: Path) -> None:
@@ -108,9 +116,8 @@ class Releases:
             if keeps_quorumlog:
                 assert base is not None, "callers check that a first installation names quorumlog"
                 software.repack(site_of(base), wheels)
-                for unit in base.glob("units/*"):
-                    shutil.copyfile(unit, wheels / unit.name)
             wheel = software.best_wheel(wheels, python_of(tools))
+            check_not_too_old(software.version_of(wheel), "name a newer clone or wheel")
 
             # Choose the dependencies, and name the release after all that it will contain.
             dependencies = Dependencies(wheel, _extras(base), tools)
@@ -152,13 +159,10 @@ class Releases:
     def _install_into(self, release: Path, wheel: Path, dependencies: Dependencies) -> None:
         name = f"quorumlog {software.version_of(wheel)}"
         say(f"installing {name} into {release}")
-        units = software.units_of(wheel)
-        if not units and self.current is None:  # an upgrade can keep the installed units, but a new host has none
-            raise SetupFailed(f"the wheel of {name} has no systemd units: install that release from a clone")
         self.create_environment(release)
         dependencies.install(release)
         _check_loads(release)
-        for unit, content in units.items():
+        for unit, content in software.units_of(wheel).items():
             write(release / "units" / unit, content, 0o644)
         os.sync()
         (release / _COMPLETE_MARKER).touch()
@@ -217,18 +221,11 @@ class Releases:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def install_host_command(self, release: Path) -> None:
-        """Install the command `quorumlog-host` from this release.
-
-        Before release 0.7, that has no `repair` subcommand. A copy of the running program is installed instead.
-        """
+        """Install the command `quorumlog-host` from this release."""
         path = self._machine.installer
-        has_repair = (site_of(release) / "quorumlog/node/setup/host/dependencies.py").exists()  # a file new in 0.7
-        if has_repair:
-            with tempfile.NamedTemporaryFile() as file:
-                run(f"cannot write {path}", python_of(release), "-I", "-c", _WRITE_HOST_COMMAND_SCRIPT, file.name)
-                content = file.read()
-        else:
-            content = program()
+        with tempfile.NamedTemporaryFile() as file:
+            run(f"cannot write {path}", python_of(release), "-I", "-c", _WRITE_HOST_COMMAND_SCRIPT, file.name)
+            content = file.read()
         launcher = _LAUNCHER.format(python=shlex.quote(str(self._machine.python)))
         _shebang, _, archive = content.partition(b"\n")
         write(path, os.fsencode(launcher) + archive, 0o755)

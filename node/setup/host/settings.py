@@ -17,14 +17,6 @@ _HEADER: Final = """\
 # You can edit this file: a later bundle keeps what you have changed or removed.
 # `quorumlog config explain` describes every setting.
 """
-_FIRST_RELEASES: Final = {"mqtt_address": (0, 6), "mqtt_client_certificates": (0, 7), "mqtt_client_ca": (0, 7)}
-"""The first release that knows each of a bundle's newer settings. Older releases refuse them."""
-
-
-def unknown_to(version: str) -> list[str]:
-    """The settings that a bundle must not give that release."""
-    numbers = tuple(map(int, re.findall(r"\d+", version)))
-    return [name for name, first in _FIRST_RELEASES.items() if numbers < first]
 
 
 def render(settings: Mapping[str, object]) -> str:

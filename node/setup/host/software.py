@@ -57,17 +57,11 @@ def check_sources(sources: Sequence[Path], *, needs_quorumlog: bool = True) -> N
 
 
 def gather(sources: Sequence[Path], folder: Path, python: Path) -> None:
-    """Fill `folder` with the wheels and units of checked sources. A clone is built with the pip of `python`."""
+    """Fill `folder` with the wheels of checked sources. A clone is built with the pip of `python`."""
     clone = next(filter(is_clone, sources), None)
     for wheel in (wheel for source in sources for wheel in wheels_in(source)):
         if not (clone and wheel.match(OWN_WHEELS)):  # a clone takes the place of any wheel of quorumlog
             shutil.copyfile(wheel, folder / wheel.name)
-    # The wheels of releases up to 0.5 hold no units. So copy those of the clone, or else those in the source folders.
-    unit_folders = [clone / "deploy/systemd"] if clone else sources
-    for unit in UNITS:
-        for place in unit_folders:
-            if (place / unit).is_file():
-                shutil.copyfile(place / unit, folder / unit)
     if clone:
         _build(clone, folder, python)
 
@@ -154,10 +148,10 @@ def digest_of(wheel: Path) -> str:
 
 
 def units_of(wheel: Path) -> dict[str, bytes]:
-    """The node's units, by file name. A unit in the wheel wins over one in the wheel's folder."""
+    """The node's units, by file name."""
     with zipfile.ZipFile(wheel) as archive:
-        places = wheel.parent, zipfile.Path(archive, f"{PACKAGED_UNITS}/")
-        return {unit: (place / unit).read_bytes() for place in places for unit in UNITS if (place / unit).exists()}
+        place = zipfile.Path(archive, f"{PACKAGED_UNITS}/")
+        return {unit: (place / unit).read_bytes() for unit in UNITS if (place / unit).exists()}
 
 
 def wheels_in(source: Path) -> list[Path]:

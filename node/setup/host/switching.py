@@ -1,8 +1,7 @@
 """Upgrades, repairs and rolls back a host: restarts its nodes with another release (releases.py) or other settings.
 
 If a node then exits, the change is undone. A *release* is a virtual environment with quorumlog. The host keeps two: the
-*current* one, and the *previous* one, to which a rollback goes. A *bundle* is the file from `quorumlog setup create`
-that has set up the host, and the *record* lists the settings that the last bundle has written.
+*current* one, and the *previous* one, to which a rollback goes.
 """
 
 from __future__ import annotations
@@ -13,13 +12,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorumlog.node.setup.host import settings, software
+from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.dependencies import SoftwareChoice
 from quorumlog.node.setup.host.environments import changed_versions, version
-from quorumlog.node.setup.host.machine import Machine, SetupFailed, say, write
-from quorumlog.node.setup.host.nodes import Node, check_runs, nodes_of, read_record, read_settings, write_record
+from quorumlog.node.setup.host.machine import Machine, SetupFailed, say
+from quorumlog.node.setup.host.nodes import Node, begin_migration, check_runs, nodes_of
 from quorumlog.node.setup.host.readiness import NodeExited, wait_until_ready, wait_until_safe
-from quorumlog.node.setup.host.releases import Releases, works
+from quorumlog.node.setup.host.releases import Releases, check_not_too_old, works
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +38,31 @@ def upgrade(machine: Machine, choice: SoftwareChoice, options: RunOptions) -> No
     if software.has_quorumlog(choice.sources):  # a change of dependencies alone brings no new feature level
         say("When you are sure that you will not go back (quorumlog-host rollback),")
         say("raise the feature level with: quorumlog cluster upgrade")
+
+
+def migrate(machine: Machine, choice: SoftwareChoice, options: RunOptions) -> None:
+    """Like `upgrade`, for data below feature level 13. It waits for no other host, and cannot be undone."""
+    releases = Releases(machine)
+    nodes = _installed_nodes(machine)
+    release = _install(machine, choice)
+    for node in nodes:
+        check_runs(machine, release, node, migrate=True)
+
+    def change() -> None:
+        # In this order, an interrupted run leaves nodes that exit and name this command.
+        _ReleaseChange(machine, release, sets_previous=releases.current != release.resolve()).apply()
+        for node in nodes:
+            begin_migration(machine, release, node)
+
+    say(f"restarting {', '.join(node.unit for node in nodes)}")
+    _while_stopped(machine, nodes, change)
+    releases.install_host_command(release)
+    releases.delete_unused()
+    wait_until_ready(machine, nodes, options.timeout_seconds, or_migrating=True)
+    machine.restart_mirrors_and_archivers()
+    say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}")
+    say("Next: do the same on each other host. The nodes serve again once most of them have this release.")
+    say("Then raise the feature level with: quorumlog cluster upgrade")
 
 
 def repair(machine: Machine, choice: SoftwareChoice, options: RunOptions) -> None:
@@ -62,6 +86,7 @@ def roll_back(machine: Machine, options: RunOptions) -> None:
     previous = releases.previous
     if previous is None:
         raise SetupFailed("no earlier release is kept here: name its clone or wheels in `quorumlog-host upgrade`")
+    check_not_too_old(version(previous), "there is no way back from a migration")
     if not works(previous):
         say(f"{previous} no longer runs: installing it again, for {machine.python}")
         previous = releases.install(SoftwareChoice(), base=previous)
@@ -70,14 +95,21 @@ def roll_back(machine: Machine, options: RunOptions) -> None:
     say("Next: do the same on each other host.")
 
 
-def _install_and_switch(machine: Machine, choice: SoftwareChoice, options: RunOptions, *, sets_previous: bool) -> None:
+def _install(machine: Machine, choice: SoftwareChoice) -> Path:
+    """Install a release beside the current one, and say how the two differ."""
     releases = Releases(machine)
-    nodes = _installed_nodes(machine)
     software.check_sources(choice.sources, needs_quorumlog=False)
     release = releases.install(choice)
     assert releases.current is not None, "checked by _installed_nodes"
     for change in changed_versions(releases.current, release):
         say(f"  {change}")
+    return release
+
+
+def _install_and_switch(machine: Machine, choice: SoftwareChoice, options: RunOptions, *, sets_previous: bool) -> None:
+    releases = Releases(machine)
+    nodes = _installed_nodes(machine)
+    release = _install(machine, choice)
     _switch(machine, nodes, release, options, sets_previous=sets_previous)
     releases.install_host_command(release)
     releases.delete_unused()
@@ -95,7 +127,7 @@ def _switch(
     machine: Machine, nodes: Sequence[Node], release: Path, options: RunOptions, *, sets_previous: bool
 ) -> None:
     """Restart the nodes with an installed release. With `sets_previous`, the current one becomes the previous one."""
-    change = _ReleaseChange(machine, nodes, release, sets_previous=sets_previous)
+    change = _ReleaseChange(machine, release, sets_previous=sets_previous)
     if Releases(machine).current == release.resolve():  # an earlier run may have been interrupted
         say("this release is the current one already, with the same dependencies and Python")
         machine.start([node.unit for node in nodes])
@@ -103,21 +135,16 @@ def _switch(
     else:
         # Fail before any node is stopped if the release would refuse a node's settings or data.
         for node in nodes:
-            check_runs(machine, release, node, change.new_texts[node.file])
+            check_runs(machine, release, node)
         restart(machine, nodes, release, change.apply, change.undo, options)
         machine.restart_mirrors_and_archivers()
     say(f"quorumlog {version(release)} runs {', '.join(node.name for node in nodes)}")
 
 
 class _ReleaseChange:
-    """What changes on disk for another release, while the nodes are stopped: the links, and perhaps the settings.
+    """Changes the links to the releases, while the nodes are stopped."""
 
-    An older release refuses settings that it does not know. So those that a bundle has written are removed, from the
-    nodes' files and from the record. A bundle that is run after the next upgrade restores them.
-    """
-
-    def __init__(self, machine: Machine, nodes: Sequence[Node], release: Path, *, sets_previous: bool) -> None:
-        self._machine = machine
+    def __init__(self, machine: Machine, release: Path, *, sets_previous: bool) -> None:
         self._releases = Releases(machine)
         self._release = release
         self._sets_previous = sets_previous
@@ -125,22 +152,6 @@ class _ReleaseChange:
         # What `undo` goes back to.
         self._old_current = self._releases.current
         self._old_previous = self._releases.previous
-        self._old_record = read_record(machine)
-        self._old_texts = {node.file: read_settings(node.file) for node in nodes}
-
-        unknown = settings.unknown_to(version(release))
-        removals = dict.fromkeys(unknown)  # for `settings.merge`, a value of None means removal
-        recorded = self._old_record["nodes"]
-        self.new_texts = {
-            file: settings.merge(text, before=recorded.get(file.name, {}), now=removals)
-            for file, text in self._old_texts.items()
-        }
-        """The text that each node's settings file will have."""
-        still_recorded = {
-            file_name: {name: value for name, value in values.items() if name not in unknown}
-            for file_name, values in recorded.items()
-        }
-        self._new_record = self._old_record | {"nodes": still_recorded}
 
     def apply(self) -> None:
         releases = self._releases
@@ -148,7 +159,6 @@ class _ReleaseChange:
         self._old_current = releases.current  # its folder has just moved, if it was installed by hand
         if self._sets_previous and self._old_current is not None:
             releases.set_previous(self._old_current)
-        self._save_settings(self.new_texts, self._new_record)
         releases.use(self._release)
 
     def undo(self) -> None:
@@ -156,15 +166,6 @@ class _ReleaseChange:
         self._releases.use(self._old_current)
         # If there was no previous release, name the current one, so that a rollback changes nothing.
         self._releases.set_previous(self._old_previous or self._old_current)
-        self._save_settings(self._old_texts, self._old_record)
-
-    def _save_settings(self, texts: dict[Path, str], record: object) -> None:
-        """Write the files that this change affects, and the record if there are any."""
-        affected = [file for file in texts if self.new_texts[file] != self._old_texts[file]]
-        for file in affected:
-            write(file.resolve(), texts[file].encode(), 0o640, self._machine.group)
-        if affected:
-            write_record(self._machine, record)
 
 
 def restart(
@@ -180,26 +181,27 @@ def restart(
     They stop together, because they share the release. Placement keeps a partition's replicas on different hosts.
     `release` is the one that they will run. It is also used to list the members, because the old one may be broken.
     """
-    units = [node.unit for node in nodes]
     if not options.force:
         wait_until_safe(machine, release, nodes, options.timeout_seconds)
 
-    def while_stopped(step: Callable[[], None]) -> None:
-        with _uninterrupted():
-            machine.stop(units)
-            try:
-                step()
-            finally:
-                machine.start(units)
-
-    say(f"restarting {', '.join(units)}")
+    say(f"restarting {', '.join(node.unit for node in nodes)}")
     try:
-        while_stopped(change)
+        _while_stopped(machine, nodes, change)
         wait_until_ready(machine, nodes, options.timeout_seconds)
     except (NodeExited, OSError) as error:
-        while_stopped(undo)
+        _while_stopped(machine, nodes, undo)
         wait_until_ready(machine, nodes, options.timeout_seconds)
         raise SetupFailed(f"{error}. The change was undone, and the nodes run as before") from error
+
+
+def _while_stopped(machine: Machine, nodes: Sequence[Node], step: Callable[[], None]) -> None:
+    units = [node.unit for node in nodes]
+    with _uninterrupted():
+        machine.stop(units)
+        try:
+            step()
+        finally:
+            machine.start(units)
 
 
 @contextmanager
