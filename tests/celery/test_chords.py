@@ -21,7 +21,6 @@ from quorumlog.celery import chords, store
 from quorumlog.celery.capture import capture
 from tests.celery.helpers import chord_body_of, new_chord, take_bodies
 from tests.celery.shop import WORKER
-from tests.compat.release import Release, in_history
 from tests.harness.waiting import WAIT
 
 pytestmark = pytest.mark.slow
@@ -215,25 +214,3 @@ def test_get_looks_for_a_failed_member_with_one_lookup(app, monkeypatch):
     with pytest.raises(KeyError):
         app.backend.wait_for_pending(result, timeout=WAIT, on_interval=result.parent.maybe_throw)
     assert len(lookups) == 2  # the members, and the body
-
-
-OLD_PROCESS = """
-import sys
-from celery import Celery, chord
-app = Celery(broker=sys.argv[1], backend=sys.argv[2])
-assert not hasattr(app.backend, "store")
-header = [app.signature("add", (1, n)) for n in range(3)]
-values = [chord(header, app.signature("total"))().get(60), app.AsyncResult(sys.argv[3]).get(60)]
-app.backend.mark_as_done("old", values)
-"""
-
-
-@pytest.mark.skipif(not in_history(), reason="needs the git history")
-def test_release_0_5_shares_results_and_its_chords_end(app, start, tmp_path):
-    folder = tmp_path / "0.5"
-    folder.mkdir()
-    (folder / "old_process.py").write_text(OLD_PROCESS)
-    start(app, WORKER)
-    member = chord([app.tasks["echo"].s(7)], app.tasks["total"].s()).delay().parent.results[0]
-    Release(folder, "0.5").run("old_process", app.conf.broker_url, app.conf.result_backend, member.id)
-    assert app.AsyncResult("old").get(WAIT) == [6, 7]  # the old release's own chord, and this release's member

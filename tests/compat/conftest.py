@@ -1,3 +1,8 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.compat.sample_data", "tests.compat.sample_messaging", "tests.compat.sample_mqtt")
+pytest.register_assert_rewrite(
+    "tests.compat.sample_data",
+    "tests.compat.sample_messaging",
+    "tests.compat.sample_mqtt",
+    "tests.compat.sample_replicas",
+)

@@ -1,6 +1,10 @@
 """Sets up nodes of any version."""
 
+import fcntl
 import subprocess
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
 
 import quorumlog
 from tests.compat.release import HERE, RELEASES
@@ -11,6 +15,11 @@ from tests.harness.waiting import until
 RECORDED = HERE / "recorded"
 # Recorded groups must not expire as the recording gets older.
 SETTINGS = {"group_retention_seconds": 1_000_000_000, "retention_check_seconds": 0.2}
+THREE_NODES = ("0.7", "0.1", "0.3", "0.6", "0.7-from-0.1", "0.7-from-0.3")
+"""The recordings of whole clusters; append to it. Those below level 13 hold sample_replicas.py, else sample_data.py.
+
+In `0.7-from-X`, release 0.7 has run a cluster that release X had created, without raising its level.
+"""
 
 
 def listen(node, listeners, **settings):
@@ -47,3 +56,29 @@ def start_with_login(node):
 
     node.start()
     until(serves, "the node serves")
+
+
+@contextmanager
+def at_recorded_addresses(cluster, name):
+    """Give the nodes the peer addresses of the recording `name`, which its metadata holds. Only one user has them."""
+    network = f"127.0.{100 + THREE_NODES.index(name)}"
+    with Path(tempfile.gettempdir(), f"quorumlog-test-{network}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        for node in cluster.processes:
+            node.peer_address = f"{network}.{node.node_id}:7171"
+            listen(node, ())
+        try:
+            yield
+        finally:
+            for node in cluster.processes:
+                node.clean_up()
+
+
+@contextmanager
+def on_recorded_cluster(cluster, name):
+    """Give three stopped nodes the data folders of the recording `name`."""
+    with at_recorded_addresses(cluster, name):
+        recorded = unpack("cluster", name, cluster.folder)
+        for node in cluster.processes:
+            (recorded / f"node-{node.node_id}").rename(node.data)
+        yield

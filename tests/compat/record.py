@@ -1,24 +1,32 @@
-"""Fills recorded/ by running a release: `python -m tests.compat.record VERSION data|setup|sql|names`.
+"""Fills recorded/ by running a release: `python -m tests.compat.record VERSION WHAT`.
 
-Record the data once. Record the names again whenever surface.py learns to list more.
-`sql` needs Django, PostgreSQL, and MariaDB with mariadb-dump.
+    cluster    three nodes with one of everything, and their backup
+    replicas   three small nodes whose snapshots differ; VERSION may be such as 0.7-from-0.3
+    data       a single node with one of everything, and its backup, as recorded up to 0.6
+    archive, setup, sql
+    names      what the manual shows; record it again whenever surface.py learns to list more
+
+Record the rest only once. `sql` needs Django, PostgreSQL, and MariaDB with mariadb-dump.
 """
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from tests.compat.documented import NAMES, SURFACE_DATA, documented, manual_of
-from tests.compat.nodes import RECORDED, listen, start_on_recorded_data
-from tests.compat.release import Release
+from tests.compat.nodes import RECORDED, at_recorded_addresses, listen, start_on_recorded_data
+from tests.compat.release import RELEASES, Release
 from tests.compat.sample_data import CLI_LOGIN, USER
 from tests.compat.sample_setup import write_set_up_folder
 from tests.harness.cluster import Cluster
+from tests.harness.waiting import until
 from tests.sql.mariadb import MariaDB, client_flags
 from tests.sql.postgres import Postgres, programs
 
@@ -46,22 +54,84 @@ def sample_written(release, node, name):
             writer.kill()
 
 
-def record_data(release, cluster):
-    """One sample ends up in table files, blob files and snapshots, the other only in the write-ahead log."""
-    (node,) = cluster.processes
-    listen(node, release.facts.listeners)
+def record_samples(release, cluster):
+    """One sample ends up in table files, blob files and snapshots, the other only in the write-ahead log.
+
+    The third node is never stopped cleanly, so it has both only there.
+    """
+    first = cluster.node(1)
+    for node in cluster.processes:
+        listen(node, release.facts.listeners)
     cluster.up()
-    with sample_written(release, node, "flushed"):
-        node.stop()
-    node.start()
+    with sample_written(release, first, "flushed"):
+        for node in cluster.processes[2:]:
+            node.kill()
+        for node in cluster.processes[:2]:
+            node.stop()
+    cluster.start()
     cluster.until_ready()
-    with sample_written(release, node, "unflushed"):
+    with sample_written(release, first, "unflushed"):
         if release.facts.has_backups:
             release.run("quorumlog", "acl", "enable", "--admin", USER, "-b", cluster.bootstrap)
-            release.run("quorumlog", "backup", "create", node.folder / "backup", "-b", cluster.bootstrap)
-            pack(node.folder / "backup", release.version)
-        node.kill()
-    pack(node.data, release.version)
+            release.run("quorumlog", "backup", "create", first.folder / "backup", "-b", cluster.bootstrap)
+            pack(first.folder / "backup", release.version)
+        for node in cluster.processes:
+            node.kill()
+
+
+def record_data(release, cluster):
+    record_samples(release, cluster)
+    pack(cluster.node(1).data, release.version)
+
+
+def pack_cluster(cluster, name):
+    for node in cluster.processes[:3]:
+        shutil.copytree(node.data, cluster.folder / f"cluster/node-{node.node_id}")
+    pack(cluster.folder / "cluster", name)
+
+
+def record_cluster(release, cluster):
+    with at_recorded_addresses(cluster, release.version):
+        record_samples(release, cluster)
+    pack_cluster(cluster, release.version)
+
+
+def record_replicas(release, cluster, name):
+    """Node 1 ends with a late snapshot and lacks the last entries, node 2 has an early one, and node 3 has none."""
+
+    def step(action):
+        release.run("tests.compat.sample_replicas", action, level, cluster.node(2).client_address)
+
+    first, second, third, fourth = cluster.processes
+    creator = name.partition("-from-")[2] or name
+    level = RELEASES[creator].level
+    with at_recorded_addresses(cluster, name), tempfile.TemporaryDirectory() as folder:
+        old = Release(Path(folder), creator)
+        for node in cluster.processes:
+            node.program = old.node
+        cluster.up()
+        for node in cluster.processes:
+            node.kill()
+            node.program = release.node
+        cluster.start()
+        cluster.until_ready()
+        step("early")
+        second.stop()
+        second.start()
+        cluster.until_ready()
+        step("middle")
+        until(lambda: len(first.status().nodes) == 3, "node 1 has applied the removal")
+        fourth.clean_up()
+        first.stop()
+        step("late")
+        second.kill()
+        third.kill()
+    pack_cluster(cluster, name)
+
+
+def record_archive(release, cluster):
+    release.run("tests.compat.sample_archive", cluster.up().bootstrap, cluster.folder / "archive")
+    pack(cluster.folder / "archive", release.version)
 
 
 def record_sql(release, cluster):
@@ -88,13 +158,22 @@ def record_names(release, cluster):
     NAMES.write_text("".join(f"{line}\n" for line in lines))
 
 
-def main(version, what):
+def main(name, what):
+    recorders = {
+        "archive": record_archive,
+        "cluster": record_cluster,
+        "data": record_data,
+        "names": record_names,
+        "replicas": partial(record_replicas, name=name),
+        "setup": record_setup,
+        "sql": record_sql,
+    }
+    nodes = {"cluster": 3, "replicas": 4}.get(what, 1)
     with tempfile.TemporaryDirectory() as folder:
-        release = Release(Path(folder), version)
-        cluster = Cluster(nodes=1, program=release.node, folder=Path(folder), bare=True)
+        release = Release(Path(folder), name.partition("-")[0])
+        cluster = Cluster(nodes=nodes, program=release.node, folder=Path(folder), bare=True)
         os.environ.update(CLI_LOGIN)
         try:
-            recorders = {"data": record_data, "setup": record_setup, "sql": record_sql, "names": record_names}
             recorders[what](release, cluster)
         finally:
             cluster.clean_up()

@@ -81,7 +81,7 @@ def in_history() -> bool:
 class Release:
     """`python FOLDER MODULE ...` runs a module, also one of tests.compat, with the release first on the import path."""
 
-    def __init__(self, folder: Path, version: str = "0.1") -> None:
+    def __init__(self, folder: Path, version: str) -> None:
         self.folder, self.version, self.facts = folder, version, RELEASES[version]
         self.node = (str(folder), "quorumlog.node")
         parts = ("chaos", "node", "proto", "raft")

@@ -1,18 +1,14 @@
-"""A small archive with odd records. `python -m tests.compat.sample_archive` records it, once for each format.
+"""A small archive with odd records. The client of any version writes it: `BOOTSTRAP FOLDER`.
 
 A topic that is deleted and created again under its name begins a new *life*.
 """
 
-import tempfile
+import sys
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import NamedTuple
 
 import quorumlog
-from quorumlog.archive.footer import FORMAT_VERSION
 from quorumlog.cli.main import main
-from tests.compat.record import pack
-from tests.harness.cluster import Cluster
 
 
 class Sent(NamedTuple):
@@ -37,11 +33,11 @@ SECOND_LIFE = Sent(b"only in the second life")
 NOT_EXPIRED = Sent(b"not expired")
 
 
-def record(cluster, place):
+def record(bootstrap, place):
     """Write four topics, and archive them in the folder `place`. test_archive_format.py lists what they then hold."""
 
     def archive(verb, topic, *options):
-        assert main(["archive", verb, str(place), topic, *options, "-b", cluster.bootstrap]) == 0
+        assert main(["archive", verb, str(place), topic, *options, "-b", bootstrap]) == 0
 
     def send_and_archive(topic, *records, options=()):
         send(topic, *records)
@@ -52,7 +48,7 @@ def record(cluster, place):
             for one in records:
                 producer.send(topic, partition=0, **one._asdict())
 
-    with quorumlog.connect(cluster.bootstrap) as client:
+    with quorumlog.connect(bootstrap) as client:
         for topic in "odd", "gap", "linked", "expired":
             client.topics.create(topic, partitions=1)
 
@@ -87,10 +83,4 @@ def record(cluster, place):
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(nodes=1, folder=Path(folder))
-        try:
-            record(cluster.up(), Path(folder, "archive"))
-        finally:
-            cluster.clean_up()
-        pack(Path(folder, "archive"), f"format-{FORMAT_VERSION}")
+    record(*sys.argv[1:])

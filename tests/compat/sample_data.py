@@ -22,8 +22,8 @@ from confluent_kafka import admin
 
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
-from tests.compat.sample_messaging import ConsumeGroup, RequestId
-from tests.compat.sample_mqtt import MqttRetained, MqttSession, MqttShare, MqttWills
+from tests.compat.sample_messaging import ConsumeGroup, GroupDeadLetter, RequestId, TemporaryGroup
+from tests.compat.sample_mqtt import MqttExactResume, MqttFleet, MqttRetained, MqttSession, MqttShare, MqttWills
 from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, USER, YEAR, Part
 from tests.harness.waiting import WAIT, until
 
@@ -829,11 +829,52 @@ class Chord(CeleryResults):
         assert [message["body"][0] for message in self.take_messages(app)] == [[[1, 2]]]
 
 
+class WrongTimestamp(Part):
+    """Enough batches for rows of the sparse index, of which the first has a timestamp far in the future."""
+
+    level = 13
+    suffix = "-future"
+    count = 200
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        with self.client.producer() as producer:
+            for offset in range(self.count):
+                seconds = SECONDS + (DECADES if offset == 0 else offset)
+                producer.send(self.name, b"", timestamp=datetime.fromtimestamp(seconds, UTC)).result()
+
+    def check(self):
+        assert len(self.read()) == self.count
+        self.client.topics.delete_records(self.name, before={0: 1})
+        assert self.client.offsets(self.name, at=datetime.fromtimestamp(SECONDS + 150, UTC)) == {0: 150}
+
+
+class ArchiverGroup(Part):
+    """The group in which an archiver reports. Its files are in sample_archive.py."""
+
+    level = 13
+    suffix = "-archived"
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        with self.client.producer() as producer:
+            producer.send_many(self.name, [b"first", b"second"])
+        with tempfile.TemporaryDirectory() as folder:
+            command = [sys.executable, "-m", "quorumlog", "archive", "run", folder, self.name, "--until-idle"]
+            subprocess.run([*command, "-b", self.addresses["client"]], env=os.environ | CLI_LOGIN, stdout=2, check=True)
+
+    def check(self):
+        groups = [one.group for one in self.client.groups.list() if one.group.startswith("quorumlog-archive-")]
+        offsets = [one for group in groups for one in self.client.groups.describe(group).offsets]
+        assert [one.offset for one in offsets if one.topic == self.name] == [2]
+
+
 PARTS = (Log, Users, HeldMessage, AlteredTopic, Kafka, Queues, AttachedQueue, Timers, Amqp, Transactions, Compacted)
 PARTS += (TeamSettings, FollowingQueue, PausedSchedule, AmqpExtensions, ShareGroup, SwitchedGroup, Mirror)
 PARTS += (LimitedQueue, CompressedTopic, Logins, Stream, Outbox)
 PARTS += (KeptRows, KeyIndex, CeleryResults, RetriedMessage, TokenUsers)
 PARTS += (RequestId, ConsumeGroup, MoveInFlight, Chord, MqttRetained, MqttSession, MqttWills, MqttShare)
+PARTS += (GroupDeadLetter, MqttExactResume, MqttFleet, WrongTimestamp, ArchiverGroup, TemporaryGroup)
 
 
 def run(action, name, level, addresses, *, restored=False):

@@ -47,15 +47,15 @@ class ConsumeGroup(Messaging):
     suffix = "-consume"
 
     @contextmanager
-    def stream(self):
-        """Yields the deliveries, and a function that acknowledges one."""
+    def stream(self, verdict="ack", **options):
+        """Yields the deliveries, and a function that settles one with `verdict`."""
         requests = queue.SimpleQueue()
         with self.service() as (pb, stub):
-            requests.put(pb.ConsumeRequest(topic=self.name, group=self.name))
+            requests.put(pb.ConsumeRequest(topic=self.name, group=self.name, **options))
             responses = stub.Consume(iter(requests.get, None), timeout=2 * WAIT, metadata=GRPC_LOGIN)
             deliveries = (one for one in responses if one.ack_id)
             try:
-                yield deliveries, lambda delivery: requests.put(pb.ConsumeRequest(ack=[delivery.ack_id]))
+                yield deliveries, lambda delivery: requests.put(pb.ConsumeRequest(**{verdict: [delivery.ack_id]}))
             finally:
                 requests.put(None)
 
@@ -81,3 +81,43 @@ class ConsumeGroup(Messaging):
                 assert delivery.message.value == expected
                 ack(delivery)
             until(lambda: not self.unsettled())
+
+
+class GroupDeadLetter(ConsumeGroup):
+    """The dead-letter queue that a group's first `reject` has created."""
+
+    level = 13
+    suffix = "-rejecting"
+
+    def reject(self, value, expected):
+        with self.client.producer() as producer:
+            producer.send(self.name, value)
+        with self.stream("reject") as (deliveries, reject):
+            reject(next(deliveries))
+            until(lambda: f"{self.name}.dead" in [queue.name for queue in self.client.queues.list()])
+            until(lambda: self.values(f"{self.name}.dead") == expected)
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        self.reject("first", [b"first"])
+
+    def check(self):
+        self.reject("next", [b"first", b"next"])
+
+
+class TemporaryGroup(ConsumeGroup):
+    """A group whose only stream is open when the sample ends."""
+
+    level = 13
+    suffix = "-temporary"
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        with self.client.producer() as producer:
+            producer.send(self.name, "held")
+        deliveries, _ = self.held.enter_context(self.stream(temporary=True, start="START_EARLIEST"))
+        assert next(deliveries).message.value == b"held"
+
+    def check(self):
+        assert self.values() == [b"held"]
+        until(lambda: self.name not in [queue.topic for queue in self.client.queues.list()], seconds=WAIT + 30)

@@ -8,6 +8,7 @@ import socket
 from contextlib import ExitStack
 from typing import NamedTuple
 
+import quorumlog
 from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, USER, Part
 from tests.harness.waiting import WAIT, until
 
@@ -57,7 +58,7 @@ class Received(NamedTuple):
 class RawDevice:
     """Speaks MQTT 5 packet by packet, because a library finishes every exchange that a sample must leave half done."""
 
-    def __init__(self, address, name, *, clean=False, will_topic=None, will_properties=b""):
+    def __init__(self, address, name, *, user=USER, clean=False, will_topic=None, will_properties=b""):
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), WAIT)
         flags = HAS_USER | HAS_PASSWORD | (CLEAN_START if clean else 0)
@@ -69,7 +70,7 @@ class RawDevice:
         head = sized(b"MQTT") + bytes([VERSION_5, flags]) + NO_KEEPALIVE + with_length(properties)
         with ExitStack() as unless_accepted:
             unless_accepted.enter_context(self.socket)
-            self.send(CONNECT, head + sized(name.encode()) + will + sized(USER.encode()) + sized(PASSWORD.encode()))
+            self.send(CONNECT, head + sized(name.encode()) + will + sized(user.encode()) + sized(PASSWORD.encode()))
             self.is_resumed, code = self.expect(CONNACK)[:2]
             assert code == 0
             unless_accepted.pop_all()
@@ -240,3 +241,60 @@ class MqttShare(Mqtt):
         if not self.restored:
             with self.device() as device:
                 assert device.receive().payload == b"waiting"
+
+
+class MqttExactResume(Mqtt):
+    """A session that has acknowledged a range behind an open message, and has left a retained message open."""
+
+    level = 13
+    suffix = "-resume"
+
+    def write(self):
+        with self.visitor() as sender:
+            sender.publish(f"{self.name}/state", b"retained", flags=RETAIN)
+            with self.device() as device:
+                device.subscribe(f"{self.name}/#", 1)
+                assert device.receive().payload == b"retained"
+                for payload in (b"open", b"acked", b"acked", b"acked"):
+                    sender.publish(f"{self.name}/events", payload)
+                    if (received := device.receive()).payload == b"acked":
+                        device.answer(PUBACK, received.packet_id)
+                device.leave()
+            for _ in range(3):
+                sender.publish(f"{self.name}/events", b"waiting")
+
+    def check(self):
+        if not self.restored:
+            with self.device() as device:
+                payloads = sorted(device.receive().payload for _ in range(5))
+            assert payloads == [b"open", b"retained", b"waiting", b"waiting", b"waiting"]
+
+
+class MqttFleet(Mqtt):
+    """An ACL with `{client}`, the owner of a retained message, and sessions that were ended or whose user is gone."""
+
+    level = 13
+    suffix = "-fleet"
+
+    def acl(self):
+        return quorumlog.Acl(self.name, "write", "mqtt-topic", "fleet/{client}/#")
+
+    def sessions(self):
+        return [session.client_id for session in self.client.mqtt.sessions(prefix=self.name)]
+
+    def write(self):
+        self.client.users.create(self.name, PASSWORD)
+        for name, user in ((f"{self.name}-ended", USER), (f"{self.name}-orphan", self.name), (self.name, USER)):
+            with RawDevice(self.addresses["mqtt"], name, user=user) as device:
+                device.leave()
+        with self.visitor() as device:
+            device.publish(self.name, b"owned", flags=RETAIN)
+        assert self.client.mqtt.end_sessions(client_id=f"{self.name}-ended") == 1
+        self.client.users.delete(self.name)
+        self.client.acls.add(self.acl())
+        until(lambda: self.sessions() == [self.name])
+
+    def check(self):
+        assert self.acl() in self.client.acls.list()
+        assert self.sessions() == ([] if self.restored else [self.name])
+        assert [one.payload for one in self.client.mqtt.retained(self.name, user=USER)] == [b"owned"]

@@ -10,13 +10,19 @@ from tests.compat.release import HERE
 HOSTS = ("127.0.6.1", "127.0.6.2", "127.0.6.3")
 TEN_YEARS = "--days=3650"
 """The certificates' lifetime. A recorded folder is checked years later."""
+CHOICES = {"0.7": ("--passwords", "--mqtt-client-certificates=optional", "--backup=/var/backups/quorumlog")}
+"""By release: further options that its set-up folder remembers."""
+
+
+def manifest_in(bundle):
+    with zipfile.ZipFile(bundle) as archive:
+        (manifest,) = [name for name in archive.namelist() if name.endswith(".json")]
+        return json.loads(archive.read(manifest))
 
 
 def nodes_in(bundle):
     """The nodes of a host's bundle, each with its settings and TLS files."""
-    with zipfile.ZipFile(bundle) as archive:
-        (manifest,) = [name for name in archive.namelist() if name.endswith(".json")]
-        return json.loads(archive.read(manifest))["nodes"]
+    return manifest_in(bundle)["nodes"]
 
 
 def start_node(release, bundle):
@@ -28,6 +34,9 @@ def start_node(release, bundle):
         (home / "tls" / name).write_text(text)
         (home / "tls" / name).chmod(0o600)
     settings = node["settings"] | {"data": str(home / "data"), "tls": str(home / "tls")}
+    if first_password := manifest_in(bundle).get("first_password"):
+        settings["admin_password_file"] = str(home / "admin-password")
+        (home / "admin-password").write_text(first_password)
     (home / "node.toml").write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items()))
     return subprocess.Popen(release.command("quorumlog.node", "--config", home / "node.toml"))
 
@@ -38,7 +47,9 @@ def write_set_up_folder(release):
     clone = release.folder / "clone"
     subprocess.run(["git", "clone", "-qsn", HERE.parents[1], clone], check=True)
     subprocess.run(["git", "-C", clone, "checkout", "-q", release.facts.commit], check=True)
-    release.run("quorumlog", "setup", "create", folder, *HOSTS, "--from", clone, TEN_YEARS)
+    release.run(
+        "quorumlog", "setup", "create", folder, *HOSTS, "--from", clone, TEN_YEARS, *CHOICES.get(release.version, ())
+    )
     with ExitStack() as stack:
         for host in HOSTS:
             node = stack.enter_context(start_node(release, folder / f"{host}.pyz"))

@@ -1,4 +1,4 @@
-"""This version reads the archive that was recorded in format 1. See sample_archive.py."""
+"""This version reads the recorded archives of format 1: an early one, and that of 0.7. See sample_archive.py."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -44,5 +44,6 @@ def contents(place, topic):
         ("expired", {0: EXPIRED, 1: sample.NOT_EXPIRED}),
     ],
 )
-def test_every_record_comes_back_unchanged(topic, expected, tmp_path):
-    assert contents(unpack("archive", "format-1", tmp_path), topic) == expected
+@pytest.mark.parametrize("version", ["format-1", "0.7"])
+def test_every_record_comes_back_unchanged(version, topic, expected, tmp_path):
+    assert contents(unpack("archive", version, tmp_path), topic) == expected

@@ -1,6 +1,5 @@
-"""This version opens the data and backups of each release and offers its public surface. See record.py."""
+"""This version opens the data, backups and set-up folders of each release. See record.py."""
 
-import re
 import sys
 import tempfile
 from contextlib import ExitStack
@@ -9,27 +8,33 @@ from pathlib import Path
 import pytest
 
 import quorumlog
-import quorumlog.sync
 from quorumlog.cli.main import main
-from quorumlog.node.metadata.features import NEWEST
+from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, data_format
 from quorumlog.node.setup.host import software
+from quorumlog.node.storage.datadir.files import DataFolder
+from quorumlog.node.storage.datadir.identity import load_identity
 from tests.compat import sample_data
-from tests.compat.nodes import listen, start_on_recorded_data, start_with_login, unpack
-from tests.compat.release import RELEASES
+from tests.compat.nodes import listen, on_recorded_cluster, start_on_recorded_data, start_with_login, unpack
+from tests.compat.release import PREVIOUS, RELEASES
 from tests.compat.sample_messaging import RequestId
-from tests.compat.sample_setup import nodes_in
+from tests.compat.sample_setup import CHOICES, manifest_in, nodes_in
 from tests.docs.markdown import ROOT
+from tests.harness.waiting import until
 from tests.setup.machines import use_no_index
 
 SAMPLES = ("flushed", "unflushed")
-*OLDER, LATEST = list(RELEASES)[:-1]
-NEWEST_FIRST = list(reversed(list(RELEASES)[:-1]))
+SINGLE_NODES = [version for version in reversed(RELEASES) if RELEASES[version].level < OLDEST_SERVED]
+WITH_BACKUPS = [version for version in reversed(RELEASES) if RELEASES[version].has_backups]
+
+
+@pytest.fixture(autouse=True)
+def _login(monkeypatch):
+    for name, value in sample_data.CLI_LOGIN.items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.fixture
-def cluster(make_cluster, monkeypatch):
-    for name, value in sample_data.CLI_LOGIN.items():
-        monkeypatch.setenv(name, value)
+def cluster(make_cluster):
     return make_cluster(nodes=1)
 
 
@@ -45,36 +50,53 @@ def check_samples(node, version, *, restored=False):
     assert not (node.data / "quarantine").exists()
 
 
-def oldest_reader(data):
-    return re.search(r'"oldest_version": (\d+)', (data / "identity").read_text())[1]
+def oldest_reader(node):
+    return load_identity(DataFolder(node.data)).oldest_version
 
 
-@pytest.mark.parametrize("version", [*(pytest.param(one, marks=pytest.mark.slow) for one in OLDER), LATEST])
-def test_the_data_folder_opens_whole_and_keeps_its_level(cluster, version, tmp_path):
+@pytest.mark.slow
+@pytest.mark.parametrize("version", SINGLE_NODES)
+def test_an_old_data_folder_is_whole_after_its_migration(cluster, version):
     (node,) = cluster.processes
     start_on_recorded_data(node, version)
     check_samples(node, version)
     with quorumlog.connect(node.client_address, **sample_data.LOGIN) as client:
-        assert client.cluster.status().feature_level == RELEASES[version].level
-    assert oldest_reader(node.data) == oldest_reader(unpack("data", version, tmp_path))
+        assert client.cluster.status().feature_level == OLDEST_SERVED
+    assert oldest_reader(node) == data_format(OLDEST_SERVED)
 
 
 @pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.slow
-@pytest.mark.parametrize("version", NEWEST_FIRST)
+@pytest.mark.parametrize("version", SINGLE_NODES)
 def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, version):
     (node,) = cluster.processes
     start_on_recorded_data(node, version)
     with quorumlog.connect(node.client_address, **sample_data.LOGIN) as client:
-        assert client.cluster.upgrade() == (RELEASES[version].level, NEWEST)
+        assert client.cluster.upgrade() == (OLDEST_SERVED, NEWEST)
     assert node.stop() == 0
     start_with_login(node)
     check_samples(node, version)
 
 
-@pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [version for version in NEWEST_FIRST if RELEASES[version].has_backups])
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("level", [RELEASES[PREVIOUS].level, NEWEST])
+def test_three_nodes_of_the_previous_release_open_without_a_flag_and_stay_whole(make_cluster, level):
+    cluster = make_cluster(nodes=3)
+    with on_recorded_cluster(cluster, PREVIOUS):
+        for node in cluster.processes:
+            listen(node, RELEASES[PREVIOUS].listeners)
+            node.start()
+        with quorumlog.connect(cluster.bootstrap, **sample_data.LOGIN) as client:
+            until(lambda: all(node.state == "member" for node in client.cluster.status().nodes), "all nodes are up")
+            assert client.cluster.upgrade(to=level) == (RELEASES[PREVIOUS].level, level)
+        check_samples(cluster.node(3), PREVIOUS)
+        assert {oldest_reader(node) for node in cluster.processes} == {data_format(level)}
+
+
+@pytest.mark.sweep(quick=2)  # the newest releases
+@pytest.mark.slow
+@pytest.mark.parametrize("version", WITH_BACKUPS)
 def test_the_backup_is_restored_whole(cluster, version, tmp_path):
     (node,) = cluster.processes
     listen(node, ("kafka", "amqp", "mqtt"))
@@ -95,9 +117,10 @@ def test_a_request_id_of_the_release_is_recognized(cluster):
 
 
 @pytest.mark.slow
-def test_the_set_up_folder_keeps_its_authority_and_ids(tmp_path, monkeypatch):
+@pytest.mark.parametrize("version", ["0.6", "0.7"])
+def test_the_set_up_folder_keeps_its_authority_and_ids(version, tmp_path, monkeypatch):
     use_no_index(monkeypatch)
-    folder = unpack("setup", "0.6", tmp_path)
+    folder = unpack("setup", version, tmp_path)
     authority = (folder / "pki/authority/ca.crt").read_text()
     password = (folder / "admin-password").read_text()
     software.gather([ROOT], wheels := Path(tempfile.mkdtemp(dir=tmp_path)), Path(sys.executable))
@@ -112,3 +135,8 @@ def test_the_set_up_folder_keeps_its_authority_and_ids(tmp_path, monkeypatch):
     assert node_ids == {"127.0.6.1": [1], "127.0.6.2": [2], "127.0.6.4": [4, 5], "127.0.6.5": [6]}
     assert nodes_in(folder / "127.0.6.4.pyz")[0]["settings"]["rack"] == "zone-b"
     assert (folder / "admin-password").read_text() == password
+    if version in CHOICES:
+        manifest = manifest_in(folder / "127.0.6.1.pyz")
+        settings = manifest["nodes"][0]["settings"]
+        assert (settings["tls_client_certificates"], settings["mqtt_client_certificates"]) == (False, "optional")
+        assert "/var/backups/quorumlog" in str(manifest["backup"])

@@ -1,4 +1,4 @@
-"""Real nodes and clients of each release together with this version."""
+"""Real nodes and clients of the previous release together with this version."""
 
 import json
 import re
@@ -10,17 +10,16 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import quorumlog
-from quorumlog.node.metadata.features import NEWEST, FeatureLevel, loaded_level
+from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
 from quorumlog.proto.mirrors.health import SILENT_SECONDS
 from tests.compat import sample_data
 from tests.compat.nodes import listen
-from tests.compat.release import RELEASES, Release, in_history
+from tests.compat.release import PREVIOUS, Release, in_history
 from tests.compat.workload import PARTITIONS
 from tests.harness.waiting import until
 from tests.kafka.wire import Wire
-from tests.mqtt.clients import Device
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")]
 
@@ -28,9 +27,9 @@ LISTENERS = {"kafka", "amqp", "mqtt"}
 TOPIC_WORKLOADS = {"log", "kafka"}
 
 
-@pytest.fixture(scope="module", params=list(reversed(RELEASES)))
-def release(request, tmp_path_factory):
-    return Release(tmp_path_factory.mktemp("release"), request.param)
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    return Release(tmp_path_factory.mktemp("release"), PREVIOUS)
 
 
 def run_cli(cluster, *arguments):
@@ -121,9 +120,9 @@ def check_the_level_cannot_rise(client, level):
     assert client.cluster.status().feature_level == level
 
 
-def check_doctor(cluster, level):
+def check_doctor(cluster):
     """The only problems are the sample's stopped mirror and, after a while, its move to a full queue."""
-    expected = ["mirror by-new-mirror"] if level >= sample_data.Mirror.level else []
+    expected = ["mirror by-new-mirror"]
 
     def with_expected_code():
         done = run_cli(cluster, "doctor")
@@ -134,7 +133,7 @@ def check_doctor(cluster, level):
     report = until(with_expected_code, f"doctor exits with {len(expected)}", 2, seconds=SILENT_SECONDS + 10)
     problems = re.findall(r"^PROBLEM +([^:\n]+):", report, re.MULTILINE)
     assert [one for one in problems if one != "queue by-new-moving[0]"] == expected
-    assert ("quorumlog cluster upgrade" in report) == (level < NEWEST)
+    assert "quorumlog cluster upgrade" in report
 
 
 def check_the_release_is_refused(release, cluster, client):
@@ -153,7 +152,6 @@ def check_the_release_is_refused(release, cluster, client):
     assert node.status().state == "waiting"
 
 
-@pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_level_is_raised(release, make_cluster):
     cluster, level = make_cluster(), release.facts.level
@@ -167,9 +165,7 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
                 restart(cluster, node)
                 wait_for_writes()
             new_client(release, "write", "by-new", first)
-            check_doctor(cluster, level)
-            if level < FeatureLevel.KAFKA:
-                assert "quorumlog cluster upgrade" in cli(cluster, "topic", "alter", "log", "-p", "4", code=1)
+            check_doctor(cluster)
 
             for node in cluster.processes:
                 restart(cluster, node, release)
@@ -184,27 +180,7 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
             client.topics.add_partitions("log", total=PARTITIONS + 1)
         with Wire(first.addresses["kafka"]) as kafka:
             until(lambda: len(kafka.call("DescribeCluster", 0)["brokers"]) == 3, "all Kafka ports are advertised")
-        if level < NEWEST:
-            check_the_release_is_refused(release, cluster, client)
-
-
-@pytest.mark.parametrize("release", ["0.5"], indirect=True)
-def test_mqtt_waits_for_the_last_old_node_and_the_level(release, make_cluster):
-    cluster = make_cluster(nodes=2)
-    old, new = cluster.processes
-    install(old, release)
-    listen(new, {"mqtt"})
-    with quorumlog.connect(cluster.up().bootstrap) as client:
-        with Device().open(new.addresses["mqtt"]) as device:
-            assert device.connack_reason == "Server unavailable"
-        assert not client.topics.list()
-        restart(cluster, old)
-        client.cluster.upgrade()
-        until(lambda: new.status().feature_level == NEWEST, "the node knows the level")
-        with Device().open(new.addresses["mqtt"]) as device:  # the other node has no MQTT port, but holds its log
-            device.listen("a")
-            device.send("a", b"x")
-            assert device.payloads(1) == [b"x"]
+        check_the_release_is_refused(release, cluster, client)
 
 
 def test_the_released_client_works_at_the_newest_level(release, make_cluster):
@@ -218,40 +194,18 @@ def test_the_released_client_works_at_the_newest_level(release, make_cluster):
         reader(release, "check", name, node)
 
 
-@pytest.mark.sweep(quick=2)  # the newest release
 @pytest.mark.parametrize("old", [1, 2], ids=["initialized by the release", "initialized by this version"])
 def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old):
     cluster = make_cluster(nodes=2)
     for node in cluster.processes:
         install(node, release if node.node_id == old else None)
     cluster.up()
-    features = release.facts.level if old == 1 else FeatureLevel.BASE  # the whole sample once is enough
+    features = release.facts.level if old == 1 else sample_data.Log.level  # the whole sample once is enough
     sample_data.run("write", "mixed", features, cluster.node(1).addresses)
     sample_data.run("check", "mixed", features, cluster.node(2).addresses)
-    assert {loaded_level(node.status().feature_level) for node in cluster.processes} == {release.facts.level}
-    if FeatureLevel.COMPACTION <= release.facts.level < FeatureLevel.RELEASE_0_5:
-        with quorumlog.connect(cluster.bootstrap) as client:
-            client.topics.create("looked-up", partitions=2, replicas=1, configs={"cleanup.policy": "compact"})
-            for partition in 0, 1:  # one on each version
-                with pytest.raises(quorumlog.QuorumlogError, match="upgrade") as refused:
-                    client.lookup("looked-up", ["a"], partition=partition)
-                assert refused.value.code == "UNSUPPORTED_VERSION"
-    if old == 1 and FeatureLevel.SECURITY <= release.facts.level < FeatureLevel.RELEASE_0_5:
-        check_filtered_changes_are_refused(cluster)
+    assert {node.status().feature_level for node in cluster.processes} == {release.facts.level}
 
 
-def check_filtered_changes_are_refused(cluster):
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
-        client.queues.create("filtered", partitions=2, replicas=1)  # one on each version
-        for partition in (0, 1):
-            producer.send("filtered", b"job", key="a", partition=partition).result()
-            with pytest.raises(quorumlog.QuorumlogError) as refused:
-                client.queues.purge("filtered", key="a", offsets=[(partition, 0)])
-            assert refused.value.code == "UNSUPPORTED_VERSION"
-        assert len(client.queues.peek("filtered", key="a")) == 2
-
-
-@pytest.mark.sweep(quick=1)  # the newest release
 def test_either_version_changes_metadata_through_a_leader_of_the_other(release, make_cluster):
     cluster = make_cluster(nodes=3)
     for node in cluster.processes:
@@ -262,8 +216,7 @@ def test_either_version_changes_metadata_through_a_leader_of_the_other(release, 
             restart(cluster, asked := cluster.node(leader % 3 + 1), version)
             client.topics.create(name := f"step-{step}", partitions=1)
             client.topics.delete(name)
-            if release.facts.level >= FeatureLevel.SECURITY:
-                check_forwarded_changes(asked, name, step)
+            check_forwarded_changes(asked, name, step)
             for node in cluster.processes:
                 if version is None and node is not asked:
                     restart(cluster, node)

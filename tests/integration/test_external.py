@@ -11,7 +11,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub, GroupsStub, LogStub
 from quorumlog.tools.diagnosis.examine import examine, judge
 from tests.compat.outside import round_trip
-from tests.compat.release import RELEASES, Release, in_history
+from tests.compat.release import PREVIOUS, Release, in_history
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
@@ -46,11 +46,9 @@ def test_topics_groups_transactions_and_queues_work_from_outside(cluster):
         assert [one.address for one in client.cluster.status().nodes] == [one.outer for one in cluster.processes]
 
 
-@pytest.mark.sweep(quick=1)  # the oldest release
 @pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")
-@pytest.mark.parametrize("version", RELEASES)
-def test_released_clients_work_from_outside(cluster, version, tmp_path):
-    assert Release(tmp_path, version).run("tests.compat.outside", cluster.node(3).outer, f"v{version}") == "0 1 2\n"
+def test_the_released_client_works_from_outside(cluster, tmp_path):
+    assert Release(tmp_path, PREVIOUS).run("tests.compat.outside", cluster.node(3).outer, "released") == "0 1 2\n"
 
 
 def test_each_port_redirects_to_its_own_kind(cluster):

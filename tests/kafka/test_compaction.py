@@ -12,7 +12,6 @@ from confluent_kafka.admin import OffsetSpec
 
 import quorumlog
 from quorumlog.core.consumer.fetcher import Fetch
-from tests.compat.release import Release, in_history
 from tests.harness.waiting import until
 from tests.kafka.records import HEADERS, list_offset, read_by_aiokafka, read_by_kafka_python, read_natively
 
@@ -68,16 +67,6 @@ def test_a_consumer_starts_and_stops_in_gaps(cluster, compacted, kafka_batches, 
             assert [one.offset for one in consumer] == expected
     with cluster.native.consumer(compacted) as consumer:
         assert [consumer.poll(max_records=1, timeout=30)[0].offset for _ in LATEST] == [1, 6, 7, 8]
-
-
-@pytest.mark.skipif(not in_history(), reason="needs the repository's history")
-def test_the_released_client_reads_a_compacted_topic(cluster, compacted, tmp_path):
-    release = Release(tmp_path)
-    (tmp_path / "read.py").write_text(
-        "import sys, quorumlog\nwith quorumlog.connect(sys.argv[1]) as client:\n"
-        "    print([(one.offset, one.value) for one in client.consumer(sys.argv[2], stop='latest')])"
-    )
-    assert release.run("read", cluster.bootstrap, compacted).strip() == repr(LATEST)
 
 
 def test_topic_describe_shows_the_progress(cluster, compacted):

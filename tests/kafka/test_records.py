@@ -11,7 +11,6 @@ from aiokafka.record.memory_records import MemoryRecords
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, OffsetSpec
 
 from quorumlog.node.listeners.kafka.errors import Code
-from tests.compat.release import Release, in_history
 from tests.harness.waiting import WAIT, until
 from tests.kafka.batches import batch_of, fetch, fetch_fields, produce, produce_fields
 from tests.kafka.cluster import fresh
@@ -110,19 +109,6 @@ def test_a_large_native_batch_is_read_in_pieces(cluster):
         producer.send_many(topic, numbered(9000))
     read = cluster.read(topic, offset=7, max_partition_fetch_bytes=40_000)
     assert [(one.offset(), one.value()) for one in read] == list(enumerate(numbered(9000)))[7:]
-
-
-@pytest.mark.skipif(not in_history(), reason="needs release 0.1 from the git history")
-def test_the_client_of_release_0_1_reads_what_kafka_clients_wrote(cluster, tmp_path):
-    topic, release = cluster.topic(compression_type="zstd"), Release(tmp_path)
-    for codec in CODECS:
-        cluster.send(topic, AS_ARGUMENTS, compression_type=codec)
-    (tmp_path / "reader.py").write_text(
-        "import quorumlog, sys\n"
-        "with quorumlog.connect(sys.argv[1]) as client, client.consumer(sys.argv[2], stop='latest') as records:\n"
-        "    print([(r.key, r.value, list(r.headers), round(r.timestamp * 1000)) for r in records])\n"
-    )
-    assert release.run("reader", cluster.bootstrap, topic) == f"{RECORDS * len(CODECS)}\n"
 
 
 def test_offsets_by_time(cluster):

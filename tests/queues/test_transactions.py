@@ -11,7 +11,6 @@ import pytest
 import quorumlog
 from quorumlog import DeliveryFailed, Fenced, InvalidRequest, TimedOut, TransactionAborted, aio
 from quorumlog.cli.main import main
-from tests.compat.release import Release, in_history
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -290,29 +289,6 @@ def test_the_command_line_lists_and_aborts(cluster, client, capfd):
         with pytest.raises(Fenced):
             transaction.commit()
     assert read(client, name) == []
-
-
-OLD_READER = """
-import sys, time, quorumlog
-with quorumlog.connect(sys.argv[1]) as client:
-    for options in ({"stop": "latest"}, {"stop": time.time()}, {"stop": "latest", "group": sys.argv[2]}):
-        print(b"".join(record.value for record in client.consumer(sys.argv[2], **options)).decode())
-"""
-
-
-@pytest.mark.skipif(not in_history(), reason="needs the repository's history")
-def test_the_client_of_release_0_1_reads_committed_records_and_stops(cluster, client, producer, tmp_path):
-    name, release = topic(client, b"a"), Release(tmp_path)
-    (tmp_path / "reader.py").write_text(OLD_READER)
-    for value in b"xbxcxxx":
-        write(producer, name, bytes([value]), bytes([value]), commit=value != ord("x"))
-    with producer.transaction():
-        producer.send(name, b"open").result()
-        assert release.run("reader", cluster.bootstrap, name).split() == ["abbcc"] * 3
-    write(producer, name, b"d")
-    with client.consumer(name, group=name, stop=client.offsets(name)[0] + 1) as consumer:  # commits past the marker
-        assert [record.value for record in consumer] == [b"open", b"d"]
-    assert release.run("reader", cluster.bootstrap, name).split() == ["abbccopend"] * 2
 
 
 def test_a_transaction_keeps_its_producer_open(cluster, client, name):
