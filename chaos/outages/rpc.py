@@ -19,6 +19,7 @@ from grpc import ChannelConnectivity, StatusCode, aio
 
 from quorumlog.chaos.outages.network import Connection, End, Network
 from quorumlog.chaos.outages.process import this_process
+from quorumlog.common.addresses import host_of, port_of
 from quorumlog.node.net.options import CHANNEL_OPTIONS, PING_SECONDS
 
 BACKOFF_FACTOR: Final = 1.6
@@ -210,7 +211,7 @@ class Channel:
     async def _dial(self) -> Server | str:
         """Return the server that answered, or the reason for the failure."""
         network = self._rpc.network
-        hosts = (self._process.host, self._address.rpartition(":")[0])
+        hosts = (self._process.host, host_of(self._address))
 
         def answered() -> bool:
             server = self._rpc.server_at(self._address)
@@ -374,7 +375,7 @@ class Server:
         """See grpc.aio.Server."""
         self._address = address
         self._rpc.listening[address] = self
-        return int(address.rpartition(":")[2])
+        return port_of(address)
 
     listen = add_insecure_port
 

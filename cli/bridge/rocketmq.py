@@ -17,13 +17,13 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.rpc.tls import ClientTls
 from quorumlog.cli.bridge.metrics import listen_address
 from quorumlog.cli.errors import INTERRUPTED, CommandFailed, UsageError
+from quorumlog.common.addresses import is_loopback
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.tools.bridges.counts import BridgeCounts
 from quorumlog.tools.bridges.rocketmq.accounts import Accounts
 from quorumlog.tools.bridges.rocketmq.logins import UsersFile
 from quorumlog.tools.bridges.rocketmq.messages import BODY_BYTES_MAX
 from quorumlog.tools.bridges.rocketmq.service import Service
-from quorumlog.util.addresses import is_loopback
 from quorumlog.util.signals import handling_async
 
 TICK_SECONDS: Final = 1.0

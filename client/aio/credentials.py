@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any, Final
 
 from quorumlog.aio.token_sources import ClientCredentials, TokenSource, checked_token, configured_source
+from quorumlog.common.addresses import is_loopback
 from quorumlog.common.oidc.formats import time_claim, unverified_claims
 from quorumlog.common.paths import user_path
 from quorumlog.common.text import TextInvalid, read_password
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.scram import PASSWORD_BYTES_MAX
-from quorumlog.util.addresses import is_loopback
 from quorumlog.util.clock import wall_seconds
 
 USER_VARIABLE: Final = "QUORUMLOG_USER"

@@ -1,7 +1,6 @@
 """Parses the bootstrap addresses that users type."""
 
 import re
-from ipaddress import ip_address
 
 from quorumlog.errors import InvalidRequest
 
@@ -15,14 +14,6 @@ def parse_addresses(text: str, default_port: int = DEFAULT_PORT) -> list[str]:
     """Return comma-separated addresses, each as host:port. Raises InvalidRequest."""
     parts = (part.strip().removeprefix("quorumlog://").rstrip("/") for part in text.lstrip("\ufeff").split(","))
     return [_parse_address(part, default_port) for part in parts if part]
-
-
-def is_loopback(host: str) -> bool:
-    """Whether only this machine can reach it."""
-    try:
-        return ip_address(host.strip("[]")).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def _parse_address(address: str, default_port: int) -> str:

@@ -3,9 +3,10 @@
 import json
 import re
 from base64 import urlsafe_b64decode
-from ipaddress import ip_address
 from typing import Any, Final
 from urllib.parse import urlsplit
+
+from quorumlog.common.addresses import is_loopback
 
 TOKEN_BYTES_MAX: Final = 12 << 10
 _JWT: Final = re.compile(r"[\w-]+\.([\w-]+)\.[\w-]*", re.ASCII)
@@ -30,11 +31,7 @@ def time_claim(claims: dict[str, Any], name: str) -> float | None:
 
 def is_local(url: str) -> bool:
     """Whether the URL's host is on loopback."""
-    host = urlsplit(url).hostname or ""
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
+    return is_loopback(urlsplit(url).hostname or "")
 
 
 def url_problem(url: str) -> str | None:

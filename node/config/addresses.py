@@ -3,6 +3,7 @@
 import re
 from ipaddress import ip_address
 
+from quorumlog.common.addresses import host_of, port_of
 from quorumlog.node.errors import ConfigError
 
 
@@ -10,8 +11,7 @@ def split_address(address: str, name: str) -> tuple[str, int]:
     """(host, port) of `host:port`; `name` is for the message. Raises ConfigError."""
     if problem := address_problem(address):
         raise ConfigError(f"{name} = {address!r} is not host:port, such as 127.0.0.1:7070: {problem}")
-    host, _, port = address.rpartition(":")
-    return host.strip("[]"), int(port)
+    return host_of(address), port_of(address)
 
 
 def address_problem(address: str) -> str | None:
@@ -40,10 +40,3 @@ def is_wildcard(host: str) -> bool:
         return ip_address(host).is_unspecified
     except ValueError:
         return False  # a name
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

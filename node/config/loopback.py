@@ -2,7 +2,8 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from quorumlog.node.config.addresses import is_loopback, split_address
+from quorumlog.common.addresses import is_loopback
+from quorumlog.node.config.addresses import split_address
 from quorumlog.node.config.fields import FIELDS
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import client_pb2 as pb

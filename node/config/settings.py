@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from quorumlog.common.addresses import is_loopback
 from quorumlog.common.oidc.formats import issuer_problem, url_problem
 from quorumlog.common.oidc.names import DEFAULT_PREFIX
-from quorumlog.node.config.addresses import address_problem, is_loopback, is_wildcard, split_address
+from quorumlog.node.config.addresses import address_problem, is_wildcard, split_address
 from quorumlog.node.config.fields import FIELDS, NodeFields, setting_of
 from quorumlog.node.config.issuers import Issuer, issuers_problems
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL, TCP_LISTENERS, WEB_LISTENERS

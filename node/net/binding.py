@@ -7,6 +7,8 @@ import socket
 from collections.abc import Sequence
 from typing import Final
 
+from quorumlog.common.addresses import host_of, port_of
+
 BACKLOG: Final = 1024
 _ACCEPT_ITERATIONS: Final = 3
 """Event-loop iterations from accepting a connection until its protocol has it."""
@@ -21,9 +23,9 @@ def remote_address(transport: asyncio.BaseTransport) -> str:
 
 def bind_grpc(address: str, ips: Sequence[str] = ()) -> list[socket.socket]:
     """Listen on host:port as gRPC servers do, for which 0.0.0.0 includes IPv6. Raises OSError."""
-    host, _, port = address.rpartition(":")
+    host = host_of(address)
     both_families = host == "0.0.0.0" and socket.has_dualstack_ipv6()
-    return bind("::" if both_families else host.strip("[]"), int(port), ips)
+    return bind("::" if both_families else host, port_of(address), ips)
 
 
 def bind(host: str, port: int, ips: Sequence[str] = ()) -> list[socket.socket]:

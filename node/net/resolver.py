@@ -9,15 +9,12 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Final
 
+from quorumlog.common.addresses import host_of, port_of
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.util.threads import in_own_thread
 
 SLOW_SECONDS: Final = 1.0
 _CLOCK: Final = SystemClock()
-
-
-def host_of(address: str) -> str:
-    return address.rpartition(":")[0].strip("[]")
 
 
 def is_ip(host: str) -> bool:
@@ -96,5 +93,5 @@ class Resolver:
         """The address for grpcio, which looks names up by itself: with known IP addresses while that would not work."""
         if not (known := self.fallback(host_of(address))):
             return address
-        port = address.rpartition(":")[2]
+        port = port_of(address)
         return "ipv6:" + ",".join(f"[{ip if ':' in ip else f'::ffff:{ip}'}]:{port}" for ip in known)

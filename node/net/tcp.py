@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Final, cast
 
+from quorumlog.common.addresses import host_of
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.refusals import CONNECT, Refusal
@@ -181,7 +182,7 @@ class _TcpLink(asyncio.Protocol):
         self._socket = cast("asyncio.Transport", transport)
         self._socket_address = remote_address(transport)
         self._address = self._socket_address
-        self.host = self._address.rpartition(":")[0].strip("[]")
+        self.host = host_of(self._address)
         self._output = owner.api.pool.open(self._address, base_bytes=1 << 10)
         self.account = self._output.account
         first_check = min(config.handshake_timeout_seconds, config.connection_idle_seconds)

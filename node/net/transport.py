@@ -6,12 +6,13 @@ from collections.abc import Callable
 
 import grpc
 
+from quorumlog.common.addresses import host_of
 from quorumlog.common.tls import TlsFiles
 from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.net.binding import bind_grpc
 from quorumlog.node.net.http2.client import ClientCall, open_call
 from quorumlog.node.net.options import CHANNEL_OPTIONS
-from quorumlog.node.net.resolver import Resolver, host_of
+from quorumlog.node.net.resolver import Resolver
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.node.tls.names import ANY_NODE_NAME, node_name
 

@@ -9,6 +9,7 @@ import asyncio
 import sys
 from typing import Final
 
+from quorumlog.common.addresses import host_of
 from quorumlog.node.broker.core.resources.request_memory import MemoryAccount, MemoryPool
 from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.tls.checking import common_name, parse_der
@@ -54,5 +55,5 @@ class ClientCertificateWatch:
 
     def _note(self, account: MemoryAccount) -> None:
         if account.certificate is not None:
-            host = account.address.rpartition(":")[0].strip("[]")
+            host = host_of(account.address)
             self.record.note(CertificateUse(account.certificate, wall_time(self._clock), host))

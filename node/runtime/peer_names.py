@@ -11,9 +11,10 @@ from contextlib import suppress
 from dataclasses import fields
 from typing import TYPE_CHECKING, Final
 
+from quorumlog.common.addresses import host_of
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import NodeError
-from quorumlog.node.net.resolver import SLOW_SECONDS, Resolver, host_of, is_ip
+from quorumlog.node.net.resolver import SLOW_SECONDS, Resolver, is_ip
 from quorumlog.node.storage.datadir.files import DataFolder, FileSystem
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding

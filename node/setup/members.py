@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from quorumlog.common.addresses import host_of
 from quorumlog.node.config.addresses import split_address
 from quorumlog.node.setup.plan import NODES_PER_HOST_MAX, PORTS, Host, Plan
 from quorumlog.proto import client_pb2 as pb
@@ -174,4 +175,4 @@ def _copy_names_and_rack(plan: Plan, host: Host, cluster: Membership, correction
 
 
 def _host_of(address: str) -> str:
-    return address.rpartition(":")[0].strip("[]").lower()
+    return host_of(address).lower()

@@ -12,6 +12,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Final
 
+from quorumlog.common.addresses import host_of
 from quorumlog.common.extras import install_hint
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.host import ApiHost
@@ -23,7 +24,7 @@ from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.clock import Clock
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.http.server import HttpServer, Page
-from quorumlog.node.net.resolver import Resolver, host_of
+from quorumlog.node.net.resolver import Resolver
 from quorumlog.node.replica.multi_raft import Syncer
 from quorumlog.node.security.key_ring import KeyRing
 from quorumlog.node.storage.kv.interface import Storage

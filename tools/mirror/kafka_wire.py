@@ -18,6 +18,7 @@ from aiokafka.protocol.api import RequestStruct, Response
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.types import Array, Boolean, CompactArray, CompactString, Int16, Int32, Int64, Schema, String
 
+from quorumlog.common.addresses import host_of, port_of
 from quorumlog.tools.mirror.properties import KafkaLogin
 from quorumlog.tools.mirror.source import SourceUnavailable
 
@@ -173,10 +174,10 @@ class Brokers:
         return responses
 
     async def _connect(self, address: str) -> Any:
-        (host, _, port), login = address.rpartition(":"), self._login
+        login = self._login
         return await create_conn(
-            host.strip("[]"),
-            int(port),
+            host_of(address),
+            port_of(address),
             client_id="quorumlog-mirror",
             request_timeout_ms=self._timeout * 1000,
             security_protocol=login.protocol,

@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from grpc import ChannelConnectivity, StatusCode, aio
 
 from quorumlog.aio.http2.connection import Http2Connection, Stream
+from quorumlog.common.addresses import split_host_port
 from quorumlog.util.threads import in_thread
 from quorumlog.util.timeouts import within
 
@@ -116,8 +117,7 @@ class Channel:
 
     async def _connect(self) -> str:
         """Try each IP address of the host. Returns "", or the failure in the words that `rpc_failed` looks for."""
-        host, _, port = self._address.rpartition(":")
-        host = re.sub("^(dns|ipv[46]):", "", host).strip("[]")
+        host, port = split_host_port(re.sub("^(dns|ipv[46]):(?=.*:)", "", self._address))
         if not port.isdecimal() or int(port) > 65535:
             return "a forked process and gevent need an address of the form host:port"
         try:

@@ -17,6 +17,7 @@ from quorumlog.aio.rpc.dialing import AS_ADVERTISED, ChannelWithMetadata, Dialin
 from quorumlog.aio.rpc.renewal import TokenRenewal
 from quorumlog.aio.rpc.tls import ClientTls, lack_of_tls
 from quorumlog.aio.rpc.trouble import TroubleLog
+from quorumlog.common.addresses import split_host_port
 from quorumlog.core.versions import check_release
 from quorumlog.errors import (
     Closed,
@@ -460,8 +461,7 @@ def is_of_tls(error: QuorumlogError) -> bool:
 
 async def diagnose(address: str) -> ConnectionFailed:
     """Connect to `address` step by step, and return an error that names the step that fails."""
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
+    host, port = split_host_port(address)
     if not host or not port.isdigit() or not 0 < int(port) < 65536:
         return ConnectionFailed(
             f"{address!r} is not an address",

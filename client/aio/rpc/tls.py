@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from quorumlog.aio.rpc.key_types import unsupported_key_type
+from quorumlog.common.addresses import split_host_port
 from quorumlog.common.paths import user_path
 from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME, KEY_NAME, TlsFiles, read_tls
 from quorumlog.errors import ConnectionFailed, InvalidRequest
@@ -128,9 +129,9 @@ async def _shake_hands(address: str, context: ssl.SSLContext) -> bool:
     Raises:
         OSError: the handshake has failed, or taken too long.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     async with within(_HANDSHAKE_SECONDS):
-        reader, writer = await asyncio.open_connection(host.strip("[]"), port, ssl=context)
+        reader, writer = await asyncio.open_connection(host, port, ssl=context)
         try:
             return bool(await reader.read(1))
         except (ssl.SSLError, ConnectionResetError):

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from quorumlog.common.addresses import split_host_port
 from quorumlog.node.api.context import MemoryPool, RequestContext
 from quorumlog.node.broker.core.resources.request_memory import MemoryAccount
 from quorumlog.node.clock import Clock
@@ -79,7 +80,7 @@ class ClientConnection:
             name=self.name,
             host=self.host,
             pid=self.pid,
-            node_port=int(getattr(config, f"{listener}_address").rpartition(":")[2] or 0),
+            node_port=int(split_host_port(getattr(config, f"{listener}_address"))[1] or 0),
         )
 
     @contextmanager

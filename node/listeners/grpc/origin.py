@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 import grpc
 
+from quorumlog.common.addresses import host_of
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
 from quorumlog.node.listeners.grpc.external import for_external_client
@@ -27,7 +28,7 @@ def origin_of(peer: str) -> Origin:
 
 
 def _host_of(peer: str) -> str:
-    return unquote(peer.partition(":")[2]).rpartition(":")[0].strip("[]")
+    return host_of(unquote(peer.partition(":")[2]))
 
 
 def preceded_by(prepare: Callable[[Context], Awaitable[None]], handler: Any) -> Any:

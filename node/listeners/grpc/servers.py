@@ -12,6 +12,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
+from quorumlog.common.addresses import host_of
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import MemoryPool
 from quorumlog.node.config.addresses import split_address
@@ -40,7 +41,6 @@ from quorumlog.node.net.memory_watch import MemoryWatch
 from quorumlog.node.net.metering import Meter
 from quorumlog.node.net.open_files import PORTS, TcpLimits, connections_that_fit, files_for_connections
 from quorumlog.node.net.options import client_port_options, peer_port_limits
-from quorumlog.node.net.resolver import host_of
 from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.service import PeerHost, PeerService

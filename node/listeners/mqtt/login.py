@@ -6,11 +6,11 @@ from contextlib import suppress
 from functools import partial
 from urllib.parse import urlsplit
 
+from quorumlog.common.addresses import is_loopback
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.mqtt.access import from_error
 from quorumlog.node.api.tokens.secret_login import log_in_with_secret
-from quorumlog.node.config.addresses import is_loopback
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.mqtt.packets import Connect
 from quorumlog.node.mqtt.wire import MqttError, Reason

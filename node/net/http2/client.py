@@ -8,11 +8,12 @@ from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
+from quorumlog.common.addresses import host_of, port_of
 from quorumlog.node.net.dead_connections import Keepalive
 from quorumlog.node.net.http2.connection import Http2Connection
 from quorumlog.node.net.http2.stream import CallRefused, Http2Stream
 from quorumlog.node.net.options import HELLO_SECONDS, PING_SECONDS, PING_TIMEOUT_SECONDS, SLOWEST_BYTES_PER_SECOND
-from quorumlog.node.net.resolver import Resolver, host_of
+from quorumlog.node.net.resolver import Resolver
 from quorumlog.node.net.tls_stream import TlsStream
 from quorumlog.proto import hpack
 from quorumlog.proto import http2 as h2
@@ -70,7 +71,7 @@ async def _connect(address: str, resolver: Resolver, protocol: Callable[[], _Cli
     """Try each IP address of the name."""
     loop = asyncio.get_running_loop()
     host = host_of(address)
-    port = int(address.rpartition(":")[2])
+    port = port_of(address)
     found = await resolver.resolve(host)
     failure = OSError()
     is_old = host in resolver.look_ups and resolver.look_ups[host].error is not None

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple, cast
 import grpc
 from grpc import StatusCode
 
+from quorumlog.common.addresses import host_of
 from quorumlog.node.clock import SystemClock
 from quorumlog.node.net.binding import BACKLOG, bind_grpc, remote_address, stop_listening
 from quorumlog.node.net.http2.connection import Http2Connection, Http2Error
@@ -186,7 +187,7 @@ class _ServerConnection(Http2Connection):
         super().close(reason)
 
     def refuse(self, reason: str, message: str, code: int | None = None) -> None:
-        host = remote_address(self._transport).rpartition(":")[0].strip("[]")
+        host = host_of(remote_address(self._transport))
         self._server.on_connection_refused(host, reason, message)
         super().refuse(reason, message, code)
 

@@ -3,6 +3,7 @@
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.aio.activity.merging import merge_consumers
 from quorumlog.aio.activity.types import ChannelInfo, ConnectionInfo, ConsumerInfo
+from quorumlog.common.addresses import host_of, port_of
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.rabbitmq.call import ManagementCall, deleted, first, node_name
@@ -95,18 +96,17 @@ def _node_address(call: ManagementCall, one: ConnectionInfo | ConsumerInfo) -> s
 
 
 def _ends(call: ManagementCall, one: ConnectionInfo | ConsumerInfo) -> Json:
-    host, _, port = one.address.rpartition(":")
     return {
         "name": f"{one.address} -> {_node_address(call, one)}",
-        "peer_host": host.strip("[]"),
-        "peer_port": int(port),
+        "peer_host": host_of(one.address),
+        "peer_port": port_of(one.address),
     }
 
 
 def _connection(call: ManagementCall, one: ConnectionInfo) -> Json:
     return {
         **_ends(call, one),
-        "host": _node_address(call, one).rpartition(":")[0].strip("[]"),
+        "host": host_of(_node_address(call, one)),
         "port": one.node_port,
         "node": node_name(one.node),
         "vhost": one.vhost,

@@ -4,6 +4,7 @@ import logging
 from math import inf
 from typing import Final
 
+from quorumlog.common.addresses import host_of
 from quorumlog.common.text import printable
 from quorumlog.proto import rocketmq_pb2 as mq
 
@@ -26,7 +27,7 @@ class FailureLog:
         """Log a failure, unless it repeats one. `peer` is the client's address and port."""
         if now >= self._period_end:
             self._period_end, self._logged = now + PERIOD_SECONDS, {}
-        ids = self._logged.setdefault((peer.rpartition(":")[0], user, status.code), set())
+        ids = self._logged.setdefault((host_of(peer), user, status.code), set())
         if (client_id := client_id[:ID_CHARACTERS_MAX]) not in ids and len(ids) < CLIENT_IDS_MAX:
             ids.add(client_id)
             who = f"{f'user {user!r}' if user else 'no user'}, client id {client_id!r}"
