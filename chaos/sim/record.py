@@ -11,7 +11,6 @@ The counts are JSON, and missing in early lines. Their sum decides if the run is
 from __future__ import annotations
 
 import json
-import os
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import NamedTuple
 from quorumlog.chaos.record import code_hash, commit_of
 from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.tally import Outcome, Tally
+from quorumlog.common.files import replace_file
 
 GREEN = Verdict.GREEN.name
 
@@ -113,6 +113,4 @@ class Record:
             elif str(line) != str(new):
                 kept.append(line)
         self._path.parent.mkdir(parents=True, exist_ok=True)
-        written = self._path.with_suffix(".new")
-        written.write_text("".join(f"{line}\n" for line in (*kept, new)))
-        os.replace(written, self._path)
+        replace_file(self._path, "".join(f"{line}\n" for line in (*kept, new)).encode(), mode=0o644)

@@ -2,9 +2,7 @@
 
 import argparse
 import asyncio
-import os
 import sys
-import tempfile
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 
@@ -15,6 +13,7 @@ from quorumlog.cli.input_files import STDIN, located
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.streams import reason
 from quorumlog.cli.waiting import Waiting
+from quorumlog.common.files import replace_file
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import FILE_BYTES_MAX, printable
 from quorumlog.errors import QuorumlogError
@@ -118,11 +117,4 @@ def _write_private(path: Path, data: bytes) -> None:
     if path.exists() and not path.is_file():  # such as a pipe
         path.write_bytes(data)
         return
-    path = path.resolve()
-    descriptor, scratch = tempfile.mkstemp(dir=path.parent)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(data)
-        Path(scratch).replace(path)
-    finally:
-        Path(scratch).unlink(missing_ok=True)
+    replace_file(path.resolve(), data)

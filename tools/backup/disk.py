@@ -2,12 +2,12 @@
 
 import errno
 import os
-import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from quorumlog.archive.disk import sync_folder
+from quorumlog.common.files import replace_file
 from quorumlog.s3.errors import StoreError
 from quorumlog.tools.backup.store import DATA, BackupError, check_usable
 
@@ -83,15 +83,7 @@ class Disk:
 
     def commit(self, path: str, data: bytes) -> None:
         """The lock lasts as long as the process, so nothing needs checking."""
-        descriptor, temporary = tempfile.mkstemp(prefix=_TEMPORARY, dir=self._data)  # with mode 0600
-        try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(descriptor)
-            Path(temporary).replace(self._path / path)
-        finally:
-            Path(temporary).unlink(missing_ok=True)
+        replace_file(self._path / path, data, scratch_prefix=self._data / _TEMPORARY)
         sync_folder((self._path / path).parent)
 
     def delete(self, paths: Sequence[str]) -> None:

@@ -9,13 +9,13 @@ import pwd
 import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from quorumlog.common.files import replace_file
 from quorumlog.common.text import printable
 
 USER: Final = "quorumlog"
@@ -74,13 +74,7 @@ def write(path: Path, content: bytes, mode: int, group: int = -1) -> None:
     `group` is a group id. With -1, the file keeps the group that it is created with.
     """
     path.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", delete=False) as file:
-        file.write(content)
-        file.flush()
-        os.fchown(file.fileno(), -1, group)
-        os.fchmod(file.fileno(), mode)
-        os.fsync(file.fileno())
-    os.replace(file.name, path)
+    replace_file(path, content, mode=mode, group=group)
 
 
 def link(path: Path, target: Path) -> None:

@@ -19,6 +19,7 @@ _PACKAGES: Final = ("quorumlog", "quorumlog/common", "quorumlog/node", "quorumlo
 """These get an empty __init__.py, because the real ones may import what a new host lacks."""
 _SHARED_MODULES: Final = (
     ("quorumlog.node", "clock.py"),
+    ("quorumlog.common", "files.py"),
     ("quorumlog.common", "text.py"),
     ("quorumlog.common", "units.py"),
 )

@@ -1,0 +1,33 @@
+"""Replaces a file so that a reader, or a power cut, finds its old content or all of the new."""
+
+import os
+import tempfile
+from pathlib import Path
+
+
+def replace_file(
+    path: Path, data: bytes, *, mode: int | None = None, group: int | None = None, scratch_prefix: Path | None = None
+) -> None:
+    """Write a scratch file, sync it, and rename it to `path`. A failure leaves the old file and no scratch file.
+
+    Args:
+        path: its folder must exist. Only a sync of that folder makes the rename itself durable.
+        data: the new content.
+        mode: given once the content is complete. Until then, and by default, only the owner can read the file.
+        group: a group id.
+        scratch_prefix: how the scratch file's path begins, on the same file system. By default it is beside `path`.
+    """
+    prefix = scratch_prefix or path.with_name(f".{path.name}.")
+    descriptor, scratch = tempfile.mkstemp(prefix=prefix.name, dir=prefix.parent)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            if group is not None:
+                os.fchown(descriptor, -1, group)
+            if mode is not None:
+                os.fchmod(descriptor, mode)
+            os.fsync(descriptor)
+        os.replace(scratch, path)
+    finally:
+        Path(scratch).unlink(missing_ok=True)
