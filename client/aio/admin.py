@@ -8,6 +8,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
+from quorumlog.common.backoff import doubled
 from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_start, whole_number
 from quorumlog.core.existing import compare_topic, configs_to_raise, log_raised, without_units
 from quorumlog.core.metadata import describe
@@ -139,7 +140,7 @@ class Topics:
                 return
             self._cluster.waiting_for_leaders([name], deadline.began)
             await asyncio.sleep(deadline.remaining(pause))
-            pause = min(0.2, pause * 2)
+            pause = doubled(pause, 0.2)
 
     async def list(self, *, timeout: Timeout = DEFAULT_TIMEOUT) -> "list[TopicDescription]":
         """Return all topics except the internal ones, sorted by name."""

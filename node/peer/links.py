@@ -15,6 +15,7 @@ from typing import Final
 
 import grpc
 
+from quorumlog.common.backoff import doubled
 from quorumlog.common.tls import TlsFiles
 from quorumlog.node.broker.core.peers.outbox import PACKET_ENTRIES_MAX, PACKET_SIZE_BYTES_MAX, Lane, Packet
 from quorumlog.node.net.http2.client import ClientCall
@@ -106,7 +107,7 @@ class _PeerStream:
                 pause = RECONNECT_SECONDS_MIN
                 self._link.on_disconnected(self._lane)
             await asyncio.sleep(pause)
-            pause = min(pause * 2, RECONNECT_SECONDS_MAX)
+            pause = doubled(pause, RECONNECT_SECONDS_MAX)
 
     async def _run_once(self) -> None:
         """Open the stream and, if the peer accepts it, send packets until it breaks."""

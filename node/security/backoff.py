@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
+from quorumlog.common.backoff import doubled
+
 FIRST_SECONDS: Final = 0.05
 INTERVAL_SECONDS_MAX: Final = 1.0
 WAIT_SECONDS_MAX: Final = 5.0
@@ -38,7 +40,7 @@ class LoginBackoff:
             return None
         if not succeeded:
             repeated = interval and now < next_at + FORGET_SECONDS
-            interval = min(2 * interval, INTERVAL_SECONDS_MAX) if repeated else FIRST_SECONDS
+            interval = doubled(interval, INTERVAL_SECONDS_MAX) if repeated else FIRST_SECONDS
             self._failures[key] = now + wait + interval, interval
             self._failures.move_to_end(key)
             if len(self._failures) > ENTRIES_MAX:

@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from quorumlog.common.backoff import doubled
+
 PAUSE_SECONDS_MIN = 0.1
 PAUSE_SECONDS_MAX = 5.0
 
@@ -50,6 +52,6 @@ class Retries:
         elif closed or not last:
             # A long sweep that sends nothing must leave most of the time to other rows.
             pause = max(sweep.pause, min(60, sweep.batches - 1))
-            self._sweeps[sweep.topic] = Sweep(sweep.topic, now + pause, min(2 * sweep.pause, PAUSE_SECONDS_MAX))
+            self._sweeps[sweep.topic] = Sweep(sweep.topic, now + pause, doubled(sweep.pause, PAUSE_SECONDS_MAX))
         else:
             sweep.after, sweep.due_at, sweep.batches = last, now, sweep.batches + 1

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, TypeVar, TypeVarTuple
 
+from quorumlog.common.backoff import doubled
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.clock import Clock
 from quorumlog.node.containment import Containment, Owner
@@ -104,7 +105,7 @@ class Supervisor:
         failure.error = type(error).__name__
         if not failure.dropped:
             failure.due = now + failure.backoff_seconds
-            failure.backoff_seconds = min(2 * failure.backoff_seconds, BACKOFF_SECONDS_MAX)
+            failure.backoff_seconds = doubled(failure.backoff_seconds, BACKOFF_SECONDS_MAX)
         if part not in failure.dropped:
             failure.dropped[part] = None
             part.run(part.drop)

@@ -20,6 +20,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from quorumlog.common.backoff import doubled
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.repair.incoming_snapshot import SNAPSHOT_SIZE_BYTES_MAX, IncomingSnapshot, take_chunk
@@ -111,7 +112,7 @@ class EntryRepair(Service):
         due_at, wait = self._asked.get((replica.group_id, peer), (now, ASK_SECONDS))
         if now < due_at:
             return
-        self._asked[replica.group_id, peer] = now + wait, min(2 * wait, ASK_SECONDS_MAX)
+        self._asked[replica.group_id, peer] = now + wait, doubled(wait, ASK_SECONDS_MAX)
         requests = [
             peer_pb2.EntriesRequest(group_id=replica.group_id, first_index=first, last_index=last)
             for first, last in self._next_ranges(replica, peer)
