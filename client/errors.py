@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
 
+from quorumlog.common.text import first_few
 from quorumlog.proto import client_pb2
 from quorumlog.records import Record
 
@@ -345,7 +346,7 @@ class DeliveryFailed(Fatal):
         self.batches = tuple(batches)
         first = self.batches[0]
         places = sorted({b._place for b in self.batches})
-        shown = ", ".join(places[:3]) + (f" and {len(places) - 3} more" if len(places) > 3 else "")
+        shown = first_few(places)
         certain = all(b.outcome is Outcome.NOT_APPENDED for b in self.batches)
         outcome = Outcome.NOT_APPENDED if certain else Outcome.UNKNOWN
         count = sum(b.count for b in self.batches)

@@ -10,7 +10,7 @@ from typing import Final
 
 FILE_BYTES_MAX: Final = 16 << 20
 EXAMPLES_MAX: Final = 3
-"""How many names `first_few` shows."""
+"""How many names `first_few` shows by default."""
 
 _PRIORITIES: Final = ((logging.CRITICAL, 2), (logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
 _DEBUG: Final = 7
@@ -80,11 +80,14 @@ def size(size_bytes: int) -> str:
     return f"{value:.1f} TiB"
 
 
-def first_few(names: Sequence[str]) -> str:
+def first_few(names: Sequence[str], shown: int = EXAMPLES_MAX) -> str:
     """List the first few names, and count the rest: "a, b, c and 2 more"."""
-    more = len(names) - EXAMPLES_MAX
-    shown = ", ".join(names[:EXAMPLES_MAX])
-    return f"{shown} and {more} more" if more > 0 else shown
+    return ", ".join(names[:shown]) + and_more(len(names) - shown)
+
+
+def and_more(count: int) -> str:
+    """Return " and 2 more", to follow the examples of a list; nothing unless `count` is positive."""
+    return f" and {count} more" if count > 0 else ""
 
 
 def printable(text: str, keep: str = "") -> str:

@@ -8,6 +8,7 @@ from quorumlog.cli.arguments import add_common, whole_32, with_client
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.formats import FORMAT_HELP, formatter, record_json
 from quorumlog.cli.output import note_ignored
+from quorumlog.common.text import first_few
 from quorumlog.sync import Client
 
 NAMED_KEYS_MAX = 10
@@ -35,5 +36,4 @@ def _print_records(client: Client, arguments: argparse.Namespace) -> None:
     sys.stdout.buffer.write(b"".join(render(record) for record in records if record is not None))
     sys.stdout.buffer.flush()
     if absent := [repr(key) for key, record in zip(arguments.keys, records, strict=True) if record is None]:
-        more = f" and {len(absent) - NAMED_KEYS_MAX} more" if len(absent) > NAMED_KEYS_MAX else ""
-        raise CommandFailed(f"topic {arguments.topic!r} has no value for {', '.join(absent[:NAMED_KEYS_MAX])}{more}")
+        raise CommandFailed(f"topic {arguments.topic!r} has no value for {first_few(absent, NAMED_KEYS_MAX)}")

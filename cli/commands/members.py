@@ -17,7 +17,7 @@ from quorumlog.cli.plans import Placements, read_plan
 from quorumlog.cli.third_replicas import third_replicas
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
 from quorumlog.common.paths import path_argument
-from quorumlog.common.text import printable, size
+from quorumlog.common.text import first_few, printable, size
 from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
 from quorumlog.proto.findings import nodes_named
@@ -492,13 +492,12 @@ def _wait_until_moved(client: Client, named: set[tuple[str, int]], arguments: ar
 
 
 def _left(moving: Sequence[MovingPartition]) -> str:
-    examples = ", ".join(f"{one.topic}[{one.partition}]" for one in moving[:3])
-    more = f" and {len(moving) - 3} more" if len(moving) > 3 else ""
+    examples = first_few([f"{one.topic}[{one.partition}]" for one in moving])
     left_bytes = sum(one.left_bytes or 0 for one in moving)
     figure = f" ({size(left_bytes)} left)" if left_bytes else ""
     paused_on = sorted({node_id for one in moving for node_id in one.paused_on})
     paused = f"; paused for lack of disk space on {nodes_named(paused_on)}" if paused_on else ""
-    return f"not yet moved: {examples}{more}{figure}{paused}" if moving else ""
+    return f"not yet moved: {examples}{figure}{paused}" if moving else ""
 
 
 # -------------------------------------------------------------------------------------------------------------- output

@@ -11,7 +11,7 @@ from quorumlog.cli.arguments import add_common, argument_type, duration, with_cl
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import Cell, print_json, print_table
 from quorumlog.cli.parser import utf8
-from quorumlog.common.text import size
+from quorumlog.common.text import and_more, size
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.sync import Client
 from quorumlog.tools.forms.mqtt import parse_user, retained_json
@@ -106,9 +106,7 @@ def _list_sessions(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _session_row(session: MqttSession) -> list[Cell]:
-    filters = " ".join(session.filters[:FILTERS_SHOWN])
-    if session.filter_count > FILTERS_SHOWN:
-        filters += f" and {session.filter_count - FILTERS_SHOWN} more"
+    filters = " ".join(session.filters[:FILTERS_SHOWN]) + and_more(session.filter_count - FILTERS_SHOWN)
     if session.expiry_seconds is None:
         expires = "never"
     elif session.offline_since is None:

@@ -6,6 +6,7 @@ from dataclasses import asdict
 from quorumlog.cli.arguments import add_common, open_client
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.output import print_json, print_table
+from quorumlog.common.text import first_few
 
 PARTITIONS_SHOWN = 4
 
@@ -34,9 +35,7 @@ def run_list(arguments: argparse.Namespace) -> int:
         return 0
     rows = []
     for one in found:
-        partitions = ", ".join(map(str, one.partitions[:PARTITIONS_SHOWN]))
-        if (more := len(one.partitions) - PARTITIONS_SHOWN) > 0:
-            partitions += f" and {more} more"
+        partitions = first_few([str(place) for place in one.partitions], PARTITIONS_SHOWN)
         times = f"{one.age_seconds:.1f} s", f"{one.timeout_seconds:g} s"
         rows.append((one.transactional_id, one.state, *times, partitions, ", ".join(one.groups)))
     print_table(("id", "state", "age", "timeout", "partitions", "groups"), rows)

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from quorumlog.common.text import first_few
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
 from quorumlog.node.metadata.configs import (
     altered,
@@ -456,8 +457,7 @@ def remove_node(catalogue: Catalogue, node_id: int) -> internal_pb2.RemoveNode |
 
 
 def _some(partitions: Sequence[tuple[Topic, Partition]]) -> str:
-    examples = ", ".join(f"{topic.name} partition {partition.partition}" for topic, partition in partitions[:3])
-    return examples + (f" and {len(partitions) - 3} more" if len(partitions) > 3 else "")
+    return first_few([f"{topic.name} partition {partition.partition}" for topic, partition in partitions])
 
 
 def unknown_node(catalogue: CatalogueState, node_id: int) -> pb.Error:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
+from quorumlog.common.text import first_few
 from quorumlog.core.versions import check_level
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import without_policy
@@ -50,8 +51,7 @@ def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> 
         ),
     ]
     if conflicts:
-        more = f" and {len(conflicts) - CONFLICTS_SHOWN} more" if conflicts[CONFLICTS_SHOWN:] else ""
-        message = f"the cluster already has {', '.join(conflicts[:CONFLICTS_SHOWN])}{more}; nothing was changed"
+        message = f"the cluster already has {first_few(conflicts, CONFLICTS_SHOWN)}; nothing was changed"
         way = "restore into a new cluster" if whole else "choose a free name with --as"
         if restore_id == ALL_QUEUES.restore_id(backup):
             way = "restore the others with --queue"

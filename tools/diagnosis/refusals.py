@@ -4,6 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.text import first_few
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.diagnosis.causes import Diagnosis, diagnosis
 from quorumlog.tools.diagnosis.sample import Sample
@@ -75,5 +76,4 @@ def _client_ids(refusals: list[pb.RefusedClient]) -> str:
         return "no client id"
     starts = Counter(one[:length] for one in ids for length in (1, 8))
     ids.sort(key=lambda one: (starts[one[:1]], starts[one[:8]]))
-    more = f" and {len(ids) - IDS_SHOWN} more" if len(ids) > IDS_SHOWN else ""
-    return f"client id {', '.join(map(repr, ids[:IDS_SHOWN]))}{more}"
+    return f"client id {first_few([repr(one) for one in ids], IDS_SHOWN)}"

@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from quorumlog.common.text import first_few
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import MirrorReport
@@ -105,9 +106,8 @@ class CommitCopier:
 
 
 def _describe_failures(failed: Mapping[str, QuorumlogError]) -> str:
-    names = sorted(failed)[:NAMES_MAX]
-    more = f" and {len(failed) - len(names)} more" if len(failed) > len(names) else ""
-    groups = f"{'groups' if len(names) > 1 else 'group'} {', '.join(map(repr, names))}{more}"
+    names = sorted(failed)
+    groups = f"{'groups' if len(names) > 1 else 'group'} {first_few([repr(name) for name in names], NAMES_MAX)}"
     return f"the commits of {groups} are not copied: {failed[names[0]]}"
 
 

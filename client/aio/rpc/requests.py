@@ -15,6 +15,7 @@ from quorumlog.aio.credentials import COMMAND_LINE, Login
 from quorumlog.aio.rpc.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
 from quorumlog.aio.rpc.tls import ClientTls
 from quorumlog.aio.rpc.trouble import TroubleLog
+from quorumlog.common.text import first_few
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import (
     ConnectionFailed,
@@ -225,8 +226,7 @@ class Requests:
         ]
         if not places:
             return
-        shown = ", ".join(f"{name}[{partition}]" for name, partition in places[:3])
-        more = f" and {len(places) - 3} more" if len(places) > 3 else ""
+        shown = first_few([f"{name}[{partition}]" for name, partition in places])
         nodes = {node.node_id: node for place in places for node in self.cache.replicas(*place)}
         down = [number for number, node in sorted(nodes.items()) if not node.up or node.address in self._silent]
         hint = "an election is under way"
@@ -235,7 +235,7 @@ class Requests:
             hint = f"start the nodes that are down ({numbers}): a majority of the replicas must run"
         elif monotonic() - began >= CERTAIN_SECONDS:
             hint = "this is longer than an election takes: run quorumlog doctor"
-        self.mention(NoLeader(f"no leader for {shown}{more}", hint=hint), began)
+        self.mention(NoLeader(f"no leader for {shown}", hint=hint), began)
 
     def note(self, address: str, error: QuorumlogError) -> None:
         """Try a node last from now on if it is unresponsive, belongs to another cluster, or is still starting."""

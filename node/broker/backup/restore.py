@@ -9,6 +9,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from quorumlog.common.text import and_more
 from quorumlog.node.backup.decisions import decide
 from quorumlog.node.backup.entries import import_entry
 from quorumlog.node.backup.sealing import has_records, is_sealed, refuse_seal
@@ -48,7 +49,7 @@ class RestoreHandler(Service):
     def findings(self) -> Iterator[pb.Finding]:
         """A running restore looks the same as an interrupted one. Either way, its topics are unavailable."""
         if names := self.closed_topics():
-            more = f" and {len(names) - 1} more" if names[1:] else ""
+            more = and_more(len(names) - 1)
             yield finding(
                 pb.PROBLEM,
                 "RESTORE_UNFINISHED",
