@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from quorumlog.common.topic_defaults import DEFAULT_RETENTION_MS
 from quorumlog.common.units import UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
@@ -167,7 +168,7 @@ _ROWS: Final = (
     ),
     _Config(
         "retention.ms",
-        str(7 * 24 * 3600 * 1000),
+        str(DEFAULT_RETENTION_MS),
         "Minimum time that records are kept, in milliseconds; -1: forever.",
         minimum=0,
         limitless=True,

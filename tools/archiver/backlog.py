@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from quorumlog.common.topic_defaults import DEFAULT_RETENTION_MS
+
 RETENTION_DIVISOR: Final = 4
 """A file is due at the latest when the waiting records reach the topic's retention divided by this."""
-DEFAULT_RETENTION_MS: Final = 7 * 24 * 3600 * 1000
-"""The `retention.ms` of a topic whose configs do not set it."""
 UNSAMPLED_RECORD_BYTES: Final = 1024
 """The assumed size of a record while the samples have held only transaction markers."""
 
