@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
+from textwrap import dedent, indent
 from typing import Final
 
 from quorumlog.node.groups.group import Group, Member
@@ -194,6 +195,28 @@ def java_host(address: str) -> str:
     return f"/{address}" if address else ""
 
 
+def describe_response(member: str) -> str:
+    """Return the layout with which consumer groups and share groups are described, around that of one member."""
+    return f"""
+        throttle_time_ms int32
+        groups []
+            error_code int16
+            error_message string null
+            group_id string
+            group_state string
+            group_epoch int32
+            assignment_epoch int32
+            assignor_name string
+            members []
+                {indent(dedent(member), " " * 16)}
+            authorized_operations int32 default=-2147483648
+    """
+
+
+DESCRIBE_REQUEST: Final = """
+    group_ids []string
+    include_authorized_operations bool
+"""
 APIS: Final = (
     Api(
         key=16,
@@ -265,42 +288,28 @@ APIS: Final = (
         name="ConsumerGroupDescribe",
         versions=(0, 1),
         flexible_from=0,
-        request="""
-            group_ids []string
-            include_authorized_operations bool
-        """,
-        response="""
-            throttle_time_ms int32
-            groups []
-                error_code int16
-                error_message string null
-                group_id string
-                group_state string
-                group_epoch int32
-                assignment_epoch int32
-                assignor_name string
-                members []
-                    member_id string
-                    instance_id string null
-                    rack_id string null
-                    member_epoch int32
-                    client_id string
-                    client_host string
-                    subscribed_topic_names []string
-                    subscribed_topic_regex string null
-                    assignment {}
-                        topic_partitions []
-                            topic_id uuid
-                            topic_name string
-                            partitions []int32
-                    target_assignment {}
-                        topic_partitions []
-                            topic_id uuid
-                            topic_name string
-                            partitions []int32
-                    member_type int8 1+ default=-1
-                authorized_operations int32 default=-2147483648
-        """,
+        request=DESCRIBE_REQUEST,
+        response=describe_response("""
+            member_id string
+            instance_id string null
+            rack_id string null
+            member_epoch int32
+            client_id string
+            client_host string
+            subscribed_topic_names []string
+            subscribed_topic_regex string null
+            assignment {}
+                topic_partitions []
+                    topic_id uuid
+                    topic_name string
+                    partitions []int32
+            target_assignment {}
+                topic_partitions []
+                    topic_id uuid
+                    topic_name string
+                    partitions []int32
+            member_type int8 1+ default=-1
+        """),
         handle=_consumer_group_describe,
     ),
 )

@@ -12,7 +12,13 @@ from quorumlog.node.groups.kafka.messages import Heartbeat, Sender
 from quorumlog.node.groups.topics import TopicDirectory
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
-from quorumlog.node.listeners.kafka.groups.admin import describe_each, java_host, state_of
+from quorumlog.node.listeners.kafka.groups.admin import (
+    DESCRIBE_REQUEST,
+    describe_each,
+    describe_response,
+    java_host,
+    state_of,
+)
 from quorumlog.node.listeners.kafka.groups.membership import HEARTBEAT_RESPONSE, answer_heartbeat
 
 
@@ -85,34 +91,20 @@ APIS: Final = (
         name="ShareGroupDescribe",
         versions=(1, 1),
         flexible_from=0,
-        request="""
-            group_ids []string
-            include_authorized_operations bool
-        """,
-        response="""
-            throttle_time_ms int32
-            groups []
-                error_code int16
-                error_message string null
-                group_id string
-                group_state string
-                group_epoch int32
-                assignment_epoch int32
-                assignor_name string
-                members []
-                    member_id string
-                    rack_id string null
-                    member_epoch int32
-                    client_id string
-                    client_host string
-                    subscribed_topic_names []string
-                    assignment {}
-                        topic_partitions []
-                            topic_id uuid
-                            topic_name string
-                            partitions []int32
-                authorized_operations int32 default=-2147483648
-        """,
+        request=DESCRIBE_REQUEST,
+        response=describe_response("""
+            member_id string
+            rack_id string null
+            member_epoch int32
+            client_id string
+            client_host string
+            subscribed_topic_names []string
+            assignment {}
+                topic_partitions []
+                    topic_id uuid
+                    topic_name string
+                    partitions []int32
+        """),
         handle=_describe,
     ),
 )
