@@ -82,17 +82,26 @@ class Schedules:
         partition = 0 if key is None else partition_for_key(row.key, len(known.leaders))
         delayed = pb.DelayedBatch(rows=pb.Rows(records=[row]), schedule=schedule)
         batch = pb.PartitionBatch(topic_id=known.topic_id, topic=topic, partition=partition, delayed=delayed)
+        stored = await self._store_only_copy(name, batch, deadline)
+        for remark in remarks_on(cron):
+            logging.getLogger("quorumlog").warning("schedule %s: %s", name, remark)
+        return stored
+
+    async def _store_only_copy(self, name: str, batch: pb.PartitionBatch, deadline: Deadline) -> Schedule:
+        """Store a schedule in its partition, and delete the copies that earlier keys have left in others.
+
+        A concurrent put with another key deletes our copy in the same way. So this repeats until a listing shows ours
+        alone, or the deadline passes.
+        """
         while True:
             await self._produce(batch, deadline)
-            found = {one.partition: one for one in await self.list(topic, timeout=deadline.left()) if one.name == name}
-            if (stored := found.pop(partition, None)) is not None and not found:
-                for remark in remarks_on(cron):
-                    logging.getLogger("quorumlog").warning("schedule %s: %s", name, remark)
-                return stored
-            if any(one.paused for one in found.values()):
-                await self.pause(name, topic, timeout=deadline.left())
-            # It had another key before. Put it again afterwards: a concurrent put may be deleting this one.
-            await self._delete([*found.values()], deadline)
+            copies = [one for one in await self.list(batch.topic, timeout=deadline.left()) if one.name == name]
+            stale = [one for one in copies if one.partition != batch.partition]
+            if copies and not stale:
+                return copies[0]
+            if any(one.paused for one in stale):  # a pause outlasts a put, so the new copy inherits it
+                await self.pause(name, batch.topic, timeout=deadline.left())
+            await self._delete(stale, deadline)
 
     async def delete(self, name: str, topic: str | None = None, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
         """Delete a schedule. Returns False if there was none.
