@@ -14,7 +14,13 @@ def answer(node_id: int, *findings: pb.Finding, cluster: bytes = b"c" * 16, vers
     """The status that one node of a cluster of three reports."""
     nodes = [pb.NodeInfo(node_id=number, address=f"host-{number}:7070") for number in (1, 2, 3)]
     return pb.StatusResponse(
-        node_id=node_id, cluster_id=cluster, state="member", nodes=nodes, findings=findings, version=version
+        feature_level=13,
+        node_id=node_id,
+        cluster_id=cluster,
+        state="member",
+        nodes=nodes,
+        findings=findings,
+        version=version,
     )
 
 

@@ -28,7 +28,7 @@ def test_a_healthy_cluster_is_one_line() -> None:
     diagnoses = judge(found)
     assert diagnoses == []
     assert report(found, diagnoses) == (
-        "healthy: the 3 nodes of the cluster and their 0 replicas have no problems; feature level 1"
+        "healthy: the 3 nodes of the cluster and their 0 replicas have no problems; feature level 13"
     )
     assert report_json(found, diagnoses)["healthy"] is True
     assert report_json(found, diagnoses)["findings"] == []
@@ -37,13 +37,15 @@ def test_a_healthy_cluster_is_one_line() -> None:
 def test_a_dead_majority_is_one_problem_however_much_follows_from_it() -> None:
     leaderless = pb.Finding(
         severity=pb.PROBLEM,
+        code="MAJORITY_LOST",
+        node_ids=[2, 3],
         subject="nodes 2, 3",
         message="not heard of by node 1, and without a majority 26 of the 26 groups on node 1 have no leader: "
         "orders partition 0, orders partition 1, orders partition 2 and 23 more",
         fix="start nodes 2, 3 again",
     )
-    held = pb.Finding(severity=pb.WARNING, subject="node 3", message="for its sake 4096 bytes are kept", fix="back")
-    silent = pb.Finding(severity=pb.WARNING, subject="node 3", message="not heard of by node 1; at host-3", fix="start")
+    held = coded.finding(pb.WARNING, "RETENTION_DELAYED", 3, "for its sake 4096 bytes are kept", "back")
+    silent = coded.finding(pb.WARNING, "PEER_UNREACHABLE", 3, "not heard of by node 1; at host-3", "start")
     found = Examination(
         answers={"host-1:7070": answer(1, silent, leaderless, held)},
         failures={f"host-{number}:7070": refused(number) for number in (2, 3)},
@@ -61,7 +63,7 @@ def test_a_dead_majority_is_one_problem_however_much_follows_from_it() -> None:
     assert report(found, judge(found)).splitlines() == [
         problem,
         fix,
-        "PROBLEM 1, WARNING 0, INFO 0; 1 node with 0 replicas answered, 2 did not; feature level 1",
+        "PROBLEM 1, WARNING 0, INFO 0; 1 node with 0 replicas answered, 2 did not; feature level 13",
     ]
 
 
@@ -85,7 +87,7 @@ def test_what_several_nodes_say_of_one_that_answers_is_one_line() -> None:
     found = healthy()
     for number in (1, 2):
         message = f"not heard of by node {number}; its peer address is host-3:7170"
-        silent = pb.Finding(severity=pb.WARNING, subject="node 3", message=message, fix="check the network")
+        silent = coded.finding(pb.WARNING, "PEER_UNREACHABLE", 3, message, "check the network")
         found.answers[f"host-{number}:7070"] = answer(number, silent)
     (only,) = judge(found)
     assert (only.severity, only.subject, only.fix) == ("WARNING", "node 3", "check the network")

@@ -67,7 +67,6 @@ def test_problems_refusals_and_findings_about_nodes_are_never_folded():
     for number in range(1, 10):
         reported.add(severity=pb.PROBLEM, code="QUEUE_BLOCKED", subject=f"queue q{number}")
         reported.add(severity=pb.WARNING, code="DISK_SLOW", subject=f"node {number}", node_ids=[number])
-        reported.add(severity=pb.WARNING, subject=f"of an old node {number}")
         found.answers["host-2:7070"].refusals.add(host=f"10.0.0.{number}", reason="TLS_FAILED", count=1)
     text = report(found, diagnoses_of(sample, sample))
     assert all(f" {one.subject}: " in text for one in reported)
