@@ -70,6 +70,9 @@ class GroupOffset:
     `offset` is the next record to consume, or None if nothing is committed. `lag` counts the records from there to the
     high watermark. It counts from the log's start if nothing is committed or `offset` has been deleted, and from the
     point of divergence if a recovery dropped records before `offset`.
+
+    `missed` counts the records that a set retention or an explicit deletion has removed before the group had committed
+    them. It stays when the group moves on.
     """
 
     topic: str
@@ -77,6 +80,7 @@ class GroupOffset:
     offset: int | None
     high_watermark: int
     lag: int
+    missed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,11 @@ class GroupDescription:
     def lag(self) -> int:
         """Records not yet consumed, over all partitions."""
         return sum(entry.lag for entry in self.offsets)
+
+    @property
+    def missed(self) -> int:
+        """Records that were deleted before they were consumed, over all partitions."""
+        return sum(entry.missed for entry in self.offsets)
 
 
 @dataclass(frozen=True, slots=True)

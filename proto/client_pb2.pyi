@@ -2692,6 +2692,7 @@ class DescribeGroupResponse(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
     BACKLOGS_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     state: _builtins.str
     group_epoch: _builtins.int
@@ -2707,6 +2708,10 @@ class DescribeGroupResponse(_message.Message):
     def backlogs(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShareBacklog]:
         """a share group has these in place of offsets"""
 
+    @_builtins.property
+    def missed(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMissed]:
+        """of a consumer group"""
+
     def __init__(
         self,
         *,
@@ -2717,14 +2722,44 @@ class DescribeGroupResponse(_message.Message):
         members: _abc.Iterable[Global___GroupMember] | None = ...,
         offsets: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
         backlogs: _abc.Iterable[Global___ShareBacklog] | None = ...,
+        missed: _abc.Iterable[Global___GroupMissed] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "error", b"error", "group", b"group", "group_epoch", b"group_epoch", "members", b"members", "offsets", b"offsets", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "error", b"error", "group", b"group", "group_epoch", b"group_epoch", "members", b"members", "missed", b"missed", "offsets", b"offsets", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DescribeGroupResponse: _TypeAlias = DescribeGroupResponse  # noqa: Y015
+
+@_typing.final
+class GroupMissed(_message.Message):
+    """Records that were deleted before the group had committed them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    IS_RECENT_FIELD_NUMBER: _builtins.int
+    records: _builtins.int
+    is_recent: _builtins.bool
+    """some were deleted within the last day"""
+    @_builtins.property
+    def partition(self) -> Global___TopicPartition: ...
+    def __init__(
+        self,
+        *,
+        partition: Global___TopicPartition | None = ...,
+        records: _builtins.int = ...,
+        is_recent: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_recent", b"is_recent", "partition", b"partition", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GroupMissed: _TypeAlias = GroupMissed  # noqa: Y015
 
 @_typing.final
 class ShareBacklog(_message.Message):
@@ -2733,9 +2768,12 @@ class ShareBacklog(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     UNSETTLED_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """all before it is settled; -1 if the leader did not answer"""
     unsettled: _builtins.int
+    missed: _builtins.int
+    """deleted before they were settled"""
     @_builtins.property
     def partition(self) -> Global___TopicPartition: ...
     def __init__(
@@ -2744,10 +2782,11 @@ class ShareBacklog(_message.Message):
         partition: Global___TopicPartition | None = ...,
         offset: _builtins.int = ...,
         unsettled: _builtins.int = ...,
+        missed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "partition", b"partition", "unsettled", b"unsettled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missed", b"missed", "offset", b"offset", "partition", b"partition", "unsettled", b"unsettled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6128,6 +6167,9 @@ class QueueStats(_message.Message):
     NEW_DEAD_FIELD_NUMBER: _builtins.int
     STATE_LOST_FIELD_NUMBER: _builtins.int
     OWN_NAME_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    HAS_MISSED_RECENTLY_FIELD_NUMBER: _builtins.int
     ready: _builtins.int
     """including those that wait for their key"""
     leased: _builtins.int
@@ -6153,6 +6195,11 @@ class QueueStats(_message.Message):
     """within the last hour it had to start again from the first record in the log"""
     own_name: _builtins.str
     """of an AMQP queue: NAME, or /VHOST/NAME"""
+    topic: _builtins.str
+    """this and `group` only if it has missed records"""
+    group: _builtins.str
+    has_missed_recently: _builtins.bool
+    """within the last day, under this leader"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -6181,10 +6228,13 @@ class QueueStats(_message.Message):
         new_dead: _builtins.int = ...,
         state_lost: _builtins.bool = ...,
         own_name: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+        has_missed_recently: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "leader_epoch", b"leader_epoch", "leased", b"leased", "limited_by", b"limited_by", "new_dead", b"new_dead", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "delayed", b"delayed", "dying", b"dying", "error", b"error", "floor_offset", b"floor_offset", "group", b"group", "has_missed_recently", b"has_missed_recently", "leader_epoch", b"leader_epoch", "leased", b"leased", "limited_by", b"limited_by", "new_dead", b"new_dead", "oldest_age_ms", b"oldest_age_ms", "own_name", b"own_name", "problem", b"problem", "ready", b"ready", "source", b"source", "state_lost", b"state_lost", "topic", b"topic", "totals", b"totals", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

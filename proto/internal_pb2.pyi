@@ -1304,6 +1304,7 @@ class TopicState(_message.Message):
     RESTORING_FIELD_NUMBER: _builtins.int
     MIRROR_FIELD_NUMBER: _builtins.int
     HAD_CODEC_FIELD_NUMBER: _builtins.int
+    RESTORED_AT_MS_FIELD_NUMBER: _builtins.int
     first_producer_id: _builtins.int
     """lower ids were allocated before the topic was created; from level 9"""
     name: _builtins.str
@@ -1314,6 +1315,8 @@ class TopicState(_message.Message):
     """the id of the backup that it is being restored from"""
     had_codec: _builtins.bool
     """an earlier compression.type named a codec; level 10"""
+    restored_at_ms: _builtins.int
+    """when a restore or a promotion opened it; from level 14"""
     @_builtins.property
     def configs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -1333,10 +1336,11 @@ class TopicState(_message.Message):
         restoring: _builtins.bytes = ...,
         mirror: Global___TopicMirror | None = ...,
         had_codec: _builtins.bool = ...,
+        restored_at_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["mirror", b"mirror"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "first_producer_id", b"first_producer_id", "had_codec", b"had_codec", "internal", b"internal", "mirror", b"mirror", "name", b"name", "partitions", b"partitions", "restoring", b"restoring", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "first_producer_id", b"first_producer_id", "had_codec", b"had_codec", "internal", b"internal", "mirror", b"mirror", "name", b"name", "partitions", b"partitions", "restored_at_ms", b"restored_at_ms", "restoring", b"restoring", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1851,6 +1855,7 @@ class GroupCommand(_message.Message):
     CONVERT_CLASSIC_FIELD_NUMBER: _builtins.int
     ENSURE_EMPTY_SHARE_GROUP_FIELD_NUMBER: _builtins.int
     REVERT_TO_CLASSIC_FIELD_NUMBER: _builtins.int
+    COUNT_MISSED_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     ensure_empty_share_group: _builtins.bool
@@ -1884,6 +1889,10 @@ class GroupCommand(_message.Message):
         """from level 9"""
 
     @_builtins.property
+    def count_missed(self) -> Global___DeletedRecords:
+        """concerns all of the partition, `group` is empty; from level 14"""
+
+    @_builtins.property
     def transaction(self) -> _client_pb2.ProducerIdentity:
         """with a commit: its offsets are pending until that transaction ends"""
 
@@ -1904,13 +1913,14 @@ class GroupCommand(_message.Message):
         convert_classic: Global___ConvertClassic | None = ...,
         ensure_empty_share_group: _builtins.bool = ...,
         revert_to_classic: _builtins.bool = ...,
+        count_missed: Global___DeletedRecords | None = ...,
         transaction: _client_pb2.ProducerIdentity | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit", "transaction_control", "convert_classic", "ensure_empty_share_group", "revert_to_classic"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit", "transaction_control", "convert_classic", "ensure_empty_share_group", "revert_to_classic", "count_missed"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -2427,6 +2437,7 @@ class GroupState(_message.Message):
     SHARE_FIELD_NUMBER: _builtins.int
     JOINED_HOUR_FIELD_NUMBER: _builtins.int
     IS_KEPT_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     group_epoch: _builtins.int
     target_epoch: _builtins.int
@@ -2446,6 +2457,10 @@ class GroupState(_message.Message):
     def classic(self) -> Global___ClassicState: ...
     @_builtins.property
     def transactions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ParticipantTransaction]: ...
+    @_builtins.property
+    def missed(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissedRecords]:
+        """from level 14"""
+
     def __init__(
         self,
         *,
@@ -2460,16 +2475,173 @@ class GroupState(_message.Message):
         share: _builtins.bool = ...,
         joined_hour: _builtins.int | None = ...,
         is_kept: _builtins.bool = ...,
+        missed: _abc.Iterable[Global___MissedRecords] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "classic", b"classic", "joined_hour", b"joined_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "offsets", b"offsets", "share", b"share", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "missed", b"missed", "offsets", b"offsets", "share", b"share", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__joined_hour: _TypeAlias = _typing.Literal["joined_hour"]  # noqa: Y015
     _WhichOneofArgType__joined_hour: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__joined_hour) -> _WhichOneofReturnType__joined_hour | None: ...
 
 Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
+
+@_typing.final
+class MissedRecords(_message.Message):
+    """What was deleted from a partition before a group had committed it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    COUNTED_AT_MS_FIELD_NUMBER: _builtins.int
+    records: _builtins.int
+    """in all, counted in offsets"""
+    start: _builtins.int
+    """from here to `end`, offsets are counted that the group may yet commit"""
+    end: _builtins.int
+    """no offset below it is counted again"""
+    counted_at_ms: _builtins.int
+    """when `records` last grew"""
+    @_builtins.property
+    def partition(self) -> Global___TopicPartitionId: ...
+    def __init__(
+        self,
+        *,
+        partition: Global___TopicPartitionId | None = ...,
+        records: _builtins.int = ...,
+        start: _builtins.int = ...,
+        end: _builtins.int = ...,
+        counted_at_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counted_at_ms", b"counted_at_ms", "end", b"end", "partition", b"partition", "records", b"records", "start", b"start"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MissedRecords: _TypeAlias = MissedRecords  # noqa: Y015
+
+@_typing.final
+class DeletedRecords(_message.Message):
+    """Offsets that a set retention or an explicit deletion has removed. From level 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Partition(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        PARTITION_FIELD_NUMBER: _builtins.int
+        START_FIELD_NUMBER: _builtins.int
+        END_FIELD_NUMBER: _builtins.int
+        partition: _builtins.int
+        start: _builtins.int
+        end: _builtins.int
+        """the new log start"""
+        def __init__(
+            self,
+            *,
+            partition: _builtins.int = ...,
+            start: _builtins.int = ...,
+            end: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "partition", b"partition", "start", b"start"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class Topic(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        TOPIC_ID_FIELD_NUMBER: _builtins.int
+        NAME_FIELD_NUMBER: _builtins.int
+        PARTITIONS_FIELD_NUMBER: _builtins.int
+        topic_id: _builtins.bytes
+        name: _builtins.str
+        @_builtins.property
+        def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedRecords.Partition]: ...
+        def __init__(
+            self,
+            *,
+            topic_id: _builtins.bytes = ...,
+            name: _builtins.str = ...,
+            partitions: _abc.Iterable[Global___DeletedRecords.Partition] | None = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "partitions", b"partitions", "topic_id", b"topic_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TOPICS_FIELD_NUMBER: _builtins.int
+    NOW_MS_FIELD_NUMBER: _builtins.int
+    now_ms: _builtins.int
+    """set by the coordinator"""
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedRecords.Topic]: ...
+    def __init__(
+        self,
+        *,
+        topics: _abc.Iterable[Global___DeletedRecords.Topic] | None = ...,
+        now_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["now_ms", b"now_ms", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletedRecords: _TypeAlias = DeletedRecords  # noqa: Y015
+
+@_typing.final
+class DeletionReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RAFT_GROUP_ID_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    raft_group_id: _builtins.int
+    """of the partition of __groups"""
+    @_builtins.property
+    def deleted(self) -> Global___DeletedRecords: ...
+    def __init__(
+        self,
+        *,
+        raft_group_id: _builtins.int = ...,
+        deleted: Global___DeletedRecords | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "raft_group_id", b"raft_group_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletionReport: _TypeAlias = DeletionReport  # noqa: Y015
+
+@_typing.final
+class DeletionReportAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletionReportAnswer: _TypeAlias = DeletionReportAnswer  # noqa: Y015
 
 @_typing.final
 class ReadersQuery(_message.Message):
@@ -5133,7 +5305,10 @@ class FinishRestore(_message.Message):
     QUOTAS_FIELD_NUMBER: _builtins.int
     SECURITY_FIELD_NUMBER: _builtins.int
     GROUP_CONFIGS_FIELD_NUMBER: _builtins.int
+    NOW_MS_FIELD_NUMBER: _builtins.int
     backup_id: _builtins.bytes
+    now_ms: _builtins.int
+    """from level 14"""
     @_builtins.property
     def quotas(self) -> _client_pb2.QuotaSettings: ...
     @_builtins.property
@@ -5149,10 +5324,11 @@ class FinishRestore(_message.Message):
         quotas: _client_pb2.QuotaSettings | None = ...,
         security: Global___ChangeSecurity | None = ...,
         group_configs: _abc.Iterable[Global___GroupConfigs] | None = ...,
+        now_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["quotas", b"quotas", "security", b"security"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "group_configs", b"group_configs", "quotas", b"quotas", "security", b"security"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_id", b"backup_id", "group_configs", b"group_configs", "now_ms", b"now_ms", "quotas", b"quotas", "security", b"security"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5467,10 +5643,13 @@ class Position(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     UNSETTLED_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    MISSED_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """of a queue: all messages below it are settled"""
     unsettled: _builtins.int
     leader_epoch: _builtins.int
+    missed: _builtins.int
+    """of a queue: its total"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     def __init__(
@@ -5480,10 +5659,11 @@ class Position(_message.Message):
         offset: _builtins.int = ...,
         unsettled: _builtins.int = ...,
         leader_epoch: _builtins.int = ...,
+        missed: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "leader_epoch", b"leader_epoch", "offset", b"offset", "unsettled", b"unsettled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "leader_epoch", b"leader_epoch", "missed", b"missed", "offset", b"offset", "unsettled", b"unsettled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

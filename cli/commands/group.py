@@ -71,7 +71,8 @@ def run_describe(arguments: argparse.Namespace) -> int:
         print_json(group_json(described))
         return 0
     name = printable(described.group)
-    print(f"group {name}, {described.state}, epoch {described.group_epoch}, lag {described.lag}\n")
+    missed = f", missed {described.missed} records that were deleted unread" if described.missed else ""
+    print(f"group {name}, {described.state}, epoch {described.group_epoch}, lag {described.lag}{missed}\n")
     print_table(
         ("member", "client", "epoch", "partitions", "revoking"),
         [
@@ -80,9 +81,10 @@ def run_describe(arguments: argparse.Namespace) -> int:
         ],
     )
     print()
+    fields = ["topic", "partition", "offset", "high_watermark", "lag", *(["missed"] if described.missed else [])]
     print_table(
-        ("topic", "partition", "offset", "high watermark", "lag"),
-        [(at.topic, at.partition, at.offset, at.high_watermark, at.lag) for at in described.offsets],
+        [field.replace("_", " ") for field in fields],
+        [[getattr(at, field) for field in fields] for at in described.offsets],
     )
     return 0
 
@@ -161,6 +163,7 @@ def group_json(described: GroupDescription) -> dict[str, object]:
         "state": described.state,
         "group_epoch": described.group_epoch,
         "lag": described.lag,
+        "missed": described.missed,
         "members": [
             {
                 "member_id": member.member_id,
@@ -179,6 +182,7 @@ def group_json(described: GroupDescription) -> dict[str, object]:
                 "offset": at.offset,
                 "high_watermark": at.high_watermark,
                 "lag": at.lag,
+                "missed": at.missed,
             }
             for at in described.offsets
         ],

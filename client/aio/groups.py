@@ -71,12 +71,14 @@ class Groups:
             if entry.offset >= 0
         }
         topics = {tp.topic for tp in committed} | {topic for member in answer.members for topic in member.topics}
-        topics |= {one.partition.topic for one in answer.backlogs}
+        topics |= {one.partition.topic for one in answer.backlogs} | {one.partition.topic for one in answer.missed}
+        missed = {(one.partition.topic, one.partition.partition): one.records for one in answer.missed}
         backlogs = {(one.partition.topic, one.partition.partition): one for one in answer.backlogs if one.offset >= 0}
 
-        def with_backlog(at: GroupOffset) -> GroupOffset:
-            found = backlogs.get((at.topic, at.partition))
-            return at if found is None else replace(at, offset=found.offset, lag=found.unsettled)
+        def with_counts(at: GroupOffset) -> GroupOffset:
+            if (found := backlogs.get((at.topic, at.partition))) is None:
+                return replace(at, missed=missed.get((at.topic, at.partition), 0))
+            return replace(at, offset=found.offset, lag=found.unsettled, missed=found.missed)
 
         parts = await asyncio.gather(*(self._progress(topic, committed, deadline) for topic in sorted(topics)))
         return GroupDescription(
@@ -84,7 +86,7 @@ class Groups:
             state=answer.state,
             group_epoch=answer.group_epoch,
             members=tuple(_member(member) for member in answer.members),
-            offsets=tuple(with_backlog(offset) for part in parts for offset in part),
+            offsets=tuple(with_counts(offset) for part in parts for offset in part),
         )
 
     async def _progress(

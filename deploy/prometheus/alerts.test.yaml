@@ -320,6 +320,21 @@ tests:
               summary: group billing is over 15 minutes behind in orders
               runbook: deploy/runbooks/QuorumlogConsumerLag.md
 
+  - name: a group has missed records
+    interval: 1m
+    input_series:
+      - series: quorumlog_group_missed_records{job="quorumlog",instance="node-1",messaging_consumer_group_name="billing"}
+        values: "_ _ 90 90"
+    alert_rule_test:
+      - { alertname: QuorumlogRecordsMissed, eval_time: 1m, exp_alerts: [] }
+      - alertname: QuorumlogRecordsMissed
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, messaging_consumer_group_name: billing }
+            exp_annotations:
+              summary: records were deleted before group billing had read them
+              runbook: deploy/runbooks/QuorumlogRecordsMissed.md
+
   - name: a certificate with ten days left is a warning
     interval: 1m
     input_series:

@@ -149,6 +149,13 @@ groups:
           summary: "group {{ $labels.messaging_consumer_group_name }} is over 15 minutes behind in {{ $labels.messaging_destination_name }}"
           runbook: deploy/runbooks/QuorumlogConsumerLag.md
 
+      - alert: QuorumlogRecordsMissed
+        expr: sum by (job, messaging_consumer_group_name) (quorumlog_group_missed_records{job=~"quorumlog.*"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "records were deleted before group {{ $labels.messaging_consumer_group_name }} had read them"
+          runbook: deploy/runbooks/QuorumlogRecordsMissed.md
+
       - alert: QuorumlogQueueBacklog
         expr: max by (job, queue) (quorumlog_queue_oldest_age_seconds{job=~"quorumlog.*",role="work"}) > 900
         for: 10m

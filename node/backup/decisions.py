@@ -7,6 +7,7 @@ from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.policies import put_queue, queue_under
 from quorumlog.node.metadata.changes import Decision
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import PlaceTopic, create_queue, with_defaults
 from quorumlog.node.metadata.share_groups import check_configs
 from quorumlog.node.metadata.state import CatalogueState
@@ -25,7 +26,9 @@ from quorumlog.proto.internal_pb2 import (
 )
 
 
-def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: PlaceTopic, certificates: bool) -> Decision:
+def decide(
+    catalogue: CatalogueState, request: ImportClusterRequest, place: PlaceTopic, certificates: bool, now_ms: int
+) -> Decision:
     """The command for a request; None if there is nothing to do. `certificates` is as in `security.decide`."""
     ids = request.reserve_ids
     match request.WhichOneof("step") if request.backup_id else None:
@@ -38,16 +41,20 @@ def decide(catalogue: CatalogueState, request: ImportClusterRequest, place: Plac
         case "amqp":
             return _topology(catalogue, request.amqp, place)
         case "finish":
-            return _finish(catalogue, request.backup_id, request.finish, certificates)
+            return _finish(catalogue, request.backup_id, request.finish, certificates, now_ms)
         case "check":
-            decision = _finish(catalogue, request.backup_id, request.check, certificates)
+            decision = _finish(catalogue, request.backup_id, request.check, certificates, now_ms)
             return decision if isinstance(decision, pb.Error) else None
         case _:
             return make_error(pb.INVALID_REQUEST, "the request is malformed", hint="use quorumlog backup restore")
 
 
-def _finish(catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings, certificates: bool) -> Decision:
+def _finish(
+    catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings, certificates: bool, now_ms: int
+) -> Decision:
     finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas)
+    if catalogue.feature_level >= FeatureLevel.RESTORED_AGE:
+        finish.now_ms = now_ms
     for configs in settings.group_configs:
         if configs.group not in catalogue.group_configs:
             if error := check_configs(catalogue, ShareGroupRequest(group=configs.group, set=configs.values)):

@@ -64,6 +64,7 @@ from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.redrive import RedriveHandler
 from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.broker.readers.commits import CommitCalls
+from quorumlog.node.broker.readers.deletions import DeletionReports
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Holds
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
@@ -138,12 +139,13 @@ class Components:
         group_settings = options.group_settings or GroupSettings(retention_seconds=config.group_retention_seconds)
         self.floor = add(Floor(context, CommitCalls(context, group_settings)))
         self.holds = add(Holds(context, self.floor))
-        self.retention = add(Retention(context, self.snapshots, self.floor, self.holds))
+        deletions = DeletionReports(context)
+        self.retention = add(Retention(context, self.snapshots, self.floor, self.holds, deletions))
         self.leftovers = add(Leftovers(context, self.retention))
         appender = Appender(context, options.observer)
         self.compactor = add(Compactor(context, cold_reader, self.floor, appender.reserve.may_grow))
         self.snapshot_scheduler = add(SnapshotScheduler(context, opened.storage))
-        self.record_deletion = DeleteRecordsHandler(context)
+        self.record_deletion = DeleteRecordsHandler(context, deletions)
 
         add(self.in_sync)
         self.claims = StartupElection(context)

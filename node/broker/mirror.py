@@ -22,6 +22,7 @@ from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.produce.append import Appender, Prepared
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.metadata.configs import effective
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mirror.decisions import decide, progress_with, refuse_write
 from quorumlog.node.mirror.entries import adopt, gap_entry
@@ -191,7 +192,8 @@ class MirrorHandler(Service):
         config = effective(found.topic.configs)
         now_ms = self._context.clock.wall_ms()
         suspended = () if found.topic.mirror is None else suspended_retention(found.topic.mirror)
-        oldest_ms = None if config.retention_ms is None else now_ms - config.retention_ms
+        keeps_age = self._context.catalogue.feature_level < FeatureLevel.RESTORED_AGE  # or the promotion restarts it
+        oldest_ms = now_ms - config.retention_ms if keeps_age and config.retention_ms is not None else None
         search = ExpirySearch(
             extent_of(replica), None, None, replica.log_start_offset, replica.readable_end, False, None
         )

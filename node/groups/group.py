@@ -87,6 +87,8 @@ class Group:
     """When its first member joined; None if none has since feature level 14."""
     is_kept: bool = False
     """Whether it is never taken for a throw-away group, as after a member has resumed from its commits."""
+    missed: dict[TopicPartition, internal_pb2.MissedRecords] = field(default_factory=dict)
+    """The partitions whose records were deleted before it had committed them."""
 
     def has_expired(self, hours: int, retention_hours: int) -> bool:
         """Whether it has been unused for longer than the retention. It is deleted then, unless it has a backlog."""
@@ -182,6 +184,7 @@ class Group:
             share=self.share,
             joined_hour=self.joined_hour,
             is_kept=self.is_kept,
+            missed=[self.missed[partition] for partition in sorted(self.missed)],
             transactions=self.transactions.stored(),
         )
 
@@ -193,6 +196,7 @@ class Group:
         group.share = state.share
         group.joined_hour = state.joined_hour if state.HasField("joined_hour") else None
         group.is_kept = state.is_kept
+        group.missed = {TopicPartition.of(one.partition): one for one in state.missed}
         group.transactions = Participant(state.transactions)
         for stored in state.members:
             member = Member(

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
+from quorumlog.node.groups import subscribed
 from quorumlog.node.groups.group import CommittedOffset, Group
-from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, decode_subscription
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.throw_away import Standing, standing_of
 from quorumlog.node.groups.topics import TopicPartition
@@ -29,14 +28,13 @@ def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) 
     ids_by_name = {topic.name: topic.topic_id for topic in query.topics}
     lowest: dict[tuple[str, Standing, bool], dict[TopicPartition, _Row]] = {}  # by class of readers
     for group in state.groups.values():
-        if group.share or not (topic_ids := asked.keys() & _topics_of(group, ids_by_name)):
+        if group.share or not (topic_ids := asked.keys() & subscribed.topics_of(group, ids_by_name)):
             continue
         standing = standing_of(group, state.hours, retention_hours)
         # An archiver leaves its own group out, so that one must not stand for others.
         alone = group.name if query.every or is_archive_group(group.name) else ""
         for topic_id in sorted(topic_ids):
-            is_copy = _is_copy(group, topic_id)
-            rows = lowest.setdefault((alone, standing, is_copy), {})
+            rows = lowest.setdefault((alone, standing, subscribed.is_copy(group, topic_id)), {})
             for partition in asked[topic_id]:
                 committed = group.offsets.get(partition)
                 offset = 0 if committed is None else max(0, committed.offset)
@@ -62,30 +60,3 @@ def _to_wire(partition: TopicPartition, row: _Row, standing: int, is_copy: bool)
         has_members=row.group.size > 0,
         is_copy=is_copy,
     )
-
-
-def _topics_of(group: Group, ids_by_name: Mapping[str, bytes]) -> set[bytes]:
-    """The topics in which a group has a commit, and those of `ids_by_name` to which a member subscribes."""
-    topic_ids = {partition.topic_id for partition in group.offsets}
-    if group.transactions.open:
-        topic_ids.update(partition.topic_id for partition in group.unstable())
-    if group.size:
-        topic_ids.update(ids_by_name[name] for name in _subscriptions(group) if name in ids_by_name)
-    return topic_ids
-
-
-def _subscriptions(group: Group) -> Iterator[str]:
-    for member in group.members.values():
-        yield from member.topics
-    if group.classic is not None and group.classic.protocol_type == CONSUMER:
-        for classic in group.classic.members.values():
-            for protocol in classic.protocols[:1]:  # each assignor gets the same topics
-                yield from decode_subscription(protocol.metadata)
-            yield from decode_assignment(classic.assignment)
-
-
-def _is_copy(group: Group, topic_id: bytes) -> bool:
-    """Whether the group reads the topic only in the cluster from which a mirror copies it."""
-    if group.size or group.transactions.open:
-        return False
-    return all(one.mirrored for partition, one in group.offsets.items() if partition.topic_id == topic_id)

@@ -18,6 +18,7 @@ from quorumlog.node.groups.kafka.conversion import reverted
 from quorumlog.node.groups.kafka.errors import GroupError, group_error
 from quorumlog.node.groups.kafka.fencing import fence_commit, fence_transactional_commit
 from quorumlog.node.groups.kafka.messages import Sender
+from quorumlog.node.groups.missed import count_missed, discount_processed, find_overtaken
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
@@ -28,7 +29,7 @@ from quorumlog.proto.findings.archives import is_archive_group
 NO_OFFSET = -1
 """In a commit: forget the partition. In an answer: nothing is committed."""
 
-_FOR_ANY_TYPE = ("remove_members", "delete_group", "expire_groups", "transaction_control")
+_FOR_ANY_TYPE = ("remove_members", "delete_group", "expire_groups", "count_missed", "transaction_control")
 CHANGED_GROUPS = 64
 """How many changed groups are left for the next snapshot to encode. It blocks the event loop while it does so."""
 
@@ -81,6 +82,7 @@ class GroupsState:
             "commit_offsets": self._commit_offsets,
             "delete_group": self._delete_group,
             "expire_groups": self._expire_groups,
+            "count_missed": self._count_missed,
             "set_classic": self._set_classic,
             "convert_classic": self._convert_classic,
             "revert_to_classic": self._revert_to_classic,
@@ -111,6 +113,9 @@ class GroupsState:
         if command.group in self.groups:
             if not isinstance(result, pb.Error) and not result.fenced:
                 self.groups[command.group].last_active_hour = self.hours
+            if self.groups[command.group].missed:
+                commits = (*command.commit_offsets.offsets, *command.kafka_commit.offsets)
+                discount_processed(self.groups[command.group], commits)
             self.index.touch(self.groups[command.group])
             self._changed[command.group] = None
             self._encode_ahead(1 + len(command.commit_offsets.offsets) + len(command.kafka_commit.offsets))
@@ -378,6 +383,7 @@ class GroupsState:
                 continue  # the group has moved here
             if stored.offset == NO_OFFSET:
                 group.offsets.pop(partition, None)
+                group.missed.pop(partition, None)
             else:
                 group.offsets[partition] = loaded_offset(stored)
         return GroupChange(name)
@@ -463,6 +469,12 @@ class GroupsState:
             self._stored.pop(name, None)
             self._changed.pop(name, None)
             self.index.remove(name)
+        return GroupChange(command.group)
+
+    def _count_missed(self, command: internal_pb2.GroupCommand) -> Result:
+        for overtaken in find_overtaken(self.groups.values(), command.count_missed):
+            count_missed(overtaken, command.count_missed.now_ms)
+            self._stored.pop(overtaken.group.name, None)
         return GroupChange(command.group)
 
     def _find_member(self, name: str, member_id: str) -> tuple[Group | None, Member | None]:

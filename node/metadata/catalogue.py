@@ -301,7 +301,7 @@ class Catalogue(CatalogueState):
         self._set_group_configs(command.group_configs)
         for topic in list(self.topics.values()):
             if topic.restoring == command.backup_id:
-                self.set_topic(replace(topic, restoring=b""))
+                self.set_topic(replace(topic, restoring=b"", restored_at_ms=command.now_ms))
         self.catalogue_version += 1
         return CatalogueChange()
 

@@ -34,6 +34,10 @@ class FeatureLevel(IntEnum):
     RELEASE_0_7 = 13
 
     RELEASE_0_8 = 14
+    MISSED_RECORDS = 14
+    """Consumer groups count the records that were deleted before they had committed them."""
+    RESTORED_AGE = 14
+    """Retention counts a record's age from its topic's restore or promotion."""
     EXHAUSTED_LETTERS = 14
     """Share groups and AMQP queues without a dead-letter route keep the messages that have used up their attempts."""
     MQTT_RESERVED_IDS = 14

@@ -10,6 +10,7 @@ from copy import copy
 from dataclasses import replace
 
 from quorumlog.node.metadata.changes import CatalogueChange
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
@@ -44,7 +45,10 @@ def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> Catalogue
         mirror.asked += change.ask
         mirror.promoted = change.promoted_partitions == len(topic.partitions)
         mirror.promoting = (mirror.promoting or change.promoting) and not mirror.promoted
-        catalogue.topics[topic.name] = replace(topic, mirror=mirror)
+        # Retention was suspended until now. If the source has been down for long, it would delete everything at once.
+        restarts_age = mirror.promoted and catalogue.feature_level >= FeatureLevel.RESTORED_AGE
+        restored_at_ms = command.now_ms if restarts_age else topic.restored_at_ms
+        catalogue.topics[topic.name] = replace(topic, mirror=mirror, restored_at_ms=restored_at_ms)
         if suspended_retention(topic.mirror) != suspended_retention(mirror):
             retained.append(topic)
     return CatalogueChange(retained=tuple(retained))

@@ -34,6 +34,7 @@ def stored_topic(topic: Topic) -> internal_pb2.TopicState:
         first_producer_id=topic.first_producer_id,
         created_at_ms=topic.created_at_ms,
         restoring=topic.restoring,
+        restored_at_ms=topic.restored_at_ms,
         had_codec=topic.had_codec,
         mirror=topic.mirror,
     )
@@ -65,6 +66,7 @@ def loaded_topic(state: internal_pb2.TopicState) -> Topic:
         first_producer_id=state.first_producer_id,
         created_at_ms=state.created_at_ms,
         restoring=state.restoring,
+        restored_at_ms=state.restored_at_ms,
         had_codec=state.had_codec,
         mirror=state.mirror if state.HasField("mirror") else None,
     )

@@ -158,6 +158,8 @@ class Topic:
     created_at_ms: int
     restoring: bytes = b""
     """The id of the backup being restored into the topic, or empty. Only the restore may use the topic meanwhile."""
+    restored_at_ms: int = 0
+    """When a restore or a promotion opened the topic, or 0. For retention, none of its records is older than that."""
     first_producer_id: int = 0
     """Producers with lower ids may have written to an earlier topic of this name."""
     mirror: internal_pb2.TopicMirror | None = None

@@ -201,6 +201,8 @@ class Dispatcher:
         """When to deliver again, if the deletion that `drain` prepares does not come."""
         self._drained = False
         """Whether `drain` has moved all dead letters, so that the queue may be deleted."""
+        self.missed_at = -inf
+        """When it last counted messages that the topic had removed, in seconds of the monotonic clock."""
 
         if state.resignation is not None:
             self.leases.take_over(state.resignation)
@@ -551,6 +553,7 @@ class Dispatcher:
     def _propose(self, now: float) -> None:
         if self.backlogs.missed:
             self.table.totals["missed"] += self.backlogs.missed
+            self.missed_at = now
             self.backlogs.missed = 0
         if self.backlogs.skipped:
             self.table.totals["skipped"] += self.backlogs.skipped

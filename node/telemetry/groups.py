@@ -18,6 +18,7 @@ from typing import NamedTuple
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.index import GroupIndex
+from quorumlog.node.groups.missed import describe_missed
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition
 from quorumlog.node.replica.machine import CommandMachine
@@ -81,8 +82,14 @@ class GroupSurvey:
             if home.led_here:
                 sample.add(Metric.MEMBERS, group.size, *self._groups.labels(group.name))
                 sample.add(Metric.REBALANCES, group.group_epoch, *self._groups.labels(group.name))
+                self._add_missed(group, sample)
             behind += await self._add_lag(group, home, sample)
         await self._add_ages(behind, sample)
+
+    def _add_missed(self, group: Group, sample: Sample) -> None:
+        for missed in describe_missed(group, self._broker.parts.groups.topics, self._broker.clock.wall_ms()):
+            if missed.is_recent:
+                sample.add(Metric.MISSED_RECORDS, missed.records, *self._groups.labels(group.name))
 
     async def _add_lag(self, group: Group, home: _Home, sample: Sample) -> list[_Behind]:
         broker = self._broker

@@ -153,6 +153,13 @@ class Metric(Enum):
         GROUP,
         TOPIC,
     )
+    MISSED_RECORDS = (
+        "quorumlog.group.missed.records",
+        "gauge",
+        "{record}",
+        "Records deleted before a group or a queue read them, until a day after the last (sum over nodes)",
+        GROUP,
+    )
     LAG_UNKNOWN = (
         "quorumlog.group.lag.unknown",
         "gauge",

@@ -17,6 +17,7 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
     names.keep_only(lambda name: name in broker.catalogue.queues or name in broker.catalogue.amqp.streams)
     _survey_streams(broker, names, sample)
     subscriptions = Names(broker.context.config.metrics_names_max)
+    readers = Names(broker.context.config.metrics_names_max)
     sources = defaultdict(list)
     is_delay_queue = broker.catalogue.amqp.is_delay_queue
     for queue in broker.catalogue.queues.values():
@@ -40,6 +41,8 @@ def survey_queues(broker: Broker, names: Names, sample: Sample) -> None:
         sample.add(Metric.QUEUE_UNATTENDED, stats.ready * lacks_worker(broker.catalogue, stats), label)
         sample.add(Metric.QUEUE_BLOCKED, bool(stats.problem), label)
         sample.add(Metric.NEW_DEAD, stats.new_dead, label, "queue" if stats.dead_letters else "exchange")
+        if stats.has_missed_recently:
+            sample.add(Metric.MISSED_RECORDS, stats.totals["missed"], *readers.labels(stats.group or name))
         if (found := broker.catalogue.queues.get(name)) is not None and found.group_type == SHARE:
             assert replica.partition is not None
             lag = sum(counts.values()) - replica.partition.timers.delayed

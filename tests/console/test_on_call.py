@@ -121,6 +121,18 @@ def test_a_search_for_a_key_of_a_compacted_topic_starts_with_its_latest_record(b
     browser.find("details:first-child:has(.latest)", "new")
 
 
+def test_an_overtaken_group_shows_what_it_has_missed(http, client):
+    client.topics.create("brief", partitions=1)
+    client.groups.reset("overtaken", "brief", to="earliest")
+    with client.producer() as producer:
+        producer.send_many("brief", [b"x"] * 3)
+    client.topics.alter("brief", set={"retention.ms": 1})
+    until(lambda: http("GET /api/groups/overtaken")["missed"] == 3, "the group is overtaken")
+    assert "Missed records: 3" in http("GET /groups/overtaken")
+    until(lambda: "missed 3" in http("GET /groups"), "the list shows it")
+    client.groups.delete("overtaken")
+
+
 def test_the_overview_sums_up_abandoned_groups_and_its_api_lists_each(http, client):
     def abandoned():
         return [one for one in http("GET /api/overview")["findings"] if one["code"] == "GROUP_NO_MEMBERS"]

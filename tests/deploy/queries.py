@@ -28,8 +28,8 @@ class Query(NamedTuple):
     @property
     def is_common(self) -> bool:
         """Whether traffic.py gives it series. test_queries.py checks the names in the others too."""
-        rare = r'quorumlog_(archive|audit|mirror|bridge|half|backup_age|oidc|mqtt_subscriber_lag)|route="exchange"'
-        return not re.search(rare, self.expression)
+        rare = "archive|audit|mirror|bridge|half|backup_age|oidc|group_missed|mqtt_subscriber_lag"
+        return not re.search(f'quorumlog_({rare})|route="exchange"', self.expression)
 
     @property
     def labels(self) -> set[str]:

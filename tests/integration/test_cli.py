@@ -113,6 +113,19 @@ def test_an_input_that_cannot_be_read_is_named(program: Program, name: str) -> N
     )
 
 
+def test_a_group_is_told_what_a_set_retention_has_taken(program: Program, name: str) -> None:
+    program.run("topic", "create", name, "-p", 1)
+    program.run("produce", name, stdin="a\nb\nc\n")
+    assert program.lines("consume", name, "-g", name, "-n", 1) == ["a"]
+    program.run("topic", "alter", name, "-c", "retention.ms=1")
+    until(lambda: program.json("group", "describe", name)["missed"] == 2, "the group is overtaken", pause=0.5)
+    program.run("group", "reset", name, "-t", name, "--to", "start")
+    assert "lag 0, missed 2" in program.run("group", "describe", name).stdout
+    found = [one for one in program.json("doctor")["findings"] if one["code"] == "RECORDS_MISSED"]
+    assert [one["subject"] for one in found] == [f"group {name}"]
+    program.run("group", "delete", name)
+
+
 def test_a_group_goes_on_where_it_was(program: Program, name: str) -> None:
     program.run("topic", "create", name, "-p", 1)
     program.run("produce", name, stdin="".join(f"{number}\n" for number in range(5)))

@@ -27,6 +27,7 @@ from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets_on_
 from tests.simulation.helpers.mirror import call, change
 from tests.simulation.helpers.topics import controller
 from tests.simulation.helpers.transactions import Producer, start
+from tests.simulation.helpers.unread import log_start, pass_days
 from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, restart
 
 pytestmark = pytest.mark.slow
@@ -220,6 +221,18 @@ def test_a_mirror_run_with_endless_retention_still_follows_the_log_start():
     append(world, sparse(0, [0, 1, 2]), end_offset=3)
     append(world, end_offset=3, log_start_offset=2)
     assert replica_of(leader(world)).log_start_offset == 2
+
+
+def test_records_count_their_age_from_the_promotion():
+    world = mirrored(configs={"retention.ms": "86400000"}, report={"details": {}})
+    append(world, sparse(0, [0, 1, 2]), end_offset=3)
+    pass_days(world, 30)
+    assert not answer(world, send(world, preview_retention=True)).kept_from
+    update(world, promoted_partitions=1)
+    world.run(3)
+    assert log_start(world) == 0
+    pass_days(world, 32)
+    assert log_start(world) == 3
 
 
 def test_the_sources_size_limit_waits_for_the_promotion_and_then_cuts_as_previewed():

@@ -455,7 +455,7 @@ def test_configs_are_checked_reach_the_queue_and_survive_a_backup():
     (target := Catalogue()).restore(saved := admin.broker.catalogue.snapshot())
     assert target.group_configs.pop(GROUP).values == wanted
     finish = plan.settings(ClusterSnapshot.FromString(saved), ClusterSnapshot(), [])
-    target.apply(1, decide(target, ImportClusterRequest(backup_id=b"b", finish=finish), None, False))
+    target.apply(1, decide(target, ImportClusterRequest(backup_id=b"b", finish=finish), None, False, 0))
     assert target.group_configs[GROUP].values == wanted
 
 

@@ -27,7 +27,7 @@ _ITEM_BYTES: Final = 16
 """An upper bound on the bytes that encoding adds to a record, or to a header."""
 
 _CREATION_CONFIGS: Final = {"retention.ms": "-1", "max.message.bytes": str(BATCH_BYTES_MAX)}
-_NEEDED_CONFIGS: Final = {"cleanup.policy": "delete", "message.timestamp.type": "CreateTime"}
+_NEEDED_CONFIGS: Final = {"cleanup.policy": "delete", "message.timestamp.type": "CreateTime", "retention.bytes": "-1"}
 """What an existing topic must have. With other values, it would drop records or replace their timestamps."""
 
 

@@ -14,6 +14,8 @@ from quorumlog.tools.backup.selection import ALL_QUEUES, selected_from
 from quorumlog.tools.backup.store import BackupError
 
 CONFLICTS_SHOWN = 10
+RESTORED_AGE_LEVEL = 14
+SHORT_RETENTION_MS = 3_600_000
 
 
 def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> None:
@@ -87,15 +89,26 @@ def topics(
     return list(planned.values())
 
 
-def retention_notes(planned: list[ImportTopic]) -> list[str]:
-    """Warn if retention may at once delete the old records that the restore is meant to bring back."""
-    return [
-        f"retention of {one.create.name!r} counts from when each record was first written; "
-        "to keep older ones, restore with --config retention.ms=-1"
+def retention_notes(planned: list[ImportTopic], target: ClusterSnapshot) -> list[str]:
+    """Warn if retention may soon delete the records that the restore is meant to bring back."""
+    aging = [
+        one.create
         for one in planned
         if one.create.configs.get("retention.ms") != "-1"
         and one.create.configs.get("cleanup.policy") != "compact"
         and not any(queue.owns_topic for queue in one.queues)
+    ]
+    if aging and target.feature_level < RESTORED_AGE_LEVEL:
+        note = (
+            f"warning: below feature level {RESTORED_AGE_LEVEL}, retention counts from when each record was first "
+            "written; first run quorumlog cluster upgrade, or restore with --config retention.ms=-1"
+        )
+        return [note]
+    return [
+        f"warning: topic {one.name!r} deletes its records {retention_ms} ms after the restore; "
+        f"to keep them: quorumlog topic alter {one.name} -c retention.ms=-1"
+        for one in aging
+        if (retention_ms := one.configs.get("retention.ms", "")).isdecimal() and int(retention_ms) < SHORT_RETENTION_MS
     ]
 
 

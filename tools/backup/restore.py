@@ -86,8 +86,8 @@ class RestoreRun:
         await mqtt.check_clearing(self._remote, in_the_way, keeping)
         topics = plan.topics(saved, target, replicas, configs, self.notes)
         amqp = plan.topology(saved, (queue.name for queue in self.attached))
+        self.notes += plan.retention_notes(topics, target)
         if not self._whole:
-            self.notes += plan.retention_notes(topics)
             await for_each(self.backup.contents.groups, self._check_group)
             for queue in (queue for topic in topics for queue in topic.queues):
                 queue.queue_id = 0  # the original's workers must not settle its messages

@@ -40,6 +40,7 @@ class GroupProgress:
     members: tuple[pb.GroupMember, ...]
     offsets: Mapping[TopicPartition, int]
     lags: Mapping[TopicPartition, int]
+    missed: int = 0
 
     @property
     def lag(self) -> int:
@@ -92,4 +93,5 @@ def _progress(group: pb.DescribeGroupResponse, logs: Mapping[str, list[pb.Replic
     for one in group.backlogs:
         if one.offset >= 0:
             lags[TopicPartition(one.partition.topic, one.partition.partition)] = one.unsettled
-    return GroupProgress(tuple(group.members), offsets, lags)
+    missed = sum(one.records for one in group.missed) + sum(one.missed for one in group.backlogs)
+    return GroupProgress(tuple(group.members), offsets, lags, missed)

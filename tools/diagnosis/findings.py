@@ -6,6 +6,7 @@ from quorumlog.tools.diagnosis.backups import backup_findings
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.tools.diagnosis.dead_letters import dead_letter_findings
 from quorumlog.tools.diagnosis.examine import judge, worst_first
+from quorumlog.tools.diagnosis.missed import missed_findings
 from quorumlog.tools.diagnosis.oidc import oidc_findings
 from quorumlog.tools.diagnosis.refusals import refusal_findings
 from quorumlog.tools.diagnosis.sample import Sample
@@ -21,6 +22,7 @@ def diagnoses_of(earlier: Sample, later: Sample) -> list[Diagnosis]:
             *oidc_findings(later.examination.answers.values()),
             *trust_findings(later.examination.answers.values()),
             *backlog_findings(earlier, later),
+            *missed_findings(later.examination),
             *backup_findings(later.examination),
             *dead_letter_findings(later.examination),
             *refusal_findings(later),  # last, because the overview shows only the first findings

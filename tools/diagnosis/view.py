@@ -65,6 +65,7 @@ class GroupRow:
     members: int
     lag: int
     records_per_second: float | None
+    missed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +194,7 @@ def _urgency(row: TopicRow) -> tuple[bool, bool, bool, str]:
 def _group(name: str, before: GroupProgress | None, now: GroupProgress, seconds: float) -> GroupRow:
     known = before.offsets if before is not None else {}
     moved = [offset - known[place] for place, offset in now.offsets.items() if place in known]
-    return GroupRow(name, len(now.members), now.lag, _rate(moved, seconds))
+    return GroupRow(name, len(now.members), now.lag, _rate(moved, seconds), now.missed)
 
 
 def _rate(differences: Sequence[int], seconds: float) -> float | None:

@@ -79,7 +79,9 @@ class RestoreHandler(Service):
         place = partial(self._admin.place_topic, replaces=request.topic.replaces)
         context.changes.answer(
             bp.ImportClusterResponse,
-            lambda _: decide(context.catalogue, request, place, context.config.takes_client_certificates),
+            lambda _: decide(
+                context.catalogue, request, place, context.config.takes_client_certificates, context.clock.wall_ms()
+            ),
             reply,
             validate_only=request.HasField("check") or request.topic.create.validate_only,
         )

@@ -296,8 +296,11 @@ class Compactor(Service):
         held_bytes = partition.compaction.copied_bytes(limit, partition.next_offset)
         if too_soon or held_bytes > OLD_COPIES_MAX * partition.compaction.size_bytes > 0:
             return
-        expired_below = partial(partition.compaction.tombstones_before, now_ms - config.tombstone_ms)
-        tombstones_below = expired_below()
+        expired_ms = now_ms - config.tombstone_ms
+        expired_below = partial(partition.compaction.tombstones_before, expired_ms)
+        topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
+        is_newly_restored = topic is not None and expired_ms < topic.restored_at_ms
+        tombstones_below = 0 if is_newly_restored else expired_below()
         if tombstones_below and config.keeps_unread:
             if floor is None and first_index is None and expired_below(self._floor.estimate(leader)):
                 self._with_floor(

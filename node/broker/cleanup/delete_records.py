@@ -8,6 +8,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.fetch.partition_reader import epoch_end
+from quorumlog.node.broker.readers.deletions import DeletionReports
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.mqtt_topics import refuse_direct_change
 from quorumlog.node.replica.replica import CommittedEntry
@@ -22,7 +23,8 @@ from quorumlog.raft import EntryKind
 class DeleteRecordsHandler:
     """Runs on the partition's leader."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, deletions: DeletionReports) -> None:
+        self._deletions = deletions
         self._router = context.router
         self._leaders = context.leaders
         self._drops = context.drops
@@ -79,6 +81,7 @@ class DeleteRecordsHandler:
         if offset <= start or request.validate_only:
             return max(offset, start)
         control = internal_pb2.ControlRecord(log_start=internal_pb2.LogStart(log_start_offset=offset))
+        self._deletions.report(replica, offset)
         commit = partial(leader.commit, EntryKind.CONTROL, control.SerializeToString())
         if isinstance(result := await uninterrupted(Callback[CommittedEntry | pb.Error](commit)), pb.Error):
             raise Refused(result)

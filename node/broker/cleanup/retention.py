@@ -25,6 +25,7 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Part
+from quorumlog.node.broker.readers.deletions import DeletionReports
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Deletion, Holds
 from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
@@ -79,6 +80,8 @@ class _Rules(NamedTuple):
 
     config: TopicConfig
     queues: list[pb.Queue]
+    restored_at_ms: int
+    """See `Topic`."""
 
     @property
     def hold_cause(self) -> pb.HoldCause.ValueType | None:
@@ -91,7 +94,15 @@ class _Rules(NamedTuple):
 class Retention(Service):
     """Trims the groups that this node leads."""
 
-    def __init__(self, context: BrokerContext, snapshots: SnapshotTransfer, floor: Floor, holds: Holds) -> None:
+    def __init__(
+        self,
+        context: BrokerContext,
+        snapshots: SnapshotTransfer,
+        floor: Floor,
+        holds: Holds,
+        deletions: DeletionReports,
+    ) -> None:
+        self._deletions = deletions
         self._floor = floor
         self._holds = holds
         self._asking: set[int] = set()  # Raft groups that wait for the positions of their readers
@@ -120,6 +131,8 @@ class Retention(Service):
         self._checked_at: dict[int, tuple[int, ...]] = {}  # by group, its `_position` at the last check
         self._aged: dict[int, Aged | None] = {}  # by group, from its last check
         self._paused_until: dict[int, float] = {}  # by group
+        self._markers_end: dict[int, int] = {}
+        """By group: an offset below which only transaction markers are left, which no consumer can miss."""
         self._were_active: set[int] = set()
         self._generation = 0
         self.held: dict[int, Held] = {}
@@ -128,7 +141,7 @@ class Retention(Service):
 
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Forget the progress of its followers."""
-        checks = self._idle_until_ms, self._checked_at, self._aged, self._paused_until
+        checks = self._idle_until_ms, self._checked_at, self._aged, self._paused_until, self._markers_end
         for known in (self.held, self._standings, *checks):
             known.pop(leader.replica.group_id, None)
 
@@ -205,11 +218,13 @@ class Retention(Service):
             return
         if (rules := self._rules_of(replica)) is None:
             return
+        if replica.readable_end <= replica.log_start_offset:
+            self._markers_end[group_id] = replica.last_stable_offset
         position = _position(replica)
         began_ms = self._clock.earlier_wall_ms()
         search = self._search_of(replica, rules)._replace(floor=self._floor_of(leader, rules, up_to_date))
         written = group_id in self._multi.active and self._checked_at.get(group_id) != position
-        awaits_clock = rules.config.retention_ms is not None and self._oldest_ms(rules.config) is None
+        awaits_clock = rules.config.retention_ms is not None and self._oldest_ms(rules) is None
         idle = not (written or replica.log.has_damage or awaits_clock)
 
         def on_found(expiry: Expiry | Missed) -> None:
@@ -222,6 +237,8 @@ class Retention(Service):
                 done = self._trim_to(leader, rules, expiry, up_to_date, only_for_space)
                 if done and idle and position == _position(replica) and (is_held or expiry.start == expiry.wanted):
                     idle_ms = max(_idle_ms(search, expiry), HELD_IDLE_MS_MIN if is_held else 0)
+                    if search.oldest_ms == 0 and rules.restored_at_ms and rules.config.retention_ms is not None:
+                        idle_ms = min(idle_ms, rules.restored_at_ms + rules.config.retention_ms - began_ms)
                     self._idle_until_ms[group_id] = began_ms + idle_ms
                 self._checked_at[group_id] = position
                 self._aged[group_id] = expiry.aged
@@ -278,12 +295,13 @@ class Retention(Service):
         if any(queue.queue_id not in replica.partition.queues.by_id for queue in queues):
             return None  # a new queue does not hold the log back yet
         suspended = () if topic.mirror is None else suspended_retention(topic.mirror)
-        return _Rules(effective({**topic.configs, **dict.fromkeys(suspended, "-1")}), queues)
+        return _Rules(effective({**topic.configs, **dict.fromkeys(suspended, "-1")}), queues, topic.restored_at_ms)
 
     def _search_of(self, replica: Replica, rules: _Rules) -> ExpirySearch:
         partition = replica.partition
         group_id = replica.group_id
-        (config, queues) = rules
+        config = rules.config
+        queues = rules.queues
         assert partition is not None
         markers_only = replica.high_watermark - replica.readable_end <= TRAILING_MARKERS_MAX
         kept = replica.readable_end if markers_only else replica.last_stable_offset
@@ -295,7 +313,7 @@ class Retention(Service):
         elif queues or partition.mqtt is not None:
             start_max = partition.offset_limit(start_max)
         extent = extent_of(replica)
-        oldest_ms = self._oldest_ms(config)
+        oldest_ms = self._oldest_ms(rules)
         aged = self._aged.get(group_id)
         if start_min >= start_max and queues:
             oldest_ms = None  # the queues alone decide
@@ -333,6 +351,9 @@ class Retention(Service):
             self._expired[replica.group_id] = None
         elif expired or frees_space:
             self._paused_until[replica.group_id] = now + TRIM_PAUSE_CHECKS * self._check_seconds
+            may_pass_readers = rules.hold_cause is None or expiry.ordered > replica.log_start_offset
+            if may_pass_readers and start > max(replica.log_start_offset, self._markers_end.get(replica.group_id, 0)):
+                self._deletions.report(replica, start)
             self._trim(leader, start, droppable)
         else:
             return upto == wanted and cut <= droppable and replica.group_id not in self._standings
@@ -358,11 +379,13 @@ class Retention(Service):
         part = self._supervisor.part("retention", leader.replica)
         part.run(self._multi.searches.submit, leader.replica, lambda log: log.size_through(cut), on_measured)
 
-    def _oldest_ms(self, config: TopicConfig) -> int | None:
-        """Records that were appended before this time have expired."""
-        if config.retention_ms is not None and (self._clock.corroborated or len(self._catalogue.nodes) == 1):
-            return self._clock.earlier_wall_ms() - config.retention_ms
-        return None
+    def _oldest_ms(self, rules: _Rules) -> int | None:
+        """Records that were appended before this time have expired. A restored one is as old as its restore."""
+        retention_ms = rules.config.retention_ms
+        if retention_ms is None or not (self._clock.corroborated or len(self._catalogue.nodes) == 1):
+            return None
+        oldest_ms = self._clock.earlier_wall_ms() - retention_ms
+        return oldest_ms if oldest_ms > rules.restored_at_ms else 0
 
     def _droppable_snapshot(self, replica: Replica, upto: int) -> bool:
         """Whether there is a snapshot at which a prefix could be cut now."""

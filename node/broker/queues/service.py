@@ -21,6 +21,7 @@ from quorumlog.node.broker.queues.findings import queue_findings
 from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.log import ReplicaQueueLog
 from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.groups.missed import RECENT_SECONDS
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.queues import no_queue
@@ -161,6 +162,10 @@ class QueuesHandler(Service):
                 stats.new_dead = dispatcher.mover.count_recent()
                 lost_at = self._lost_at.get((dispatcher.queue.queue_id, partition), -inf)
                 stats.state_lost = self._clock.now() < lost_at + LOSS_REPORTED_SECONDS
+                if "missed" in stats.totals:
+                    stats.topic = dispatcher.queue.topic
+                    stats.group = dispatcher.queue.group
+                    stats.has_missed_recently = self._clock.now() < dispatcher.missed_at + RECENT_SECONDS
                 yield led.log.replica, stats
 
     def describe(self, status: pb.StatusResponse) -> None:

@@ -49,4 +49,5 @@ class PositionCalls:
             stats = found.stats()
             log = found.log
             unsettled = stats.ready + stats.leased + stats.delayed - log.delayed
-            reply(Position(offset=stats.floor_offset, unsettled=unsettled, leader_epoch=log.term))
+            missed = stats.totals.get("missed", 0)
+            reply(Position(offset=stats.floor_offset, unsettled=unsettled, leader_epoch=log.term, missed=missed))

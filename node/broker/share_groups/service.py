@@ -26,6 +26,7 @@ from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.groups.kafka.heartbeats import INTERVAL_MS, RECONCILING_INTERVAL_MS, Reply
 from quorumlog.node.groups.kafka.messages import Heartbeat, HeartbeatResult
+from quorumlog.node.groups.missed import describe_missed
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.changes import CatalogueChange
@@ -202,10 +203,14 @@ class ShareGroupsHandler(Service):
         )
 
     async def describe_group(self, request: pb.DescribeGroupRequest) -> pb.DescribeGroupResponse:
-        """Describe a group of any type, and a share group's backlog."""
+        """Describe a group of any type, with what it has missed, and a share group's backlog."""
         response = await tasks.Callback[pb.DescribeGroupResponse](partial(self._groups.describe_group, request))
         at = self._groups.coordinator_of(request.group)
-        if response.error.code or isinstance(at, pb.Error) or not at.is_share_group(request.group):
+        if response.error.code or isinstance(at, pb.Error):
+            return response
+        if not at.is_share_group(request.group):
+            if (group := at.state.groups.get(request.group)) is not None:
+                response.missed.extend(describe_missed(group, self._groups.topics, self._context.clock.wall_ms()))
             return response
         queues = shares.all_queues(self._catalogue, request.group)
         backlogs = await tasks.gather(partial(self.positions, queue, timeout=BACKLOG_SECONDS) for queue in queues)
@@ -213,7 +218,7 @@ class ShareGroupsHandler(Service):
             for number, found in sorted(positions.items()):
                 place = pb.TopicPartition(topic=queue.topic, partition=number)
                 offset = -1 if found.error.code else found.offset
-                response.backlogs.add(partition=place, offset=offset, unsettled=found.unsettled)
+                response.backlogs.add(partition=place, offset=offset, unsettled=found.unsettled, missed=found.missed)
         return response
 
     def reset(

@@ -21,7 +21,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
         rows = (asdict(row) | {"state": described[row.group].state} for row in snapshot.view.groups)
         return {"groups": arguments.page(rows, "group"), "complete": snapshot.view.has_all_groups}
     groups = await account.client.groups.list(timeout=TIMEOUT)
-    rows = (asdict(group) | {"lag": None, "records_per_second": None} for group in groups)
+    rows = (asdict(group) | {"lag": None, "missed": None, "records_per_second": None} for group in groups)
     return {"groups": arguments.page(rows, "group"), "complete": True}
 
 
@@ -35,6 +35,7 @@ async def describe(account: Account, arguments: Arguments, name: str) -> Json:
         "group": name,
         "state": group.state,
         "lag": group.lag,
+        "missed": group.missed,
         "topics": sorted({one.topic for one in group.offsets}),
         "members": arguments.page(_member(one) | {"address": addresses.get(one.member_id)} for one in group.members),
         "offsets": arguments.page(map(asdict, group.offsets)),
