@@ -38,6 +38,7 @@ from quorumlog.proto.batch import header_of
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ControlRecord, LogStart, MirrorProgress
 from quorumlog.proto.invalid import BatchInvalid
+from quorumlog.proto.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.proto.mirrors.health import follows_log_start, suspended_retention
 from quorumlog.raft import EntryKind
 
@@ -192,8 +193,10 @@ class MirrorHandler(Service):
         config = effective(found.topic.configs)
         now_ms = self._context.clock.wall_ms()
         suspended = () if found.topic.mirror is None else suspended_retention(found.topic.mirror)
-        keeps_age = self._context.catalogue.feature_level < FeatureLevel.RESTORED_AGE  # or the promotion restarts it
-        oldest_ms = now_ms - config.retention_ms if keeps_age and config.retention_ms is not None else None
+        oldest_ms = None if config.retention_ms is None else now_ms - config.retention_ms
+        restarts_age = self._context.catalogue.feature_level >= FeatureLevel.RESTORED_AGE
+        if restarts_age and (config.retention_ms or 0) >= SHORT_RETENTION_MS:
+            oldest_ms = None
         search = ExpirySearch(
             extent_of(replica), None, None, replica.log_start_offset, replica.readable_end, False, None
         )

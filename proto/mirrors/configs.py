@@ -20,3 +20,6 @@ COPIED: Final[tuple[str, ...]] = (
     "segment.ms",
 )
 """The configs that have an effect in quorumlog. A broker-wide value at the source counts too."""
+
+SHORT_RETENTION_MS: Final = 3_600_000
+"""With less, records go so soon after a promotion or a restore that its operator must be told."""

@@ -17,6 +17,7 @@ from quorumlog.cli.demo.comparer import judge
 from quorumlog.cli.demo.files import Ack, Consumed, acks_path, consumed_path
 from quorumlog.cli.demo.samples import Identity, Sample, encode
 from tests.harness.cluster import Cluster, MakeCluster
+from tests.harness.waiting import until
 from tests.integration.programs import SECONDS, Program, command
 
 pytestmark = pytest.mark.slow

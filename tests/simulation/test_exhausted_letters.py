@@ -113,17 +113,20 @@ def test_letters_outlive_their_queue_and_its_successor_adds_to_them():
     assert letters(world) == [b"first", b"second"]
 
 
-def test_a_dead_letter_exchange_comes_first_unless_it_routes_nowhere():
+def test_a_dead_letter_exchange_comes_first_unless_no_queue_takes_the_letter():
+    full_at_one = {"x-max-length": 1, "x-overflow": "reject-publish"}
     world, client, other = with_queue(arguments=ONE_ATTEMPT)
     client.consume()
     assert not set_policy(other, {"dead-letter-exchange": "", "dead-letter-routing-key": "parked"})
     fail(client, b"unroutable")
     assert letters(world) == [b"unroutable"]
-    other.declare("parked")
+    other.declare("parked", arguments=full_at_one)
     fail(client, b"routed")
     assert letters(world) == [b"unroutable"]
-    assert other.declare("parked").message_count == 1
-    assert dropped(world, Drop.DEAD_LETTER_UNROUTABLE) == 0
+    fail(client, b"refused")
+    assert letters(world) == [b"unroutable", b"refused"]
+    assert other.declare("parked", arguments=full_at_one).message_count == 1
+    assert dropped(world, Drop.DEAD_LETTER_UNROUTABLE) == dropped(world, Drop.DEAD_LETTER_REFUSED) == 0
 
 
 def test_below_its_feature_level_a_letter_waits():

@@ -35,8 +35,8 @@ def missed(world, group):
 def gauge(world):
     sample = Sample()
     for broker in world.brokers().values():
-        asyncio.run(GroupSurvey(broker, AppendTimes(broker.multi.searches, broker.context.supervisor)).add_to(sample))
-    return dict(sample.values[Metric.MISSED_RECORDS])
+        asyncio.run(GroupSurvey(broker, AppendTimes(None, broker.context.supervisor)).add_to(sample))
+    return dict(sample.numbers[Metric.MISSED_RECORDS])
 
 
 @pytest.mark.main_path

@@ -9,13 +9,13 @@ from quorumlog.proto.amqp.declared import without_policy
 from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.backup_pb2 import ImportSettings, ImportTopic
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
+from quorumlog.proto.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.tools.backup.folder import Backup
 from quorumlog.tools.backup.selection import ALL_QUEUES, selected_from
 from quorumlog.tools.backup.store import BackupError
 
 CONFLICTS_SHOWN = 10
 RESTORED_AGE_LEVEL = 14
-SHORT_RETENTION_MS = 3_600_000
 
 
 def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> None:

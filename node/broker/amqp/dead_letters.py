@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
@@ -50,7 +51,7 @@ class DeadLetterRouter:
     ) -> None:
         """Store the letter in the targets that do not have it yet. After an error it must be sent again.
 
-        A letter without any target goes to `keep`, if it would be dropped otherwise.
+        A letter that no target takes goes to `keep`, if it would be dropped otherwise.
         """
         self._cluster.answer(lambda error: error, self._send(queue, record, reason, progress, keep), done)
 
@@ -81,7 +82,10 @@ class DeadLetterRouter:
             cluster.routes.permissions.remove_false_origins(queue.definition, letter, {one.topic_id for one in targets})
         left = [target for target in targets if _identity(target) not in progress.finished]
         write = partial(self._write, left, letter, progress.move, exempt)
-        for target, answer in await Callback[Results](write) if left else ():
+        results = await Callback[Results](write) if left else []
+        if keep is not None and not (waits or progress.finished) and all(starmap(_drops_letter, results)):
+            return await Callback[pb.Error | None](keep)
+        for target, answer in results:
             error = answer if answer is None or waits else await self._give_up(target, letter, answer, progress)
             if error is None:
                 progress.finished.add(_identity(target))
@@ -131,6 +135,13 @@ class DeadLetterRouter:
 def dead_letters_overflow(queue: Queue) -> bool:
     """Whether what the queue refuses as full becomes its dead letter."""
     return queue.arguments.get("x-overflow") == "reject-publish-dlx" and "x-dead-letter-exchange" in queue.arguments
+
+
+def _drops_letter(target: RouteTarget, answer: pb.Error | None) -> bool:
+    """Whether the target has refused a letter, and does not make it a dead letter of its own."""
+    if answer is None or answer.code not in REFUSALS:
+        return False
+    return not (answer.code == pb.QUEUE_FULL and isinstance(target, Queue) and dead_letters_overflow(target))
 
 
 def _identity(target: RouteTarget) -> bytes | str:

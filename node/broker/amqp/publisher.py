@@ -98,7 +98,7 @@ class AmqpPublisher:
     def dead_letter_route(self, queue: Queue, keep: Route | None = None) -> Route | None:
         """The route for a queue's dispatcher; None without a dead-letter exchange.
 
-        `keep` takes the exhausted messages that the exchange routes to no queue.
+        `keep` takes the exhausted messages that no queue behind the exchange takes.
         """
 
         def route(record: pb.Record, dying: QueueMessage, progress: LetterProgress, done: Done) -> None:
