@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from grpc import aio
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.credentials import Login
 from quorumlog.aio.rpc.channels import Connection, rpc_failed
 from quorumlog.aio.rpc.requests import (
@@ -84,8 +85,8 @@ class Cluster(Requests):
         """Since when each topic has lacked a leader. Reset whenever that makes the client ask another node."""
         self.key_places: dict[str, KeyPlaces] = {}
         """What lookups have learned, by topic."""
-        self._keeping_up: asyncio.Task[None] | None = None
-        self._refreshing: dict[frozenset[str], asyncio.Task[dict[str, QuorumlogError]]] = {}
+        self._keeping_up: Background[None] | None = None
+        self._refreshing: dict[frozenset[str], Background[dict[str, QuorumlogError]]] = {}
 
     async def connect(self, timeout: float | None) -> None:
         """Reach any node and learn who the others are.
@@ -113,7 +114,7 @@ class Cluster(Requests):
     def start(self) -> None:
         """Keep the list of nodes up to date, until this object is closed or dropped."""
         if self._keeping_up is None:
-            self._keeping_up = asyncio.ensure_future(self._keep_up(weakref.ref(self)))
+            self._keeping_up = Background(partial(self._keep_up, weakref.ref(self)))
 
     @staticmethod
     async def _keep_up(reference: "weakref.ref[Cluster]") -> None:
@@ -197,7 +198,7 @@ class Cluster(Requests):
         while True:
             task = self._refreshing.get(wanted)
             if task is None:
-                task = asyncio.ensure_future(self._refresh(wanted))
+                task = Background(partial(self._refresh, wanted))
                 self._refreshing[wanted] = task
                 task.add_done_callback(partial(forget_task, self._refreshing, wanted))
             await asyncio.wait([task], timeout=deadline.left())

@@ -8,13 +8,14 @@ import weakref
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
+from quorumlog.aio.background import end_restarted
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.rpc.channels import Pool
 from quorumlog.core.sends import log_failed_send, only_failure_lines
-from quorumlog.errors import DeliveryFailed, FailedBatch
+from quorumlog.errors import DeliveryFailed, FailedBatch, QuorumlogError
 from quorumlog.util.exit_hooks import on_exit, watch_worker_exit
 from quorumlog.util.pool_termination import unwatch_pool_termination, watch_pool_termination
 from quorumlog.util.process import PROCESS
@@ -27,8 +28,14 @@ _GRPC_SETTLE_SECONDS = 0.02
 _log = logging.getLogger("quorumlog")
 
 
+class Reader(Protocol):
+    """A consumer, worker, table or other part that is closed before the producers."""
+
+    async def close(self, *, timeout: float | None) -> None: ...
+
+
 class Lifetime:
-    """Tracks the producers and connections of one client, without keeping the client or its producers alive."""
+    """Tracks the parts and connections of one client, without keeping the client or its parts alive."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.failed: deque[FailedBatch] = deque(maxlen=_FAILED_BATCHES_MAX)
@@ -41,6 +48,7 @@ class Lifetime:
         self._process = PROCESS.generation
         self._producers: weakref.WeakValueDictionary[int, Producer[Any, Any]] = weakref.WeakValueDictionary()
         self._dropped: dict[int, Producer[Any, Any]] = {}
+        self._readers: weakref.WeakValueDictionary[int, Reader] = weakref.WeakValueDictionary()
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._on_cluster_dropped = weakref.finalize(cluster, self._spawn, self.close)
@@ -63,6 +71,10 @@ class Lifetime:
         # The finalizer keeps the pool, whose last error leads to the cluster through its traceback. So it might never
         # run, and gRPC keeps a socket open for as long as the failed call exists.
         self._on_cluster_dropped.detach()
+
+    def add_reader(self, reader: Reader) -> None:
+        """Close it if the event loop ends first. Thread-safe."""
+        self._readers[id(reader)] = reader
 
     # -- producers
 
@@ -112,6 +124,13 @@ class Lifetime:
 
     # -- the end of the loop or the program
 
+    async def _finish_with_loop(self) -> None:
+        """Commit, ack and leave as `Client.close` does, unless the program has called that and given up on it."""
+        readers = [] if self.closing else [reference() for reference in self._readers.valuerefs()]
+        self.closing = True
+        await asyncio.gather(*(_close_with_loop(reader) for reader in readers if reader is not None))
+        await self._finish()
+
     async def _finish(self) -> None:
         self.closing = True
         deadline = Deadline(EXIT_SECONDS)
@@ -140,6 +159,13 @@ class Lifetime:
                 _log.error("the program ended without closing its client: %d record(s) may be lost", count)
 
 
+async def _close_with_loop(reader: Reader) -> None:
+    try:
+        await reader.close(timeout=EXIT_SECONDS)
+    except QuorumlogError as error:
+        _log.error("the event loop ended without closing its client: %s", error)
+
+
 # A forked child keeps its parent's entries: collecting their gRPC objects there could hang.
 _OPEN: set[Lifetime] = set()
 _SHUTDOWN_HOOKS: dict[asyncio.AbstractEventLoop, AsyncGenerator[None, None]] = {}
@@ -156,7 +182,8 @@ async def _until_shutdown(loop: asyncio.AbstractEventLoop) -> AsyncGenerator[Non
             # Otherwise the loop warns of each generator that starts from now on. It restores the hooks itself.
             sys.set_asyncgen_hooks(firstiter=None)
             ending = [lifetime for lifetime in list(_OPEN) if lifetime._loop is loop]
-            await asyncio.gather(*(lifetime._finish() for lifetime in ending))
+            await asyncio.gather(*(lifetime._finish_with_loop() for lifetime in ending))
+            await end_restarted()
             for lifetime in ending:
                 lifetime._pool.ended_with_loop = True
             if all(lifetime._process != process for lifetime in list(_OPEN)):

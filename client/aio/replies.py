@@ -5,10 +5,12 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from grpc import aio
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import METADATA_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.rpc.channels import Connection, no_answer
@@ -99,7 +101,7 @@ class Requester:
         self._opened = asyncio.Event()
         self._waiting: dict[int, asyncio.Future[Reply | QuorumlogError]] = {}
         self._error: QuorumlogError = client_closed(Outcome.UNKNOWN)
-        self._task = asyncio.ensure_future(self._run())
+        self._task = Background(self._run)
         self._task.add_done_callback(self._on_ended)
 
     @property
@@ -173,6 +175,7 @@ class Requester:
         except QuorumlogError as error:
             self._error = error
         finally:
+            self._opened.clear()
             for inbox in self._inboxes.values():
                 inbox.reader.cancel()
 
@@ -294,7 +297,7 @@ class Replier:
         self._cluster = cluster
         self._loop = asyncio.get_running_loop()
         self._process = PROCESS.generation
-        self._tasks: set[asyncio.Task[bool]] = set()
+        self._tasks: set[asyncio.Future[bool]] = set()
         self._gone: deque[bytes] = deque(maxlen=GONE_MAX)
         """Inboxes that were not found. Each ack waits for its reply, so their other requests get a short search."""
 
@@ -304,14 +307,14 @@ class Replier:
         future = ReplyFuture()
         future.loop = self._loop
 
-        def finish(task: asyncio.Task[bool]) -> None:
+        def finish(task: asyncio.Future[bool]) -> None:
             self._tasks.discard(task)
             if error := client_closed() if task.cancelled() else task.exception():
                 _log.warning("a reply was not sent: %s", error)
             future._complete(not error and task.result())
 
         def start() -> None:
-            task = asyncio.ensure_future(self._send(node_id, reply))
+            task = Background(partial(self._send, node_id, reply))
             self._tasks.add(task)
             task.add_done_callback(finish)
 

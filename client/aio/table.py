@@ -5,6 +5,7 @@ import logging
 from collections.abc import Callable, Generator
 from typing import Any, Self
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.offsets import list_offsets
@@ -96,7 +97,7 @@ class TableFollower:
         """By partition, the offset up to which `_rows` is complete; None while loading."""
         self._error: QuorumlogError | None = None
         self._advanced = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
+        self._task: Background[None] | None = None
 
     def rows(self) -> dict[Any, Any]:
         """Return the live dict."""
@@ -111,7 +112,7 @@ class TableFollower:
         self._check()
         ends = await self._ends(deadline)
         self._check()
-        self._task = self._task or asyncio.ensure_future(self._run())
+        self._task = self._task or Background(self._run)
         try:
             async with within(deadline.left()):
                 while self._error is None and not _reached(self._positions, ends):

@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.core.handles import Handle
@@ -136,7 +137,7 @@ class Checker:
         self._check = check
         self._one_at_a_time = asyncio.Lock()
         self._warned: set[str] = set()
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = Background(self._run)
 
     @property
     def closed(self) -> bool:

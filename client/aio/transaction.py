@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Self
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.producing.dispatch import Dispatcher
 from quorumlog.aio.producing.transactional_id import TransactionalId
@@ -23,6 +24,7 @@ from quorumlog.errors import (
     QuorumlogError,
     TimedOut,
     TransactionAborted,
+    client_closed,
     leaving,
     transaction_failure,
 )
@@ -41,7 +43,7 @@ class TransactionManager:
         self.current: Transaction | None = None
         self.failure: QuorumlogError | None = None
         """Why the producer cannot go on."""
-        self._task: asyncio.Task[None] | None = None
+        self._task: Background[None] | None = None
 
     async def start(self) -> None:
         """Initialize at once: the previous instance's open transaction may hold back this program's consumer."""
@@ -57,7 +59,7 @@ class TransactionManager:
             except QuorumlogError as error:
                 self.failure = error
 
-        self._task = asyncio.ensure_future(guarded())
+        self._task = Background(guarded)
 
     async def wait(self, timeout: float | None, outcome: Outcome = Outcome.NONE) -> None:
         """Wait for the background work. Raises its failure, or TimedOut."""
@@ -72,6 +74,8 @@ class TransactionManager:
                 )
             if not task.cancelled():
                 task.result()
+            elif self.failure is None:
+                raise client_closed(outcome)
         if self.failure is not None:
             raise self.failure.with_traceback(None)
 
@@ -88,6 +92,8 @@ class TransactionManager:
             self.failure = Closed("the producer is closed", hint="open another one: client.producer()", outcome=outcome)
             if self._task is not None:
                 self._task.cancel()
+            if self.current is not None and self.current._adding is not None:
+                self.current._adding.cancel()
 
 
 class Transaction:
@@ -113,10 +119,17 @@ class Transaction:
         self._timeout = timeout
         self._state = "new"
         self._added: dict[PartitionSender, bool] = {}
-        self._adding: asyncio.Task[None] | None = None
+        self._adding: Background[None] | None = None
         self._groups = [] if consumer is None else [_group_of(consumer)]
         """The consumer groups that are not added to the transaction yet."""
         self._failure: QuorumlogError | None = None
+        """Why the commit has turned into an abort."""
+        self._prepared = False
+        """True once a commit has sent the records and offsets. It must not send them again after its decision."""
+        self._offsets: pb.CommitOffsetsRequest | None = None
+        """The consumer's positions when the commit began."""
+        self._on_commit: Callable[[], None] | None = None
+        """Tells the consumer that its offsets are committed."""
 
     async def begin(self) -> None:
         """Begin without a `with` block. If this fails, the consumer goes back to its last commit.
@@ -238,9 +251,9 @@ class Transaction:
             self._start_adding()
         return self._added[sender]
 
-    def _start_adding(self) -> "asyncio.Task[None]":
+    def _start_adding(self) -> Background[None]:
         if self._adding is None or self._adding.done():
-            self._adding = asyncio.ensure_future(self._add())
+            self._adding = Background(self._add)
         return self._adding
 
     async def _add(self) -> None:
@@ -262,33 +275,42 @@ class Transaction:
         self._dispatcher.made_room()
 
     async def _commit(self) -> None:
-        core, identity = self._core, self._manager.identity
-        membership = None if self._consumer is None else self._consumer._membership
-        try:
-            request, on_commit = (None, None) if membership is None else membership.offsets_for_transaction()
-            with core.flush():
-                self._dispatcher.wake()
-                if membership is not None and request is not None and request.offsets:
-                    await membership.commit(None, {})  # a plain commit must not arrive after this one
-                    await self._start_adding()
-                    if core.failure is None:
-                        await identity.commit_offsets(request)
-                for batch in core.unsettled_batches():
-                    await batch.wait_async()
-        except QuorumlogError as error:
-            self._fail_records(error)
-        if core.failure is None and self._adding is not None:
+        """If it is cancelled and runs again, it goes on at the step that it had reached."""
+        core = self._core
+        if not self._prepared:
+            await self._prepare()
+            self._prepared = True
+        if self._failure is None and core.failure is None and self._adding is not None:
             try:
-                await identity.end(commit=True)
+                await self._manager.identity.end(commit=True)
             except QuorumlogError as error:
                 if error.code != "TRANSACTION_ABORTED":
                     raise
                 self._fail_records(error)
         if core.failure is not None:
             self._failure = transaction_failure(core.failure)
+        if self._failure is not None:
             await self._abort()
-        elif on_commit is not None:
-            on_commit()
+        elif self._on_commit is not None:
+            self._on_commit()
+
+    async def _prepare(self) -> None:
+        core = self._core
+        membership = None if self._consumer is None else self._consumer._membership
+        try:
+            if membership is not None and self._offsets is None:
+                self._offsets, self._on_commit = membership.offsets_for_transaction()
+            with core.flush():
+                self._dispatcher.wake()
+                if membership is not None and self._offsets is not None and self._offsets.offsets:
+                    await membership.commit(None, {})  # a plain commit must not arrive after this one
+                    await asyncio.shield(self._start_adding())
+                    if core.failure is None:
+                        await self._manager.identity.commit_offsets(self._offsets)
+                for batch in core.unsettled_batches():
+                    await batch.wait_async()
+        except QuorumlogError as error:
+            self._fail_records(error)
 
     def _start_abort(self) -> None:
         self._state = "aborted"

@@ -4,10 +4,12 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, overload
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import METADATA_SECONDS, Cluster, Deadline
 from quorumlog.aio.queueing.job_tasks import JobTasks
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
@@ -65,8 +67,8 @@ class Worker(Typed[AnyV, AnyK]):
         self._waiters = 0
         self._review_timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
-        self._streams: dict[WorkStream, asyncio.Task[None]] = {}
-        self._watching: asyncio.Task[None] | None = None
+        self._streams: dict[WorkStream, Background[None]] = {}
+        self._watching: Background[None] | None = None
         self._error: QuorumlogError | None = None
         self._stopped = self._closed = False
         self._suspended = False
@@ -90,7 +92,7 @@ class Worker(Typed[AnyV, AnyK]):
             self._replier = Replier(self._cluster)
             for queue in queues:
                 self._add_streams(queue, queue.partitions)
-            self._watching = asyncio.ensure_future(self._watch_partitions(queues))
+            self._watching = Background(partial(self._watch_partitions, queues))
 
     def _add_streams(self, queue: RemoteQueue, partitions: int) -> None:
         known = sum(stream.session.source.queue == queue.queue.name for stream in self._streams)
@@ -101,7 +103,7 @@ class Worker(Typed[AnyV, AnyK]):
             stream.session.lease_ms = self._lease_ms
             stream.session.send_reply = self._replier.submit
             stream.session.cooperative, stream.session.stopped = True, self._stopped
-            self._streams[stream] = asyncio.ensure_future(self._run(stream))
+            self._streams[stream] = Background(partial(self._run, stream))
 
     async def _watch_partitions(self, queues: tuple[RemoteQueue, ...]) -> None:
         while True:

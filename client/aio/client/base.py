@@ -113,6 +113,7 @@ class ClientBase:
     def _remember(self, part: Worker | Consumer | Checker | Requester | TableFollower) -> None:
         # This may run concurrently: the blocking client calls it from any thread.
         self._open[part] = None
+        self._lifetime.add_reader(part)
         for other in list(self._open):
             if other.closed:
                 self._open.pop(other, None)

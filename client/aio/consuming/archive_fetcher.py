@@ -75,7 +75,7 @@ class ArchiveFetcher(Fetcher):
             if has_reached_log or not cursor.active:
                 del self._last_files[cursor]
         for read in self._reads.begin_due(now):
-            self._spawn(read, self._read(read))
+            self._spawn(read, partial(self._read, read))
 
     async def _read(self, read: ArchiveRead) -> None:
         cursor = read.cursor

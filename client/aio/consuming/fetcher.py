@@ -1,11 +1,13 @@
 """Sends the fetches that a consumer's core plans, and passes the responses back."""
 
 import asyncio
-from collections.abc import Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any
 
 from grpc import aio
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster
 from quorumlog.aio.consuming.fetch_streams import FetchStreams
 from quorumlog.aio.rpc.channels import Connection, rpc_failed
@@ -32,10 +34,10 @@ class Fetcher:
         self._core = core
         self._streams = FetchStreams()
         self._loop = asyncio.get_running_loop()
-        self._tasks: dict[object, asyncio.Task[None]] = {}
+        self._tasks: dict[object, Background[None]] = {}
         """The task of each request in flight."""
         self._timer: asyncio.TimerHandle | None = None
-        self._refresher: asyncio.Task[None] | None = None
+        self._refresher: Background[None] | None = None
         self._scheduled = False
         self._chunks_since_pump = 0
         self._stopped = False
@@ -72,7 +74,7 @@ class Fetcher:
         core = self._core
         self._start_requests(now)
         if core.leaderless and self._refresher is None:
-            self._refresher = asyncio.ensure_future(self._find_leaders())
+            self._refresher = Background(self._find_leaders)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -82,15 +84,16 @@ class Fetcher:
 
     def _start_requests(self, now: float) -> None:
         for lookup in self._core.lookups(now):
-            self._spawn(lookup, self._look_up(lookup))
+            self._spawn(lookup, partial(self._look_up, lookup))
         for fetch in self._core.give_up_idle(now):
             if fetch in self._tasks:  # a channel that closes cancels its calls
                 self._tasks[fetch].cancel()
         for fetch in self._core.fetches(now):
-            self._spawn(fetch, self._fetch(fetch))
+            self._spawn(fetch, partial(self._fetch, fetch))
 
-    def _spawn(self, asked: object, work: Coroutine[Any, Any, None]) -> None:
-        task = self._tasks[asked] = self._loop.create_task(work)
+    def _spawn(self, asked: object, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        task = Background(work)
+        self._tasks[asked] = task
         task.add_done_callback(lambda _: self._tasks.pop(asked))
 
     async def _fetch(self, fetch: Fetch) -> None:
@@ -156,8 +159,10 @@ class Fetcher:
         except Exception as error:  # noqa: BLE001 - nobody awaits this task, so the next read raises it
             cause = unexpected("the leader lookup", error)
             self._give_up(dict.fromkeys(topics | self._core.leaderless, cause))
-        finally:
-            self._refresher = None
+        except asyncio.CancelledError:
+            self._core.leaderless |= topics
+            raise
+        self._refresher = None
 
     def _give_up(self, failed: Mapping[str, QuorumlogError]) -> None:
         for cursor in self._core.cursors.values():

@@ -34,11 +34,13 @@ class _JoinChanged(Exception):
 
 
 class GroupSession(ABC):
-    """The base of `Membership`. It carries the member's messages and passes on the events."""
+    """Carries the member's messages and passes on the events."""
 
     def __init__(self, cluster: Cluster, member: Member, on_change: Callable[[], None]) -> None:
         self._error: QuorumlogError | None = None
         """A failure that is not retried, to be raised to the program."""
+        self._raised: QuorumlogError | None = None
+        """The failure that `check` last raised, so that `close` does not raise it again."""
         self._cluster = cluster
         self._member = member
         self._on_change = on_change
@@ -67,6 +69,12 @@ class GroupSession(ABC):
     def _committed(self, event: Committed) -> None:
         """Handle the answer to a commit."""
 
+    def check(self) -> None:
+        """Raise the background failure, if there was one."""
+        self._raised = self._error
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+
     def subscribe(self, topics: Collection[str]) -> None:
         """Change the topics. The member rejoins on a new stream, and keeps its partitions meanwhile."""
         self._member.topics = sorted(topics)
@@ -89,6 +97,9 @@ class GroupSession(ABC):
             except _JoinChanged:
                 self._on_stream_ended()
                 continue
+            except asyncio.CancelledError:
+                self._on_stream_ended()
+                raise
             except QuorumlogError as error:
                 self._trouble = error
                 heard = self._joined.is_set()

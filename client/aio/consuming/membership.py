@@ -1,41 +1,33 @@
-"""A group member's partitions: assignment, revocation, callbacks and commits."""
+"""A group member's partitions: assignment, revocation and callbacks."""
 
 import asyncio
 import contextlib
 import logging
 import math
-import shlex
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass
-from itertools import count
+from functools import partial
 from typing import Any
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.consuming.group_session import GroupSession
-from quorumlog.core.consumer import commits
+from quorumlog.aio.consuming.committing import CommittingSession
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import FetchCore
-from quorumlog.core.consumer.group_member import Assigned, Committed, Event, Lost, Member, Positions, Revoked
-from quorumlog.core.consumer.transactional import TransactionalPositions
+from quorumlog.core.consumer.group_member import Assigned, Event, Lost, Member, Revoked
 from quorumlog.core.sends import SENDS_POLL_SECONDS, collecting
 from quorumlog.errors import (
-    Closed,
     Fatal,
-    Fenced,
-    Outcome,
     QuorumlogError,
     unexpected,
 )
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset, TopicPartition
-from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
 from quorumlog.util.timeouts import within
-from quorumlog.waiting import timed_out
 
 COMMIT_SECONDS = 1.0
-_COMMIT_ANSWER_SECONDS = 5.0
 # Long enough for an election. If a member exits without leaving, its partitions stay unread for a session timeout.
 LEAVE_SECONDS = 5.0
 # How long a commit or close waits for partitions to come back after this process was stalled.
@@ -67,14 +59,14 @@ class _Drained:
     """An event from a task of `_drain`: processing of a revoked partition has ended or timed out."""
 
     tp: TopicPartition
-    task: "asyncio.Task[None] | None"
+    number: int
 
 
 class _Closing:
     """The consumer is being closed: the last event."""
 
 
-class Membership(GroupSession):
+class Membership(CommittingSession):
     """Runs a consumer group member on the event loop.
 
     Args:
@@ -104,17 +96,15 @@ class Membership(GroupSession):
         on_lost: Callback | None,
         on_change: Callable[[], None],
     ) -> None:
-        super().__init__(cluster, member, on_change)
-        self._raised: QuorumlogError | None = None
-        """The failure that `check` last raised, so that `close` does not raise it again."""
-        self._fetch = fetch
-        self._auto_commit = auto_commit
+        super().__init__(cluster, member, fetch, on_change, auto_commit=auto_commit)
         self._release_timeout = release_timeout
         self._on_assign = on_assign
         self._on_revoke = on_revoke
         self._on_lost = on_lost
         self._events: asyncio.Queue[Event | _Drained | _Closing] = asyncio.Queue(maxsize=1024)
         """What `_work` has yet to handle, in order."""
+        self._handling: Event | _Drained | _Closing | None = None
+        """The event that `_work` is at. If that is cancelled, it handles the event again."""
         self._closing = False
         """True once `close` is past its callback and commit. A member that has left then does not rejoin."""
 
@@ -125,17 +115,12 @@ class Membership(GroupSession):
         """Until then, the rest of a partial assignment may arrive."""
         self._announced: set[TopicPartition] = set()
         """The partitions that were passed to `on_assign`, and neither revoked nor lost since."""
-        self._draining: dict[TopicPartition, Cursor] = {}
-        """Revoked partitions that are not released yet. They deliver nothing more, but are still committed."""
-        self._drain_tasks: dict[TopicPartition, asyncio.Task[None]] = {}
+        self._drain_numbers: Counter[TopicPartition] = Counter()
+        """How many drains each partition has begun. Only the latest one counts."""
+        self._drain_tasks: dict[TopicPartition, Background[None]] = {}
         """For each partition, the latest task that waits for its records to be processed after a revocation."""
         self._processed = asyncio.Event()
         """Wakes those tasks when the program may have finished with a partition's records."""
-        self._gone_while_processing: dict[TopicPartition, Cursor] = {}
-        """Partitions that were released or lost while the program processed their records. `commit` reports them."""
-        self._lost: dict[TopicPartition, Cursor] = {}
-        """The progress in partitions that were lost with the session, kept in case they come back."""
-        self._transactional = TransactionalPositions()
 
         # Stalls, in which the event loop could not run. Times are monotonic seconds.
         self._tick_due = math.inf
@@ -143,8 +128,6 @@ class Membership(GroupSession):
         self._stall_noticed_at = -math.inf
         self._stall_seconds = 0.0
         """How late the tick was when the latest stall was noticed."""
-        self._rejoin = Deadline(0)
-        """Until then, a commit or close waits for the partitions that a stall has lost to come back."""
 
         # After a failed `run`.
         self.failed_at: float | None = None
@@ -154,28 +137,26 @@ class Membership(GroupSession):
         self._read_again = asyncio.Event()
         """Set by the first read after the member has left, so that it rejoins."""
 
-        self._session_task = asyncio.ensure_future(self._guarded(self._run_sessions()))
-        self._work_task = asyncio.ensure_future(self._guarded(self._work()))
-        self._tick_task = asyncio.ensure_future(self._guarded(self._tick()))
+        self._session_task = Background(partial(self._guarded, self._run_sessions))
+        self._work_task = Background(partial(self._guarded, self._work))
+        self._tick_task = Background(partial(self._guarded, self._tick))
 
-    async def _guarded(self, work: Coroutine[Any, Any, None]) -> None:
+    async def _guarded(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run background work, and keep its failure to be raised to the program."""
         try:
-            await work
+            await work()
         except Exception as error:  # noqa: BLE001 - raised by `check`
             self._error = unexpected(f"the membership in group {self._member.group}", error)
             self._on_change()
 
-    def check(self) -> None:
-        """Raise the background failure, if there was one."""
-        self._raised = self._error
-        if self._error is not None:
-            raise self._error.with_traceback(None)
+    def _has_ended(self) -> bool:
+        return self._session_task.done()
 
     # -- after a failed run
 
     async def _run_sessions(self) -> None:
-        await self._run()
+        if self._member.may_be_member or not self._absent:  # otherwise it had left, and this task was restarted
+            await self._run()
         while self._absent and self._error is None and not self._closing:
             self._on_stream_ended()
             self._member.on_left()
@@ -262,20 +243,22 @@ class Membership(GroupSession):
     async def _work(self) -> None:
         """Handle events in order, because an assignment depends on the revocation before it."""
         while not self._closing:
-            event = await self._events.get()
+            event = self._handling or await self._events.get()
+            self._handling = event
             if isinstance(event, Assigned):
                 await self._assign(event)
             elif isinstance(event, Revoked):
                 await self._revoke(event.partitions)
             elif isinstance(event, _Drained):
                 # The partition may have been assigned and revoked again, with another record in progress.
-                if event.tp in self._draining and self._drain_tasks.get(event.tp) is event.task:
+                if event.tp in self._draining and self._drain_numbers[event.tp] == event.number:
                     await self._give_back([event.tp])
             elif isinstance(event, Lost):
                 await self._call_back(self._on_lost, set(event.partitions))
             elif isinstance(event, _Closing):
                 await self._revoke_all()
                 return
+            self._handling = None
             self._on_change()
 
     @property
@@ -295,9 +278,11 @@ class Membership(GroupSession):
                 await callback(partitions)
         except (Exception, asyncio.CancelledError) as error:
             task = asyncio.current_task()
-            if isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling():
+            is_cancelled = isinstance(error, asyncio.CancelledError) and task is not None and task.cancelling()
+            if not (is_cancelled and self._closing):  # it is half done, so the program must not read on
+                self._error = callback_failed(error)
+            if is_cancelled:
                 raise  # otherwise only something that the callback awaited was cancelled
-            self._error = callback_failed(error)
         finally:
             call.membership = None
             _call.reset(outer)
@@ -364,9 +349,10 @@ class Membership(GroupSession):
         former = self._drain_tasks.pop(cursor.tp, None)
         if former is not None:
             former.cancel()  # it was assigned again meanwhile, so its timeout restarts
-        self._drain_tasks[cursor.tp] = asyncio.ensure_future(self._drain(cursor))
+        self._drain_numbers[cursor.tp] += 1
+        self._drain_tasks[cursor.tp] = Background(partial(self._drain, cursor, self._drain_numbers[cursor.tp]))
 
-    async def _drain(self, cursor: Cursor) -> None:
+    async def _drain(self, cursor: Cursor, number: int) -> None:
         try:
             async with within(self._release_timeout):
                 while cursor.is_processing:
@@ -376,7 +362,7 @@ class Membership(GroupSession):
                     await asyncio.sleep(SENDS_POLL_SECONDS)
         except TimeoutError:
             pass  # release it anyway: a later commit is refused for its stale epoch
-        await self._events.put(_Drained(cursor.tp, asyncio.current_task()))
+        await self._events.put(_Drained(cursor.tp, number))
 
     async def _give_back(self, partitions: Collection[TopicPartition]) -> None:
         leaving = {tp for tp in partitions if self._member.releases(tp)}
@@ -414,175 +400,6 @@ class Membership(GroupSession):
         """Note that the delivered records are processed, because the program has asked for more."""
         self._processed.set()
 
-    # -- commits
-
-    def _cursors(self) -> list[Cursor]:
-        return [*self._fetch.cursors.values(), *self._draining.values()]
-
-    def _to_commit(self) -> dict[TopicPartition, tuple[bytes, Offset]]:
-        return {
-            cursor.tp: (cursor.topic_id, position)
-            for cursor in self._cursors()
-            if (position := commits.due(cursor, auto_commit=self._auto_commit)) is not None
-        }
-
-    def _send_commit(self, positions: Positions) -> "asyncio.Future[Committed] | None":
-        commit_id = self._member.commit(positions) if positions else None
-        if commit_id is None:
-            return None
-        self._out.set()
-        # The commit may succeed without a response, so the committed position is unknown until one arrives.
-        for cursor in self._cursors():
-            if cursor.tp in positions:
-                _topic_id, position = positions[cursor.tp]
-                cursor.committed = -1
-                cursor.committed_epoch = position.leader_epoch
-                cursor.own_commits.add(position.offset)
-        answer: asyncio.Future[Committed] = asyncio.get_running_loop().create_future()
-        self._commits[commit_id] = answer
-        return answer
-
-    def _committed(self, event: Committed) -> None:
-        answer = self._commits.pop(event.commit_id, None)
-        if event.commit_id > max(self._commits, default=0):  # otherwise a later one is on its way
-            self._note_committed(event.offsets)
-        if answer is not None and not answer.done():
-            answer.set_result(event)
-
-    def _note_committed(self, offsets: Mapping[TopicPartition, int]) -> None:
-        for tp, offset in offsets.items():
-            cursor = self._fetch.cursors.get(tp) or self._draining.get(tp)
-            if cursor is not None:
-                cursor.committed = offset
-                cursor.own_commits = {offset}
-
-    async def _commit_done(self) -> None:
-        """Commit processed records before a release, so that they are not delivered again.
-
-        Retries across coordinator changes for one session timeout. By then the partitions are lost, or no coordinator
-        accepts commits.
-        """
-        with contextlib.suppress(QuorumlogError, TimeoutError):
-            async with within(self._member.session_timeout):
-                for failures in count(1):
-                    if await self._try_commit(failures):
-                        break
-
-    async def _try_commit(self, failures: int) -> bool:
-        """Try to commit the processed records. False means try again; this call has already backed off.
-
-        Raises:
-            QuorumlogError: the commit was refused permanently.
-        """
-        wanted = self._to_commit()
-        if not wanted:
-            return True
-        if not self._joined.is_set():
-            await self._await_session()
-            return False
-        answer = self._send_commit(wanted)
-        if answer is not None:
-            await asyncio.wait([answer], timeout=_COMMIT_ANSWER_SECONDS)
-            if answer.done() and not answer.cancelled():
-                refused = answer.result().refused.values()
-                if not refused:
-                    return True
-                for error in refused:
-                    # Both are retried. A stale epoch means that a partition was just assigned again, and the next
-                    # attempt has the new epoch. A deleted topic's partition is taken away, and the next attempt omits
-                    # it.
-                    if not error.retriable and error.code not in ("STALE_MEMBER_EPOCH", "UNKNOWN_TOPIC"):
-                        raise error
-        await asyncio.sleep(full_jitter(failures, self._cluster.rng))
-        return False
-
-    async def _await_session(self) -> None:
-        """Wait for the member to rejoin, as after a coordinator change. The wait is short, because the partitions may
-        be lost or the member closed first.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with within(COMMIT_SECONDS):
-                await self._joined.wait()
-
-    async def commit(self, timeout: float | None, positions: Mapping[TopicPartition, Offset] | None = None) -> None:
-        """Commit `positions`, or the current ones, and wait until that is replicated; see `Consumer.commit`."""
-        try:
-            async with within(timeout):
-                await self._await_rejoin()
-                gone = await (self._commit_current() if positions is None else self._commit_chosen(positions))
-        except TimeoutError:
-            raise timed_out(
-                f"the commit of group {self._member.group} was not answered within {timeout:.3g} s",
-                "it may have succeeded: commit again, or run quorumlog doctor",
-                self._trouble,
-                Outcome.UNKNOWN,
-            ) from None
-        for tp in gone:
-            self._lost.pop(tp, None)  # the caller now expects these records again
-            self._gone_while_processing.pop(tp, None)
-        if gone:
-            raise Fenced(
-                f"cannot commit {', '.join(map(str, gone))}: not assigned to this consumer any more",
-                hint="the next owner gets the records again; see release_timeout and session_timeout",
-            )
-
-    async def _commit_current(self) -> list[TopicPartition]:
-        """Returns the partitions that were lost with records in progress."""
-        # A caller that has read on since was told of the others by `on_revoke` or `on_lost`.
-        self._gone_while_processing = {
-            tp: cursor for tp, cursor in self._gone_while_processing.items() if cursor.is_processing
-        }
-        in_callback = self.calls_back
-        for cursor in self._cursors():
-            commits.choose_current(cursor, include_processing=not in_callback)
-        await self._commit_until_answered()
-        if in_callback:
-            return []  # losses are reported to the reading thread
-        return [tp for tp, cursor in self._gone_while_processing.items() if commits.is_uncommitted(cursor)]
-
-    async def _commit_chosen(self, positions: Mapping[TopicPartition, Offset]) -> list[TopicPartition]:
-        """Returns the partitions that this member does not have."""
-        cursors = [cursor for cursor in self._cursors() if cursor.tp in positions]
-        for cursor in cursors:
-            commits.choose(cursor, positions[cursor.tp])
-        self._on_change()
-        await self._commit_until_answered()
-        held = set(self._cursors())
-        made = {cursor.tp for cursor in cursors if cursor in held or cursor.committed >= positions[cursor.tp].offset}
-        return [tp for tp in positions if tp not in made]
-
-    async def _commit_until_answered(self) -> None:
-        for failures in count(1):
-            settled = await self._try_commit(failures)
-            if self._lost and not self._rejoin.passed and not self.calls_back:  # lost while this was under way
-                await self._await_rejoin()
-            elif settled:
-                return
-            if self._session_task.done():
-                self.check()
-                raise Closed(
-                    f"the consumer was closed before its commit in group {self._member.group} was answered",
-                    hint=f"it may have succeeded: see quorumlog group describe {shlex.quote(self._member.group)}",
-                    outcome=Outcome.UNKNOWN,
-                )
-
-    def offsets_for_transaction(self) -> tuple[pb.CommitOffsetsRequest, Callable[[], None]]:
-        """Return what a transaction commits, and the function to call once it has. Raises Fenced."""
-        member = self._member
-        positions = self._transactional.to_commit(self._cursors())
-        request = pb.CommitOffsetsRequest(
-            group=member.group, member_id=member.member_id, member_epoch=member.member_epoch
-        )
-        for cursor, (offset, leader_epoch) in positions.items():
-            partition = pb.TopicPartition(topic_id=cursor.topic_id, partition=cursor.tp.partition)
-            request.offsets.add(partition=partition, offset=offset, leader_epoch=leader_epoch)
-        return request, lambda: self._transactional.committed(positions, self._cursors())
-
-    def rewind_transaction(self) -> None:
-        """Deliver the records since the last commit again."""
-        self._transactional.rewind([*self._cursors(), *self._lost.values()])
-        self._on_change()
-
     # -- closing
 
     async def close(self, timeout: float | None) -> None:
@@ -614,6 +431,7 @@ class Membership(GroupSession):
                 if not self._session_task.done():
                     self._cluster.farewell_missed_at = monotonic()
         finally:
+            self._closing = True
             tasks = {self._session_task, self._work_task, self._tick_task, *self._drain_tasks.values()}
             if self.calls_back:
                 tasks.remove(self._work_task)  # it waits for this callback, and then ends

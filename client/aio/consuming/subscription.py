@@ -5,8 +5,10 @@ import re
 import zlib
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consuming.discovery import TopicWatcher
 from quorumlog.aio.consuming.fetcher import Fetcher
@@ -72,7 +74,7 @@ class Subscription:
         self._member: Member | None = None
         self._restart_key = 0
         self._opening: asyncio.Task[None] | None = None
-        self._watching: asyncio.Task[None] | None = None
+        self._watching: Background[None] | None = None
         self._closed = False
         self._stopping = False
         self._nothing_to_read = False
@@ -160,7 +162,7 @@ class Subscription:
         self._core.first_topics = {topic.topic_id for topic in watcher.topics.values()}
         if settings.partitions is None and settings.fetch.stop is None and settings.fetch.stop_offset is None:
             self._subscribe(watcher.topics)
-            self._watching = asyncio.ensure_future(watcher.watch(self._subscribe))
+            self._watching = Background(partial(watcher.watch, self._subscribe))
             self._watching.add_done_callback(lambda _: self._changed())
             return
         # With a stop or explicit partitions, the set of topics is fixed at the start.

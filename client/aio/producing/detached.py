@@ -7,6 +7,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.producing.conditional import init_producer
@@ -42,7 +43,7 @@ class DetachedProducer(Producer[Any, Any]):
 
     def _set_up(self, cluster: Cluster) -> None:
         super()._set_up(cluster)
-        self._placing: dict[str, asyncio.Task[None]] = {}
+        self._placing: dict[str, Background[None]] = {}
         self._holding = HoldingCore(self._settings, cluster.rng, cluster.trouble.last_error)
         self._sending = self._attach(self._holding, self._loop)
         self._sending.on_pass = self._holding.request_lookups
@@ -123,10 +124,11 @@ class DetachedProducer(Producer[Any, Any]):
 
     def _start_placing(self, topic: str) -> None:
         if not self._closed and topic not in self._placing:
-            task = self._placing[topic] = self._loop.create_task(self._place(topic), context=Context())
+            task = Context().run(Background, partial(self._place, topic))
+            self._placing[topic] = task
             task.add_done_callback(partial(self._on_placed, topic))
 
-    def _on_placed(self, topic: str, task: asyncio.Task[None]) -> None:
+    def _on_placed(self, topic: str, task: asyncio.Future[None]) -> None:
         del self._placing[topic]
         if not task.cancelled():
             if isinstance(error := task.exception(), Exception):

@@ -5,6 +5,7 @@ import contextlib
 import math
 from collections.abc import Callable
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, STALLED_SECONDS, Cluster
 from quorumlog.aio.producing.produce_stream import ProduceStream, Request
 from quorumlog.aio.rpc.channels import Connection
@@ -54,7 +55,7 @@ class Dispatcher:
         self._timer_at = math.inf
         self._asleep = asleep()
         self._leaderless: set[str] = set()
-        self._refresher: asyncio.Task[None] | None = None
+        self._refresher: Background[None] | None = None
         self._checker: asyncio.Task[None] | None = None
         self._room = asyncio.Event()
         self._stopped = False
@@ -138,8 +139,8 @@ class Dispatcher:
             stream.expire(now)
         for address, attempts in core.poll(now, self._leader_of):
             self._stream(address).send(attempts)
-        if self._leaderless and _idle(self._refresher):
-            self._refresher = asyncio.ensure_future(self._find_leaders())
+        if self._leaderless and self._refresher is None:
+            self._refresher = Background(self._find_leaders)
         if core.busy_partitions >= PAUSE_PARTITIONS_MIN:
             ended = monotonic()
             self._paused_until = ended + min(PAUSE_FACTOR * (ended - now), PAUSE_SECONDS_MAX)
@@ -326,8 +327,10 @@ class Dispatcher:
                 self._core.fail_topic(topic, cause)
             self._leaderless.clear()
             self.made_room()
-        finally:
-            self._refresher = None
+        except asyncio.CancelledError:
+            self._leaderless |= topics
+            raise
+        self._refresher = None
 
 
 def _idle(task: "asyncio.Task[None] | None") -> bool:

@@ -3,7 +3,9 @@
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
+from functools import partial
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.core.producer.partitioner import StickyPartitioner
 from quorumlog.errors import (
@@ -61,7 +63,7 @@ class TopicLookups:
     """At most one lookup per topic. It outlives a caller's timeout, so that many short waits equal a long one."""
 
     def __init__(self) -> None:
-        self.running: dict[str, asyncio.Task[QuorumlogError | None]] = {}
+        self.running: dict[str, Background[QuorumlogError | None]] = {}
         self._failures: dict[str, tuple[float, QuorumlogError]] = {}
         """Per topic, the time and error of a failed lookup that no caller has seen."""
 
@@ -72,9 +74,8 @@ class TopicLookups:
             own = lookup is None
             enough = own and deadline.remaining(ATTEMPT_SECONDS) == ATTEMPT_SECONDS
             if lookup is None:
-                lookup = asyncio.ensure_future(
-                    self._run(find, topic, deadline if enough else Deadline(ATTEMPT_SECONDS))
-                )
+                lookup = Background(partial(self._run, find, topic, deadline if enough else Deadline(ATTEMPT_SECONDS)))
+                lookup.add_done_callback(lambda _: self.running.pop(topic))
                 self.running[topic] = lookup
             await asyncio.wait([lookup], timeout=None if enough else deadline.left())
             if not lookup.done():
@@ -100,8 +101,6 @@ class TopicLookups:
         except QuorumlogError as error:
             self._failures[topic] = monotonic(), error
             return error
-        finally:
-            del self.running[topic]
         return None
 
     async def cancel(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterable, Callable
 
 from quorumlog.core.queues.handling import Handling
 from quorumlog.core.queues.job import Job
+from quorumlog.errors import Closed
 
 
 class JobTasks:
@@ -28,9 +29,11 @@ class JobTasks:
 
     async def run(self) -> None:
         """Work until the worker is stopped and no job runs."""
-        await asyncio.gather(*(self._work() for _ in range(self._handling.concurrency)), return_exceptions=True)
+        ends = await asyncio.gather(*(self._work() for _ in range(self._handling.concurrency)), return_exceptions=True)
         if self._errors:
             raise self._errors[0]
+        if any(isinstance(end, asyncio.CancelledError) for end in ends):
+            raise Closed("other code has cancelled the worker's tasks", hint="call worker.stop() to end it")
 
     async def _work(self) -> None:
         try:

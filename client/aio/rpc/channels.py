@@ -6,11 +6,13 @@ import os
 import re
 import socket
 from collections.abc import Collection
+from functools import partial
 from typing import cast
 
 import grpc
 from grpc import aio
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.credentials import ChannelWithLogin, Login, TokenCredentials
 from quorumlog.aio.http2.channel import Channel
 from quorumlog.aio.rpc.dialing import AS_ADVERTISED, ChannelWithMetadata, Dialing
@@ -141,7 +143,7 @@ class Connection:
         self.security = pb_grpc.SecurityStub(calls)
         self.admin = pb_grpc.AdminStub(calls)
         self._client_id = client_id
-        self._greeting: asyncio.Task[None] | None = None
+        self._greeting: Background[None] | None = None
         self.was_greeted = False
         self.is_external_port = False
         self.nodes: pb.MetadataResponse | None = None
@@ -158,7 +160,7 @@ class Connection:
             QuorumlogError: the node does not answer, is too old, or belongs to another cluster.
         """
         if self._greeting is None or (self._greeting.done() and not (_succeeded(self._greeting) and self.connected)):
-            self._greeting = asyncio.ensure_future(self._greet(cluster_id))
+            self._greeting = Background(partial(self._greet, cluster_id))
             self._greeting.add_done_callback(_succeeded)  # retrieves the error if every caller has timed out
         if not self._greeting.done():
             await asyncio.wait([self._greeting], timeout=timeout)
@@ -231,7 +233,7 @@ class Connection:
         await self.channel.close()
 
 
-def _succeeded(task: asyncio.Task[None]) -> bool:
+def _succeeded(task: asyncio.Future[None]) -> bool:
     return not task.cancelled() and task.exception() is None
 
 

@@ -7,10 +7,12 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
+from functools import partial
 from typing import Final, cast
 
 from grpc import aio
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.credentials import ChannelWithLogin, TokenCredentials
 from quorumlog.aio.token_sources import no_token
 from quorumlog.errors import AuthenticationFailed, QuorumlogError, Retriable
@@ -44,8 +46,8 @@ class TokenRenewal:
         self._failure: QuorumlogError | None = None
         """The error of the last request for a token."""
         self._asked_at = -math.inf
-        self._fetching: asyncio.Task[None] | None = None
-        self._keeping: asyncio.Task[None] | None = None
+        self._fetching: Background[None] | None = None
+        self._keeping: Background[None] | None = None
         self._renewing: set[asyncio.Task[None]] = set()
 
     def on_error(self, error: QuorumlogError) -> None:
@@ -70,7 +72,7 @@ class TokenRenewal:
             if refusal is not None and login.token == token and not self.accepted:
                 raise _expired(refusal, refusal.hint)
         if self._keeping is None and not self._closed:
-            self._keeping = asyncio.ensure_future(self._keep_fresh(source))
+            self._keeping = Background(partial(self._keep_fresh, source))
 
     async def _keep_fresh(self, source: Callable[[], object]) -> None:
         while True:
@@ -80,9 +82,9 @@ class TokenRenewal:
             else:
                 await asyncio.wait([self._fetch(source)])
 
-    def _fetch(self, source: Callable[[], object]) -> asyncio.Task[None]:
+    def _fetch(self, source: Callable[[], object]) -> Background[None]:
         if self._fetching is None or self._fetching.done():
-            self._fetching = asyncio.ensure_future(self._ask(source))
+            self._fetching = Background(partial(self._ask, source))
         return self._fetching
 
     async def _ask(self, source: Callable[[], object]) -> None:

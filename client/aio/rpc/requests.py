@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from grpc import aio
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.credentials import COMMAND_LINE, Login
 from quorumlog.aio.rpc.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
 from quorumlog.aio.rpc.tls import ClientTls
@@ -77,7 +78,7 @@ async def ask_status(connection: Connection, seconds: float) -> pb.StatusRespons
     return await connection.admin.Status(pb.StatusRequest(), timeout=seconds)
 
 
-def forget_task(running: "dict[_K, asyncio.Task[_A]]", key: _K, task: "asyncio.Task[_A]") -> None:
+def forget_task(running: dict[_K, Background[_A]], key: _K, task: asyncio.Future[_A]) -> None:
     """Remove a finished request that several callers shared."""
     del running[key]
     if not task.cancelled():
@@ -149,7 +150,7 @@ class Requests:
         restart all nodes may be listed, although only the latest is still affected.
         """
         self._asked_at: dict[str, float] = {}
-        self._asking_leaders: dict[tuple[str, str], asyncio.Task[dict[int, str]]] = {}
+        self._asking_leaders: dict[tuple[str, str], Background[dict[int, str]]] = {}
 
     async def ask(self, address: str, call: Call[_A], timeout: float, *, awaited: bool = True) -> _A:
         """Call one node once. With `awaited`, a slow response is reported as a wait.
@@ -544,7 +545,7 @@ class Requests:
 
         return await self.ask_leader(believed, call, timeout, learn=learn, who_leads=who_leads, held=held)
 
-    def _leaders_at(self, connection: Connection, topic: str, seconds: float) -> "asyncio.Task[dict[int, str]]":
+    def _leaders_at(self, connection: Connection, topic: str, seconds: float) -> Background[dict[int, str]]:
         """Ask a node for each partition's leader. Concurrent callers, possibly thousands, share one request."""
 
         async def ask() -> dict[int, str]:
@@ -553,6 +554,6 @@ class Requests:
 
         key = connection.address, topic
         if key not in self._asking_leaders:
-            self._asking_leaders[key] = asyncio.ensure_future(ask())
+            self._asking_leaders[key] = Background(ask)
             self._asking_leaders[key].add_done_callback(partial(forget_task, self._asking_leaders, key))
         return self._asking_leaders[key]
