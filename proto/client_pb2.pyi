@@ -2099,8 +2099,13 @@ class GroupRequest(_message.Message):
     COMMIT_FIELD_NUMBER: _builtins.int
     RELEASE_FIELD_NUMBER: _builtins.int
     LEAVE_FIELD_NUMBER: _builtins.int
+    ROLL_CALL_FIELD_NUMBER: _builtins.int
     pong: _builtins.int
     """the nonce of a ping"""
+    roll_call: _builtins.int
+    """Asks whether this member has all the partitions that it will get. The coordinator answers with the same number
+    once no rebalance is under way, and each other owner of partitions has shown since then that it is alive.
+    """
     @_builtins.property
     def join(self) -> Global___GroupJoin:
         """first, once"""
@@ -2119,12 +2124,13 @@ class GroupRequest(_message.Message):
         commit: Global___GroupCommit | None = ...,
         release: Global___GroupRelease | None = ...,
         leave: Global___GroupLeave | None = ...,
+        roll_call: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "join", b"join", "leave", b"leave", "message", b"message", "pong", b"pong", "release", b"release"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "join", b"join", "leave", b"leave", "message", b"message", "pong", b"pong", "release", b"release", "roll_call", b"roll_call"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "join", b"join", "leave", b"leave", "message", b"message", "pong", b"pong", "release", b"release"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "join", b"join", "leave", b"leave", "message", b"message", "pong", b"pong", "release", b"release", "roll_call", b"roll_call"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["join", "pong", "commit", "release", "leave"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["join", "pong", "commit", "release", "leave", "roll_call"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -2272,8 +2278,11 @@ class GroupResponse(_message.Message):
     PING_FIELD_NUMBER: _builtins.int
     COMMITTED_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
+    ROLL_CALL_FIELD_NUMBER: _builtins.int
     ping: _builtins.int
     """answer with the same nonce from the loop that does the work"""
+    roll_call: _builtins.int
+    """the answer to the latest one"""
     @_builtins.property
     def joined(self) -> Global___GroupJoined: ...
     @_builtins.property
@@ -2292,12 +2301,13 @@ class GroupResponse(_message.Message):
         ping: _builtins.int = ...,
         committed: Global___GroupCommitted | None = ...,
         error: Global___Error | None = ...,
+        roll_call: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "committed", b"committed", "error", b"error", "joined", b"joined", "message", b"message", "ping", b"ping"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "committed", b"committed", "error", b"error", "joined", b"joined", "message", b"message", "ping", b"ping", "roll_call", b"roll_call"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "committed", b"committed", "error", b"error", "joined", b"joined", "message", b"message", "ping", b"ping"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["assignment", b"assignment", "committed", b"committed", "error", b"error", "joined", b"joined", "message", b"message", "ping", b"ping", "roll_call", b"roll_call"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["joined", "assignment", "ping", "committed", "error"]  # noqa: Y015
+    _WhichOneofReturnType_message: _TypeAlias = _typing.Literal["joined", "assignment", "ping", "committed", "error", "roll_call"]  # noqa: Y015
     _WhichOneofArgType_message: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_message) -> _WhichOneofReturnType_message | None: ...
 
@@ -2310,21 +2320,25 @@ class GroupJoined(_message.Message):
     MEMBER_ID_FIELD_NUMBER: _builtins.int
     MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     SESSION_TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    TAKES_ROLL_CALLS_FIELD_NUMBER: _builtins.int
     member_id: _builtins.str
     """send it when rejoining, until the answer is UNKNOWN_MEMBER or STALE_MEMBER_EPOCH"""
     member_epoch: _builtins.int
     session_timeout_ms: _builtins.int
     """after this long without a message from the coordinator, stop reading"""
+    takes_roll_calls: _builtins.bool
+    """false on a 0.7 node"""
     def __init__(
         self,
         *,
         member_id: _builtins.str = ...,
         member_epoch: _builtins.int = ...,
         session_timeout_ms: _builtins.int = ...,
+        takes_roll_calls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_epoch", b"member_epoch", "member_id", b"member_id", "session_timeout_ms", b"session_timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_epoch", b"member_epoch", "member_id", b"member_id", "session_timeout_ms", b"session_timeout_ms", "takes_roll_calls", b"takes_roll_calls"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

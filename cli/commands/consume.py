@@ -49,7 +49,8 @@ def consume(parser: argparse.ArgumentParser) -> None:
         "--until",
         type=position,
         metavar="end|OFFSET|@TIME",
-        help="exit at this position; `end` is the end when the command starts (default: keep waiting for records)",
+        help="exit at this position; `end` is the end when the command starts; @TIME also finds earlier records "
+        "that arrived late (default: keep waiting for records)",
     )
     parser.add_argument(
         "--isolation",

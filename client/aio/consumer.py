@@ -38,6 +38,7 @@ Pausable = TopicPartition | Iterable[TopicPartition] | None
 # The event-loop iterations that it takes to send a fetch, or to process its response.
 _FETCH_LOOP_ITERATIONS = 4
 _CLOSE_SECONDS = 10.0
+_END_POLL_SECONDS = 0.25
 _INTERRUPTED_SECONDS = 1.0
 """How long a close waits for sends after Ctrl-C or a cancellation."""
 
@@ -167,9 +168,13 @@ class Consumer(Subscription, Typed[V, K]):
                 return chunk
             fetcher.wake()
             if self._core.at_stop or self._nothing_to_read:
-                expects_partitions = self._membership is not None and self._membership.expects_partitions
-                if (self._sends.pending or self._sends.failed or expects_partitions) and not self._stop_requested():
-                    await asyncio.sleep(SENDS_POLL_SECONDS)
+                if may_get_more := self._may_get_more():
+                    self._ask_for_more()
+                if (self._sends.pending or self._sends.failed or may_get_more) and not self._stop_requested():
+                    seconds = SENDS_POLL_SECONDS if self._sends.pending else deadline.remaining(_END_POLL_SECONDS)
+                    with contextlib.suppress(TimeoutError):
+                        async with within(seconds):
+                            await fetcher.news.wait()
                     self._check_usable()
                     if deadline.passed:
                         return None
@@ -249,8 +254,8 @@ class Consumer(Subscription, Typed[V, K]):
 
     @property
     def at_stop(self) -> bool:
-        """Whether every partition has reached its stop."""
-        return self._core.at_stop
+        """Whether every partition has reached its stop, and a group has no more partitions for this member."""
+        return self._core.at_stop and not self._may_get_more()
 
     def take_record(self) -> Record[V, K] | None:
         """Return the next record of the present chunk; None if another chunk is needed."""
@@ -662,8 +667,7 @@ class Consumer(Subscription, Typed[V, K]):
         self._chunk = None
         self._records = iter(())
         try:
-            if tasks := [task for task in (self._opening, self._watching) if task is not None and task.cancel()]:
-                await asyncio.wait(tasks)
+            await self._cancel_searches()
             deadline = Deadline(limit("timeout", timeout))
             try:
                 failed = await self._finish_sends(deadline.timeout)

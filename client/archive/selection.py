@@ -5,13 +5,12 @@ records in *row groups*, which are downloaded one by one.
 """
 
 from collections.abc import Iterator
-from itertools import compress
 from typing import NamedTuple
 
 from quorumlog.archive.chain import OFFSET_MAX
 from quorumlog.archive.history import ALL_TIMES, Absence, History
 from quorumlog.archive.rows import Rows
-from quorumlog.proto.batch import RecordColumns
+from quorumlog.core.consumer.chunk import select_times
 
 ALL_OFFSETS = range(OFFSET_MAX)
 
@@ -71,14 +70,8 @@ def select(history: History, wanted: Selection, end: int) -> Iterator[Rows | Lac
 
 
 def _within(rows: Rows, times_ms: range) -> Rows:
-    values, keys, timestamps_ms, headers = rows.columns
+    timestamps_ms = rows.columns.timestamps_ms
     if not timestamps_ms or (min(timestamps_ms) in times_ms and max(timestamps_ms) in times_ms):
         return rows
-    is_kept = [time_ms in times_ms for time_ms in timestamps_ms]
-    columns = RecordColumns(
-        values=list(compress(values, is_kept)),
-        keys=list(compress(keys, is_kept)),
-        timestamps_ms=list(compress(timestamps_ms, is_kept)),
-        headers=list(compress(headers, is_kept)),
-    )
-    return Rows(list(compress(rows.offsets, is_kept)), list(compress(rows.leader_epochs, is_kept)), columns)
+    columns, kept = select_times(rows.columns, range(len(rows.offsets)), times_ms)
+    return Rows([rows.offsets[at] for at in kept], [rows.leader_epochs[at] for at in kept], columns)

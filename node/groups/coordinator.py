@@ -17,7 +17,7 @@ from quorumlog.node.groups.freshness import CatchUp, Freshness
 from quorumlog.node.groups.group import Group, Member
 from quorumlog.node.groups.queries import assignment
 from quorumlog.node.groups.requests import is_subscribed, refuse_growth, refuse_join, refuse_size, session_timeout_ms
-from quorumlog.node.groups.session import MemberLiveness, MemberSession, SessionState
+from quorumlog.node.groups.session import MemberLiveness, MemberSession, RollCall, SessionState
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState, Result, unknown_member
 from quorumlog.node.groups.targets import TargetSchedule, make_target, needs_target, unheard_of
@@ -199,10 +199,15 @@ class GroupCoordinator(UnaryCalls):
             self._on_commit(session, request.commit)
         elif kind == "release":
             self._on_release(session, request.release)
+        elif kind == "roll_call":
+            session.roll_call = RollCall(request.roll_call, now)
+            self._answer_roll_call(session, session.roll_call)
         else:
             self._on_leave(session)
 
     def _tick_session(self, session: MemberSession) -> None:
+        if session.roll_call is not None and session.state is SessionState.JOINED:
+            self._answer_roll_call(session, session.roll_call)
         if session.state not in (SessionState.OPEN, SessionState.WAITING):
             return
         if session.deadline is None:
@@ -378,7 +383,10 @@ class GroupCoordinator(UnaryCalls):
                 self._liveness.probe(session.group, other.member_id, self._now)
         session.state = SessionState.JOINED
         joined = pb.GroupJoined(
-            member_id=member.member_id, member_epoch=member.member_epoch, session_timeout_ms=member.session_timeout_ms
+            member_id=member.member_id,
+            member_epoch=member.member_epoch,
+            session_timeout_ms=member.session_timeout_ms,
+            takes_roll_calls=True,
         )
         session.send(pb.GroupResponse(joined=joined))
         self._push(session.group, member.member_id)
@@ -431,6 +439,19 @@ class GroupCoordinator(UnaryCalls):
                 self._follow_up(session.group, result)
 
         self._propose(internal_pb2.GroupCommand(group=session.group, release_partitions=command), released)
+
+    def _answer_roll_call(self, session: MemberSession, call: RollCall) -> None:
+        member = self._member(session)
+        if member is None or (session.group, member.member_id) in self._untold:
+            return
+        group = self.state.groups[session.group]
+        topics = set(member.topics)
+        others = (one for one in group.members.values() if one is not member and one.owned)
+        rivals = (one for one in others if not topics.isdisjoint(one.topics))
+        answers = [self._liveness.has_answered(group.name, one.member_id, call.asked_at) for one in rivals]
+        if all(answers) and group.is_settled():
+            session.roll_call = None
+            session.send(pb.GroupResponse(roll_call=call.number))
 
     def _on_leave(self, session: MemberSession) -> None:
         session.state = SessionState.LEAVING

@@ -28,6 +28,14 @@ class SessionState(Enum):
     CLOSED = "closed"
 
 
+@dataclass(frozen=True, slots=True)
+class RollCall:
+    """A member's question whether it may end: a crashed member's partitions would otherwise stay unread."""
+
+    number: int
+    asked_at: float
+
+
 @dataclass(slots=True, eq=False)
 class MemberSession:
     """One stream. `send` and `close` belong to the listener; neither is called after it is CLOSED.
@@ -44,6 +52,8 @@ class MemberSession:
     join: pb.GroupJoin | None = None
     deadline: float | None = None
     asked_at: float = 0.0
+    roll_call: RollCall | None = None
+    """The latest one, until it is answered."""
 
     @property
     def attempt(self) -> int:
@@ -104,6 +114,15 @@ class MemberLiveness:
         if (life := self._lives.get((group, member_id))) is not None:
             life.heard_at = min(life.heard_at, now + PREDECESSOR_SECONDS - life.timeout_seconds)
             life.next_ping_at = now
+
+    def has_answered(self, group: str, member_id: str, since: float) -> bool:
+        """Whether a member has shown after `since` that it is alive. If not, it is pinged at the next tick."""
+        life = self._lives.get((group, member_id))
+        if life is None:
+            return False
+        if life.heard_at <= since and not life.nonces:
+            life.next_ping_at = min(life.next_ping_at, since)
+        return life.heard_at > since
 
     def detach(self, session: MemberSession) -> None:
         """Forget the session. The member's session timeout keeps running."""

@@ -186,7 +186,8 @@ class Client(ClientBase):
             start: where to begin if no offset is given or committed: "earliest", "latest", a datetime, or Unix time as
                 a float. Once a group has committed in a topic, it reads that topic's other partitions from the start.
             stop: where iteration ends: "latest" (the end when the consumer starts), an offset (int), or a time
-                (datetime or float). None never ends.
+                (datetime or float). None never ends. A time gives every earlier record that exists now, even one that
+                arrived after later ones. Only a group, which cannot skip records, gets those later ones too.
             commit: "after" commits a record in the background once you ask for the next. "manual" commits only in
                 `commit()`. In both modes, a start at "latest" or at a time is committed, so that a restart skips
                 nothing.
@@ -225,6 +226,8 @@ class Client(ClientBase):
             log_ignored("on_assign, on_revoke, on_lost and session_timeout", "without group=")
         first = to_start("start", start, 'partitions={"orders": {0: 5}}')
         stop_offset = whole_number("stop", stop) if isinstance(stop, SupportsIndex) else None
+        last = None if stop is None or stop_offset is not None else to_start("stop", stop)
+        before_ms = last if isinstance(last, int) and group is None else None
         one_of("isolation", isolation, ("read_committed", "read_uncommitted"))
         settings = ConsumerSettings(
             topics=topics,
@@ -242,7 +245,8 @@ class Client(ClientBase):
             fetch=FetchSettings(
                 has_archive=archive is not None,
                 start=first,
-                stop=None if stop is None or stop_offset is not None else to_start("stop", stop),
+                stop=last if before_ms is None else "latest",
+                before_ms=before_ms,
                 stop_offset=stop_offset,
                 reset=one_of("reset", reset, ("raise", "earliest", "latest")),
                 on_diverged=one_of("on_diverged", on_diverged, ("raise", "reset")),

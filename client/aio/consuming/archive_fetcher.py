@@ -83,7 +83,8 @@ class ArchiveFetcher(Fetcher):
             topic = await self._life_of(cursor)
             offsets = range(read.offset, read.below)
             last_file = self._last_files.pop(cursor, None)
-            result = await self._in_thread(partial(self._source.read, topic, cursor.tp.partition, offsets, last_file))
+            fetch = partial(self._source.read, topic, cursor.tp.partition, offsets, last_file, cursor.times_ms)
+            result = await self._in_thread(fetch)
         except Exception as error:  # noqa: BLE001 - nobody awaits this task, so the next read raises it
             self._reads.failed(read, self._error_for_cursor(error), monotonic())
         else:

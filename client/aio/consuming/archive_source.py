@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import NamedTuple
 
-from quorumlog.archive.history import Absence, History, Stretch
+from quorumlog.archive.history import ALL_TIMES, Absence, History, Stretch
 from quorumlog.archive.lives import Lives, read_lives
 from quorumlog.archive.names import ChainId, list_topics
 from quorumlog.archive.reading import ArchiveFile
@@ -91,16 +91,21 @@ class ArchiveSource:
         return local_offset
 
     def read(
-        self, cluster_topic: ChainId, partition: int, offsets: range, last_file: ArchiveFile | None
+        self,
+        cluster_topic: ChainId,
+        partition: int,
+        offsets: range,
+        last_file: ArchiveFile | None,
+        times_ms: range | None,
     ) -> ArchivedRecords | Absence:
-        """Read the first records of `offsets`, which the log no longer has.
+        """Read the first records of `offsets`, which the log no longer has. Those outside `times_ms` may be left out.
 
         Returns an `Absence` if the archive lacks them too: they have expired, were never archived, or lie in a gap.
         """
         history = self._history(cluster_topic, partition)
         if history is None:
             return Absence(offsets.stop, is_gap=False)
-        result = history.read(offsets.start, offsets.stop, last_file)
+        result = history.read(offsets.start, offsets.stop, last_file, ALL_TIMES if times_ms is None else times_ms)
         if isinstance(result, Absence):
             return result
         # An epoch of 0 means that none applies, as for the records of an earlier life.

@@ -16,7 +16,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consuming.committing import CommittingSession
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.core.consumer.fetcher import FetchCore
-from quorumlog.core.consumer.group_member import Assigned, Event, Lost, Member, Revoked
+from quorumlog.core.consumer.group_member import Assigned, Event, Lost, Member, Revoked, RollCalled
 from quorumlog.core.sends import SENDS_POLL_SECONDS, collecting
 from quorumlog.errors import (
     Fatal,
@@ -34,9 +34,10 @@ LEAVE_SECONDS = 5.0
 REJOIN_SECONDS = 5.0
 # How long a revoked partition waits for the lookup of its start. Long enough for an election.
 START_SECONDS = 5.0
-# How long a partial assignment keeps a consumer from ending at its stop. The coordinator plans the rest within a
-# second, but tells only the members whose partitions change.
+# A 0.7 coordinator takes no roll calls. There, a partial assignment keeps a consumer from ending for this long.
 PARTIAL_SECONDS = 2.0
+# A roll call that takes longer than this is explained in the log.
+SLOW_ROLL_CALL_SECONDS = 3.0
 
 _log = logging.getLogger("quorumlog")
 
@@ -113,6 +114,10 @@ class Membership(CommittingSession):
         """The latest assignment of each partition. An earlier one that is still in `_events` is skipped."""
         self._rest_due = Deadline(0)
         """Until then, the rest of a partial assignment may arrive."""
+        self._answered_roll_call = 0
+        """The number of the latest answer that `_work` has reached, after the assignments before it."""
+        self._slow_roll_call_at: float | None = None
+        """When to explain that a roll call is still unanswered; None if none is, and infinite once that is done."""
         self._announced: set[TopicPartition] = set()
         """The partitions that were passed to `on_assign`, and neither revoked nor lost since."""
         self._drain_numbers: Counter[TopicPartition] = Counter()
@@ -200,6 +205,7 @@ class Membership(CommittingSession):
             await self._expire()
             self._send_commit(self._to_commit())
             await self._leave_if_unread()
+            self._explain_slow_roll_call()
 
     async def _expire(self) -> None:
         now = monotonic()
@@ -255,6 +261,9 @@ class Membership(CommittingSession):
                     await self._give_back([event.tp])
             elif isinstance(event, Lost):
                 await self._call_back(self._on_lost, set(event.partitions))
+            elif isinstance(event, RollCalled):
+                self._answered_roll_call = event.number
+                self._slow_roll_call_at = None
             elif isinstance(event, _Closing):
                 await self._revoke_all()
                 return
@@ -287,12 +296,8 @@ class Membership(CommittingSession):
             call.membership = None
             _call.reset(outer)
 
-    @property
-    def expects_partitions(self) -> bool:
-        """Whether more partitions may come in a moment, as when a crashed member's are handed out in two parts."""
-        return not self._rest_due.passed
-
     async def _assign(self, event: Assigned) -> None:
+        self._slow_roll_call_at = None
         self._rest_due = Deadline(PARTIAL_SECONDS if event.may_be_partial else 0)
         for tp, (topic_id, position) in event.partitions.items():
             if not self._member.owns(tp, topic_id) or self._assigned[tp] is not event:
@@ -399,6 +404,31 @@ class Membership(CommittingSession):
     def on_processed(self) -> None:
         """Note that the delivered records are processed, because the program has asked for more."""
         self._processed.set()
+
+    # -- the end of a read
+
+    @property
+    def expects_partitions(self) -> bool:
+        """Whether more partitions may come, such as those of a member that has crashed."""
+        if self._member.can_call_roll:
+            return self._member.roll_call != self._answered_roll_call
+        return not self._rest_due.passed
+
+    def call_roll(self) -> None:
+        """Have the coordinator settle `expects_partitions`."""
+        self._member.call_roll()
+        self._out.set()
+        if self._slow_roll_call_at is None:
+            self._slow_roll_call_at = monotonic() + SLOW_ROLL_CALL_SECONDS
+
+    def _explain_slow_roll_call(self) -> None:
+        if self._slow_roll_call_at is not None and monotonic() > self._slow_roll_call_at:
+            self._slow_roll_call_at = math.inf
+            _log.warning(
+                "this member of group %s has read its partitions, and waits for those of members that do not answer; "
+                "the group removes a crashed member after its session timeout",
+                self._member.group,
+            )
 
     # -- closing
 

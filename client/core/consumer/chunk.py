@@ -8,6 +8,7 @@ import math
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress
 from operator import index
 from typing import Any
 
@@ -225,6 +226,11 @@ class Chunk(ParkedChunk):
         """Open the next batch, and return whether it has records between `position` and the stop offset."""
         batch = self.batches[0]
         columns, offsets, first, last = self._open(batch, position)
+        times_ms = self.cursor.times_ms
+        if times_ms is not None:
+            columns, offsets = select_times(columns, offsets[:last], times_ms)
+            first = bisect_left(offsets, position)
+            last = len(offsets)
         if first < last:
             if isinstance(batch, DecodedBatch):
                 size: int | None = batch.size_bytes
@@ -232,7 +238,11 @@ class Chunk(ParkedChunk):
                 size = None if batch.compression else len(batch.payload)
             self._opened.append(OpenedBatch(self.cursor.tp, batch.leader_epoch, columns, offsets[:last], size))
         # Remove the batch last. Otherwise an exception from a signal handler would make the next read skip it.
-        del self.batches[0]
+        if times_ms is None:
+            del self.batches[0]
+        else:  # a marker moves the position past the records that were left out
+            end = batch.base_offset + batch.last_offset_delta
+            self.batches[0] = pb.RecordBatch(flags=CONTROL, base_offset=end, leader_epoch=batch.leader_epoch)
         return first < last
 
     def _open(self, batch: Batch, position: int) -> tuple[RecordColumns, Sequence[int], int, int]:
@@ -273,6 +283,18 @@ class Chunk(ParkedChunk):
         self._opened.clear()
         self.batches.clear()
         self.cursor.unreadable = True
+
+
+def select_times(columns: RecordColumns, offsets: Sequence[int], times_ms: range) -> tuple[RecordColumns, list[int]]:
+    """Return the records whose timestamps are in the range. There may be fewer `offsets` than records."""
+    is_kept = [time_ms in times_ms for time_ms in columns.timestamps_ms]
+    kept = RecordColumns(
+        values=list(compress(columns.values, is_kept)),
+        keys=list(compress(columns.keys, is_kept)),
+        timestamps_ms=list(compress(columns.timestamps_ms, is_kept)),
+        headers=list(compress(columns.headers, is_kept)),
+    )
+    return kept, list(compress(offsets, is_kept))
 
 
 def read_batch(tp: TopicPartition, batch: pb.RecordBatch) -> tuple[RecordColumns, Sequence[int]]:

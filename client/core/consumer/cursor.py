@@ -174,6 +174,7 @@ class Cursor:
         "retry_at",
         "start",
         "stop",
+        "times_ms",
         "told",
         "tombstones_removed_below",
         "topic_id",
@@ -198,6 +199,8 @@ class Cursor:
         """
         self.stop: int | None = None
         """The offset at which reading ends, exclusive; None without a stop, and until it is looked up."""
+        self.times_ms: range | None = None
+        """If set, only the records whose timestamps are in it are delivered."""
         self.in_doubt = False
         """True from a lookup that finds the position at or past `stop`, but of another leader epoch, until a fetch.
 

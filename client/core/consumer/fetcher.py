@@ -30,6 +30,7 @@ ANSWER_SECONDS = 2.5
 SLOWNESS_MAX = 32
 # If a node has more idle long polls than this, they are cancelled and replaced by a single one.
 IDLE_POLLS_MAX = 2
+_EARLIEST_MS = -(2**63)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,10 @@ class FetchSettings:
     start: Start = "earliest"
     stop: Start | None = None
     stop_offset: int | None = None
+    before_ms: int | None = None
+    """Leaves out the records from this time on, and those before a `start` that is a time. Timestamps are in no order,
+    so it goes with `stop="latest"`.
+    """
     reset: Reset = "raise"
     on_diverged: OnDiverged = "raise"
     prefetch_bytes: int = 32 << 20
@@ -181,6 +186,9 @@ class FetchCore:
             start = "earliest"
         cursor = Cursor(tp, topic_id, position, start)
         cursor.stop = (self.settings.stop_offsets or {}).get(tp.partition, self.settings.stop_offset)
+        if self.settings.before_ms is not None:
+            first_ms = cursor.start if isinstance(cursor.start, int) else _EARLIEST_MS
+            cursor.times_ms = range(first_ms, self.settings.before_ms)
         self._add(cursor)
         return cursor
 

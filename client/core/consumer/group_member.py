@@ -60,6 +60,13 @@ class Committed:
 
 
 @dataclass(frozen=True, slots=True)
+class RollCalled:
+    """The answer to `Member.call_roll`: each partition that this member lacks has an owner that is alive."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
 class Ended:
     """The session is over. If the error is retriable, join again, at the node in `error.leader` if that is set."""
 
@@ -69,7 +76,7 @@ class Ended:
 Positions: TypeAlias = Mapping[TopicPartition, tuple[bytes, Offset]]
 """Maps each partition to the id of the topic that was consumed and the next offset to read."""
 
-Event: TypeAlias = Assigned | Revoked | Lost | Committed | Ended
+Event: TypeAlias = Assigned | Revoked | Lost | Committed | RollCalled | Ended
 
 
 class Member:
@@ -100,6 +107,11 @@ class Member:
         self.outbox: list[pb.GroupRequest] = []
         self.restart_key = 0
         """32 bits that stay the same across the program's restarts, or 0 if unused. See `GroupJoin.instance_id`."""
+        self.can_call_roll = False
+        """Whether the latest coordinator takes roll calls. One of release 0.7 does not."""
+        self.roll_call: int | None = None
+        """The number of the roll call that was sent since the latest assignment, if any."""
+        self._roll_calls = 0
         self._asked_timeout = session_timeout
         self._instance_id = instance_id
         self._owned: dict[TopicPartition, bytes] = {}
@@ -169,6 +181,7 @@ class Member:
             self.joined = self.was_member = True
             self.member_id = response.joined.member_id
             self.member_epoch = response.joined.member_epoch
+            self.can_call_roll = response.joined.takes_roll_calls
             if response.joined.session_timeout_ms:
                 self.session_timeout = response.joined.session_timeout_ms / 1000
             if self.leaving:
@@ -177,6 +190,8 @@ class Member:
             return self._assignment(response.assignment)
         elif kind == "committed":
             return [self._committed(response.committed)]
+        elif kind == "roll_call":
+            return [RollCalled(response.roll_call)]
         elif kind == "error":
             return self._ended(response.error)
         return []
@@ -214,6 +229,7 @@ class Member:
         if message.member_epoch < self.member_epoch:
             return []
         self.member_epoch = message.member_epoch
+        self.roll_call = None  # each join is followed by an assignment, so this also covers a broken stream
         assigned: dict[TopicPartition, tuple[bytes, Offset | None]] = {}
         for entry in message.assigned:
             tp = TopicPartition(entry.partition.topic, entry.partition.partition)
@@ -247,6 +263,13 @@ class Member:
             may_be_partial = message.member_epoch < message.group_epoch
             events.append(Assigned(gained, frozenset(message.committed_topic_ids), may_be_partial))
         return events
+
+    def call_roll(self) -> None:
+        """Ask the coordinator whether more partitions will come, once for each assignment."""
+        if self.joined and self.can_call_roll and self.roll_call is None:
+            self._roll_calls += 1
+            self.roll_call = self._roll_calls
+            self.outbox.append(pb.GroupRequest(roll_call=self.roll_call))
 
     # -- commits and releases
 

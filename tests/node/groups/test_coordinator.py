@@ -76,6 +76,22 @@ def test_a_partition_waits_for_a_slow_release(world: World) -> None:
     assert 41 in fast.working.values(), "the new owner starts where the old one committed"
 
 
+def test_a_roll_call_is_answered_once_every_partition_has_a_living_owner(world: World) -> None:
+    asking, alive, crashed = members(world, 3)
+    asking.say(roll_call=1)
+    world.pass_time(0.2)
+    assert asking.roll_calls == [1], "it does not wait for the regular pings"
+    crashed.break_stream()
+    world.elect()  # a new coordinator grants everybody a session timeout, which proves nothing
+    asking.join().say(roll_call=2)
+    alive.join()
+    world.pass_time(29)
+    assert asking.roll_calls == [1]
+    while asking.roll_calls == [1] and world.now < 1000:
+        world.pass_time(0.05)
+    assert (asking.roll_calls, shares(asking, alive)) == ([1, 2], [3, 3])
+
+
 def test_members_may_subscribe_to_different_topics(world: World) -> None:
     world.directory.create("clicks", 4)
     both = FakeMember(world, ("orders", "clicks")).join()

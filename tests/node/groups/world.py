@@ -174,6 +174,7 @@ class FakeMember:
         self.joined: list[pb.GroupJoined] = []
         self.committed: list[pb.GroupCommitted] = []
         self.errors: list[pb.Error] = []
+        self.roll_calls: list[int] = []
         self.pings = 0
         self.loop_runs = True
         self.releases = True
@@ -255,6 +256,8 @@ class FakeMember:
             self.member_epoch = response.joined.member_epoch
         elif kind == "assignment":
             self.take_over(response.assignment)
+        elif kind == "roll_call":
+            self.roll_calls.append(response.roll_call)
         elif kind == "committed":
             self.committed.append(response.committed)
         else:
