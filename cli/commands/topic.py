@@ -11,9 +11,8 @@ from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import note, plain, print_json, print_table
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import ClusterStatus, TopicDescription
-from quorumlog.errors import QuorumlogError, TopicExists, UnknownTopic
+from quorumlog.errors import TopicExists, UnknownTopic
 from quorumlog.proto.findings.replication import two_replicas_finding
-from quorumlog.sync import Client
 from quorumlog.tools.forms.descriptions import topic_json
 from quorumlog.util.clock import monotonic
 
@@ -198,7 +197,6 @@ def run_alter(arguments: argparse.Namespace) -> int:
         name, timeout = arguments.name, arguments.timeout
         alter = partial(client.topics.alter, name, set=configs, reset=arguments.reset, timeout=timeout)
         grow = partial(client.topics.add_partitions, name, total=arguments.partitions, timeout=timeout)
-        endangered = _ordered_backlogs(client, name, arguments.partitions, timeout) if arguments.partitions else []
         if not arguments.partitions:
             altered = alter(validate_only=arguments.dry_run)
         elif not configs and not arguments.reset:
@@ -207,31 +205,7 @@ def run_alter(arguments: argparse.Namespace) -> int:
             grow(validate_only=True)  # so that a bad count leaves the configs unchanged
             new_configs = alter(validate_only=arguments.dry_run).configs
             altered = replace(grow(validate_only=arguments.dry_run), configs=new_configs)
-    for reader in endangered:
-        note(f"warning: {reader}, which new messages of the same key may overtake once partitions are added")
     return _changed(arguments, altered, "would be changed" if arguments.dry_run else "changed")
-
-
-def _ordered_backlogs(client: Client, topic: str, total: int, timeout: float) -> list[str]:
-    """Describe each group or queue that keeps the order of keys, and has a backlog in fewer partitions than `total`."""
-    try:
-        queues = client.queues.list(timeout=timeout)
-    except QuorumlogError:
-        return []  # the change itself reports why, if it fails too
-    found = []
-    for queue in queues:
-        if queue.topic != topic or not queue.ordered_by:
-            continue
-        reader = f"group {queue.group}" if queue.group else f"queue {queue.name}"
-        try:
-            counts = client.queues.describe(queue.name, timeout=timeout)
-        except QuorumlogError:
-            found.append(f"{reader} may have unsettled messages")
-            continue
-        backlog = counts.ready + counts.leased + counts.delayed
-        if backlog and counts.partitions < total:
-            found.append(f"{reader} has {backlog:,} unsettled messages")
-    return found
 
 
 def run_delete(arguments: argparse.Namespace) -> int:

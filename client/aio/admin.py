@@ -216,7 +216,8 @@ class Topics:
 
         Raises:
             UnknownTopic: the topic does not exist.
-            InvalidRequest: `total` is below the current count or above the limit.
+            InvalidRequest: `total` is below the current count or above the limit, or a queue or group that is ordered
+                by key has unsettled messages in the topic.
         """
         deadline = Deadline(limit("timeout", timeout))
         request = pb.AddPartitionsRequest(
@@ -230,12 +231,6 @@ class Topics:
             return await connection.admin.AddPartitions(request, timeout=seconds)
 
         answer = await self._cluster.ask_cluster_leader(call, deadline.left())
-        if total > len(topic.leaders) and "compact" in describe(answer.topic).configs.get("cleanup.policy", ""):
-            _log.warning(
-                "topic %s is compacted, and its keys keep their old values in their old partitions. "
-                "Such a value comes back when a newer tombstone expires, so delete it there too, with partition=",
-                name,
-            )
         if not validate_only:
             await self._wait_for_leaders(answer.topic, deadline)
             if (known := self._cluster.cache.description(name)) is not None and len(known.partitions) >= total:

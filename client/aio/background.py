@@ -16,11 +16,15 @@ class Background(asyncio.Future[_T]):
 
     `asyncio.run` and many signal handlers cancel all tasks at once. The program's cleanup then still needs the
     client's tasks, to commit, to ack and to leave. So `work` must be able to go on from any of its `await`s.
+
+    `hidden` keeps the task out of `asyncio.all_tasks`. That is for work which must not even be interrupted: gRPC ends a
+    stream whose read or write is cancelled.
     """
 
-    def __init__(self, work: Callable[[], Coroutine[Any, Any, _T]]) -> None:
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, _T]], *, hidden: bool = False) -> None:
         super().__init__(loop=asyncio.get_running_loop())
         self._work = work
+        self._hidden = hidden
         self._cancel_requested = False
         self._restart: asyncio.TimerHandle | None = None
         """Set while no task runs the work. Unlike a task, a timer is out of reach of `asyncio.all_tasks`."""
@@ -30,6 +34,8 @@ class Background(asyncio.Future[_T]):
         self._restart = None
         self._task = self.get_loop().create_task(self._work())
         self._task.add_done_callback(self._on_task_done)
+        if self._hidden:
+            asyncio._unregister_task(self._task)  # documented under "Extending asyncio"
 
     def _on_task_done(self, task: asyncio.Task[_T]) -> None:
         if task.cancelled() and not self._cancel_requested:

@@ -2,14 +2,18 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Generator
+from collections.abc import Generator
+from dataclasses import replace
 from typing import Any, Self
 
 from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consumer import Consumer
+from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.fetcher import FetchSettings
+from quorumlog.core.consumer.table_rows import KeyInSeveralPartitions, TableRows
 from quorumlog.core.consumer.table_view import TableView
 from quorumlog.core.refusals import needing
 from quorumlog.errors import (
@@ -28,6 +32,8 @@ from quorumlog.util.process import PROCESS, check_process
 from quorumlog.util.timeouts import within
 
 POLL_SECONDS = 0.25
+DELETION_SECONDS = 60.0
+"""A table that has caught up remembers a deleted key at least this long, in case an older value is on its way."""
 
 _log = logging.getLogger("quorumlog")
 
@@ -86,11 +92,11 @@ class Table(TableView[K, V]):
 class TableFollower:
     """Reads a topic into a dict. If it may have missed a deletion, it loads a new dict and then switches over."""
 
-    def __init__(self, cluster: Cluster, topic: str, new_consumer: Callable[[], Consumer[Any, Any]]) -> None:
+    def __init__(self, cluster: Cluster, topic: str, fetch: FetchSettings) -> None:
         self.topic = topic
         self.closed = self.abandoned = False
         self._cluster = cluster
-        self._new_consumer = new_consumer
+        self._fetch = fetch
         self._process = PROCESS.generation
         self._rows: dict[Any, Any] | None = None
         self._positions: dict[int, int] | None = None
@@ -148,8 +154,12 @@ class TableFollower:
         try:
             while not self.abandoned:
                 try:
-                    async with self._new_consumer() as consumer:
+                    async with Consumer[Any, Any](
+                        self._cluster, ConsumerSettings((self.topic,), self._fetch)
+                    ) as consumer:
                         await self._follow(consumer)
+                except KeyInSeveralPartitions:
+                    self._fetch = replace(self._fetch, merges_batches=False)
                 except (Diverged, OffsetOutOfRange) as error:
                     _log.warning("reloading the table of %s: %s", self.topic, error.message)
         except QuorumlogError as error:
@@ -162,13 +172,15 @@ class TableFollower:
 
     async def _follow(self, consumer: Consumer[Any, Any]) -> None:
         self._positions = None
-        rows: dict[Any, Any] = {}
         positions: dict[int, int] = {}
         ends = await self._ends(Deadline(None))
+        rows = TableRows(len(ends), dated=not self._fetch.merges_batches)
+        forgetting = Deadline(DELETION_SECONDS)
         await consumer.open()
         while not self.abandoned:
-            if self._rows is rows or _reached(positions, ends):
-                self._rows, self._positions = rows, positions
+            if self._rows is rows.values or _reached(positions, ends):
+                self._rows = rows.values
+                self._positions = positions
                 self._advanced.set()
             chunk = await consumer.next_chunk(Deadline(POLL_SECONDS))
             cursors = consumer._core.cursors.values()
@@ -182,16 +194,18 @@ class TableFollower:
                 if chunk.unfinished:  # its turn has ended
                     reached[chunk.cursor] = chunk.cursor.next_offset()
             positions.update({one.tp.partition: at for one, at in reached.items() if at >= complete_from[one]})
+            if forgetting.passed and all(
+                not one.failures and at >= one.high_watermark >= 0 for one, at in reached.items()
+            ):
+                rows.forget_deletions()
+                forgetting = Deadline(DELETION_SECONDS)
 
 
-async def _apply(chunk: Chunk, rows: dict[Any, Any]) -> None:
+async def _apply(chunk: Chunk, rows: TableRows) -> None:
+    rows.begin(chunk)
     while records := chunk.next_list():
         try:
-            for record in records:
-                if record.value is None:
-                    rows.pop(record.key, None)
-                elif record.key is not None:
-                    rows[record.key] = record.value
+            rows.apply(records)
         except TypeError as error:
             hint = "use a key_codec that returns str, numbers or a frozen dataclass"
             raise InvalidRequest(f"a decoded key cannot be a dict key: {error}", hint=hint) from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from quorumlog.node.broker.admin.access import AccessAdmin
@@ -50,6 +51,7 @@ from quorumlog.node.broker.leadership.in_sync import InSyncReplicas
 from quorumlog.node.broker.leadership.startup_election import StartupElection
 from quorumlog.node.broker.leadership.transfers import Transfers
 from quorumlog.node.broker.lookup.indexer import Indexer
+from quorumlog.node.broker.lookup.other_partitions import KeyCalls
 from quorumlog.node.broker.mirror import MirrorHandler
 from quorumlog.node.broker.mqtt.service import MqttService
 from quorumlog.node.broker.mqtt.shares import SharedSubscriptions
@@ -60,6 +62,7 @@ from quorumlog.node.broker.produce.publishing import PublishHandler
 from quorumlog.node.broker.produce.receipt_expiry import ReceiptExpiry
 from quorumlog.node.broker.queues.admin import QueueAdminHandler
 from quorumlog.node.broker.queues.deletion import QueueDrainer
+from quorumlog.node.broker.queues.key_order import refuse_backlog
 from quorumlog.node.broker.queues.letter_routes import LetterRoutes
 from quorumlog.node.broker.queues.redrive import RedriveHandler
 from quorumlog.node.broker.queues.service import QueuesHandler
@@ -168,6 +171,7 @@ class Components:
         self.subscribing = add(SubscribeHandler(context))
         self.offsets = ListOffsetsHandler(context)
         self.indexer = add(Indexer(context, opened.storage, reclaim_index, key_indexes))
+        self.compactor.find_values = KeyCalls(context, self.indexer).with_values
 
         self.groups = add(GroupsHandler(context, group_settings))
         self.scheduling = add(SchedulingHandler(context, appender))
@@ -179,6 +183,7 @@ class Components:
         QueueDrainer(context, self.queues)
         self.redrives = RedriveHandler(context, self.queues, self.internal_producer)
         positions = PositionCalls(context, self.offsets, self.queues)
+        context.registry.before_more_partitions = partial(refuse_backlog, positions.ask)
         self.share_groups = add(ShareGroupsHandler(context, self.groups, self.queue_admin, positions))
         self.amqp_admin = TopologyAdmin(context, self.admin.place_topic)
         add(RouteReview(context))

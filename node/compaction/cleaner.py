@@ -14,6 +14,7 @@ from itertools import chain
 from math import inf
 from typing import Final
 
+from quorumlog.node.compaction.kept_tombstones import KeyQuestion, find_kept
 from quorumlog.node.compaction.segments import Segment, SegmentWriter
 from quorumlog.node.compaction.superseded import Superseded
 from quorumlog.node.storage.kv.interface import Storage
@@ -47,6 +48,8 @@ class PassPlan:
     keys_max: int
     limits: BatchLimits
     scratch_bytes_max: float = inf
+    keys_moved: bool = False
+    """Whether a key may have an older value in another partition."""
 
 
 class Cleaner:
@@ -64,16 +67,28 @@ class Cleaner:
         self._plan = plan
         self._latest: dict[bytes | None, int] = {}
         self._superseded: Superseded | None = None
+        self._kept_tombstones: set[int] = set()
 
-    def steps(self, storage: Storage) -> Iterator[Segment | None]:
-        """Yield the new segments, and None between steps.
+    def steps(self, storage: Storage) -> Iterator[Segment | KeyQuestion | None]:
+        """Yield the new segments, questions for the other partitions, and None between steps.
 
         Raises StorageCorrupt, BatchInvalid, and OSError for the scratch file.
         """
+        if self._plan.keys_moved and self._plan.tombstones_below:
+            yield from self._check_tombstones(storage)
         if not (yield from self._map_keys(storage)):
             yield from self._find_superseded(storage)
-        if self.result.offset > self._plan.dirty.offset or self._plan.tombstones_below:
+        if self.result.offset > self._plan.dirty.offset or self.result.tombstones_removed_below:
             yield from self._copy(storage)
+
+    def _check_tombstones(self, storage: Storage) -> Iterator[KeyQuestion | None]:
+        """A tombstone expires only after an earlier pass has copied it, so all of them are in the segments."""
+        plan = self._plan
+        clean = self._batches(storage, plan.segment_indexes, plan.dirty.offset, plan.dirty.offset)
+        below, kept = yield from find_kept(clean, plan.tombstones_below, plan.limits)
+        self.result.tombstones_removed_below = below
+        self.result.kept_tombstones.extend(kept)
+        self._kept_tombstones.update(kept)
 
     def _map_keys(self, storage: Storage) -> Generator[None, None, bool]:
         """Returns whether the map holds all dirty keys."""
@@ -153,7 +168,7 @@ class Cleaner:
                 offset = end_of(batch) - 1  # it stands for a gap at the end of its batch too
             # The last record always stays. If it is a tombstone, its time starts with the pass that goes beyond it.
             if records.values[position] is None and key is not None and offset < self.result.offset - 1:
-                if offset < plan.tombstones_below:
+                if offset < self.result.tombstones_removed_below and offsets[position] not in self._kept_tombstones:
                     continue
                 self.result.has_new_tombstones |= offset >= plan.dirty.offset - 1
             kept.append(position)

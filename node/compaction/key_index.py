@@ -18,13 +18,13 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from quorumlog.node.compaction.cleaner import end_of
-from quorumlog.node.compaction.segments import BATCH_SPAN_MS
 from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.kv.keys import IndexRow, index_prefix
 from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.reads import ReadPlan, read_records
 from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.append_times import AppendTimes, append_times_of
 from quorumlog.proto.batch import BatchLimits
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.proto.rows import NO_RECORD, BatchRows
@@ -69,6 +69,8 @@ class RemovedBelow(NamedTuple):
 
     records_below: int
     tombstones_below: int
+    kept_tombstones: frozenset[int] = frozenset()
+    """The offsets of the exceptions."""
 
 
 class Row(NamedTuple):
@@ -101,7 +103,8 @@ def _decode(row: bytes, removed: RemovedBelow) -> Row | None:
     is_dated = row.startswith(b"\0")
     appended_ms, is_tombstone = _DATE.unpack_from(row) if is_dated else (0, False)
     record = pb.Record.FromString(row[_DATE.size :] if is_dated else row)
-    if record.offset < (max(removed) if is_tombstone else removed.records_below):
+    expires = is_tombstone and record.offset not in removed.kept_tombstones
+    if record.offset < removed.records_below or (expires and record.offset < removed.tombstones_below):
         return None
     return Row(_ABSENT if is_tombstone else record, appended_ms)
 
@@ -160,15 +163,14 @@ class Step:
                 start = bisect_left(opened.offsets, self.progress.offset)
                 if (stop := min(batch.count, start + left)) < batch.count:
                     end = opened.offsets[stop]
-                earliest_ms = batch.append_time_ms - (batch.append_time_ms % BATCH_SPAN_MS if end <= merged_end else 0)
-                self._add_records(opened.decode(start, stop), entry.index, earliest_ms, batch.append_time_ms)
+                times = append_times_of(batch, compacted=end <= merged_end)
+                self._add_records(opened.decode(start, stop), entry.index, times)
                 left -= stop - start
             self.progress = self.progress._replace(offset=end)
             if not left:
                 return
 
-    def _add_records(self, records: Iterable[pb.Record], index: int, earliest_ms: int, latest_ms: int) -> None:
-        """Compaction keeps only a range of append times. Within it, a record's timestamp is the best guess."""
+    def _add_records(self, records: Iterable[pb.Record], index: int, times: AppendTimes) -> None:
         partitions = self.progress.partitions
         has_misplaced_keys = self.progress.has_misplaced_keys
         for record in records:
@@ -181,7 +183,7 @@ class Step:
                 if row is not None and len(row) > COPY_BYTES_MAX:
                     row = pb.Record(offset=record.offset, leader_epoch=index).SerializeToString()
                 if partitions:
-                    date = _DATE.pack(min(max(record.timestamp_ms, earliest_ms), latest_ms), row is None)
+                    date = _DATE.pack(times.of_record(record.timestamp_ms), row is None)
                     row = date + (row or pb.Record(offset=record.offset).SerializeToString())
                 self.rows[key] = row
         self.progress = self.progress._replace(has_misplaced_keys=has_misplaced_keys)

@@ -18,6 +18,7 @@ from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.amqp_headers import ENVELOPE
+from quorumlog.proto.append_times import BATCH_SPAN_MS
 from quorumlog.proto.batch import APPEND_TIME, BatchHeader, RecordColumns, encode_columns, header_of, pack_stored
 from quorumlog.proto.compression import deflate
 from quorumlog.proto.crc32c import crc32c
@@ -30,8 +31,6 @@ SEGMENT_BYTES: Final = 256 << 10
 BATCH_BYTES: Final = 64 << 10
 COPY_BYTES_MIN: Final = 8 << 10
 """A batch of this size that loses no record is not encoded again."""
-BATCH_SPAN_MS: Final = 3_600_000
-"""Merged records get the latest of their append times, which retention and a queue's TTL count from."""
 EXPIRING_BATCH_SPAN_MS: Final = 3000
 """BATCH_SPAN_MS for topics to which retention.ms applies."""
 _OFFSET_DELTA_MAX: Final = (1 << 31) - 2

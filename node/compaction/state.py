@@ -25,6 +25,7 @@ class CompactionState:
         self.offset = stored.offset
         self.passes = stored.passes
         self.tombstones_removed_below = stored.tombstones_removed_below
+        self.kept_tombstones = frozenset(stored.kept_tombstones)
         self.segments = list(stored.segments)
         self._tombstones = sorted(stored.tombstones.items())
         self._copies = dict(stored.copies)
@@ -71,6 +72,8 @@ class CompactionState:
         self.passes = compacted.passes
         self.segments = list(compacted.segments)
         self.tombstones_removed_below = max(self.tombstones_removed_below, compacted.tombstones_removed_below)
+        unchecked = (offset for offset in self.kept_tombstones if offset >= compacted.tombstones_removed_below)
+        self.kept_tombstones = frozenset((*compacted.kept_tombstones, *unchecked))
         times = [row for row in self._tombstones if row[0] > compacted.tombstones_removed_below]
         self._tombstones = times
         if compacted.has_new_tombstones:
@@ -82,6 +85,7 @@ class CompactionState:
         """Forget what lies below the log start."""
         self.segments = list(self.segments_from(log_start_offset))
         self._tombstones = [row for row in self._tombstones if row[0] > log_start_offset]
+        self.kept_tombstones = frozenset(offset for offset in self.kept_tombstones if offset >= log_start_offset)
         dirty_offset = max(self.offset, log_start_offset)
         self._copies = {offset: size_bytes for offset, size_bytes in self._copies.items() if offset > dirty_offset}
 
@@ -96,4 +100,5 @@ class CompactionState:
             tombstones=dict(self._tombstones),
             copies=self._copies,
             tombstones_removed_below=self.tombstones_removed_below,
+            kept_tombstones=sorted(self.kept_tombstones),
         )

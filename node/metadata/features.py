@@ -44,6 +44,8 @@ class FeatureLevel(IntEnum):
     """An MQTT session stores the packet ids of unacknowledged messages that it may not send again."""
     MQTT_KEPT_BACKLOGS = 14
     """MQTT sessions store when they began and whether they were resumed. One of 3.1.1 stays while it is owed any."""
+    KEPT_TOMBSTONES = 14
+    """Leaders ask each other for keys, and an expired tombstone stays while it hides a value in another partition."""
     READER_FLOOR = 14
     """Leaders ask coordinators which records their groups still need. A group records whether it has ever resumed."""
 

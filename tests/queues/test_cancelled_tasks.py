@@ -104,6 +104,22 @@ def test_every_part_goes_on(cluster, client, name):
     asyncio.run(main())
 
 
+def test_a_worker_still_notices_that_its_stream_ends(cluster, client, name):
+    client.queues.create(name)
+    send(client, name, 1)
+
+    async def main():
+        async with quorumlog.aio.connect(cluster.bootstrap) as connected, asyncio.timeout(60):
+            worker = connected.worker(name)
+            await (await worker.get()).ack()
+            await cancel_others()
+            await connected.queues.delete(name)
+            with pytest.raises(quorumlog.UnknownQueue):
+                await worker.get()
+
+    asyncio.run(main())
+
+
 def test_a_commit_of_a_transaction_goes_on_from_any_step(cluster, client, name):
     client.topics.create(name)
     client.topics.create(f"{name}-out")

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterable, Sequence
-from functools import partial
 from os import PathLike
 from typing import Any, SupportsIndex, Unpack, cast, overload
 
@@ -282,9 +281,7 @@ class Client(ClientBase):
         """
         self._check_usable()
         fetch = FetchSettings(new_chunk=Deserializer(value_codec, key_codec, on_decode_error).chunk)
-        follower = TableFollower(
-            self._cluster, topic, partial(Consumer[Any, Any], self._cluster, ConsumerSettings((topic,), fetch))
-        )
+        follower = TableFollower(self._cluster, topic, fetch)
         self._remember(follower)
         return Table(follower, key_codec is None, timeout)
 

@@ -29,7 +29,7 @@ class _Stream:
     async def fetch(self, fetch: Fetch, settings: FetchSettings) -> pb.FetchResponse:
         """Raises QuorumlogError."""
         message = self.session.request(fetch, settings)
-        _ask_for_merging(message.fetch.request)
+        _ask_for_merging(message.fetch.request, settings)
         try:
             async with within(None) as scope:
                 self._count_down(scope, fetch.timeout(settings))
@@ -82,7 +82,7 @@ class FetchStreams:
                 if error.retriable:
                     raise
                 # A unary call may still succeed: it logs in again.
-        _ask_for_merging(request := fetch.request(settings))
+        _ask_for_merging(request := fetch.request(settings), settings)
         response = await connection.log.Fetch(request, timeout=fetch.timeout(settings))
         self._working.add(connection)
         return response
@@ -115,7 +115,7 @@ class FetchStreams:
             self._close(stream)
 
 
-def _ask_for_merging(request: pb.FetchRequest) -> None:
+def _ask_for_merging(request: pb.FetchRequest, settings: FetchSettings) -> None:
     """Let the node merge small batches, which are costly to decode one by one."""
     for wanted in request.partitions:
-        wanted.merging = pb.MERGE_SMALL
+        wanted.merging = pb.MERGE_SMALL if settings.merges_batches else pb.MERGE_NONE

@@ -284,4 +284,5 @@ class Subscription:
     def _check_usable(self) -> None:
         check_process(self._process, "consumer")
         if self._closed:
+            self._cluster.pool.check_not_ended()
             raise Closed("the consumer is closed", hint="open another one: client.consumer(...)")

@@ -4,10 +4,12 @@ import asyncio
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TypeAlias
 
 from grpc import aio
 
+from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import STALLED_SECONDS
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.rpc.channels import Connection, rpc_failed
@@ -26,6 +28,10 @@ close it.
 """
 ACK_WAIT_SECONDS = 0.005
 """How long an ack may wait to share a request."""
+SILENT_SECONDS_MAX = 2.0
+"""A cancellation of all tasks also ends the one in which gRPC waits for a call's status. The call works on, but nothing
+would report its end. So from then on, this much silence counts as that.
+"""
 
 _Call: TypeAlias = "aio.StreamStreamCall[pb.WorkRequest, pb.WorkResponse]"
 
@@ -96,10 +102,18 @@ class WorkStream:
         def overdue() -> bool:
             return monotonic() - self._unanswered_since > STALLED_SECONDS
 
+        def end_if_silent() -> None:
+            if monotonic() - self._unanswered_since > SILENT_SECONDS_MAX:
+                call.cancel()
+            elif not writer.done():
+                self._loop.call_later(STALLED_SECONDS, end_if_silent)
+
         address = leader.address
         self.leader, self._unanswered_since, self._idle_since = leader, math.inf, -math.inf
+        witness = asyncio.ensure_future(asyncio.Event().wait())  # ends with a cancellation of all tasks
+        witness.add_done_callback(lambda _: end_if_silent())
         self._renew(leader)
-        writer = asyncio.ensure_future(self._write(call))
+        writer = Background(partial(self._write, call), hidden=True)
         try:
             async with self._cluster.unless_succeeded(address, who_leads, overdue):
                 while not self.session.drained:
@@ -120,6 +134,7 @@ class WorkStream:
             if self._renewal is not None:
                 self._renewal.cancel()
             writer.cancel()
+            witness.cancel()
             call.cancel()
 
     def _renew(self, leader: Connection) -> None:

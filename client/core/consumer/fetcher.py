@@ -55,6 +55,8 @@ class FetchSettings:
     read_uncommitted: bool = False
     stop_offsets: dict[int, int] | None = None
     """Stop offsets by partition, if the caller reads a single topic and has already looked them up."""
+    merges_batches: bool = True
+    """Whether a node may merge small batches, which loses their append times."""
     has_archive: bool = False
     """Whether offsets below a log's start are left to `ArchiveReads`, instead of being out of range."""
 

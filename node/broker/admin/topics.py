@@ -14,9 +14,10 @@ from quorumlog.node.metadata.configs import describe_configs
 from quorumlog.node.metadata.mirrors import alter_mirrored, refuse_more_partitions
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, RegisteredNode, Topic
-from quorumlog.node.util.tasks import Refused
+from quorumlog.node.util.tasks import Callback, Refused, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from quorumlog.proto.quotas import PARTITIONS
 
@@ -39,6 +40,9 @@ class AdminHandler:
         self._clock = context.clock
         self._rng = context.rng
         self._changes = context.changes
+        self._cluster = context.cluster
+        self._registry = context.registry
+        self._tasks = context.tasks
 
     # ------------------------------------------------------------------------------------------------------ metadata
 
@@ -137,7 +141,10 @@ class AdminHandler:
         *,
         by_mirror: bool = False,
     ) -> None:
-        """Raise a topic's partition count."""
+        """Raise a topic's partition count. A mirror must follow its source, whatever its queues hold."""
+        known = self._catalogue.topic(request.name)
+        grows = known is not None and request.total > len(known.partitions)
+        ordered = self._ordered_queues(known) if known and grows and self._cluster.takes_requests else []
 
         def decide(response: pb.AddPartitionsResponse) -> Decision:
             decision = self._place(partial(decisions.add_partitions, self._catalogue, request, rng=self._rng))
@@ -146,14 +153,29 @@ class AdminHandler:
             topic = self._catalogue.topics[decision.name]
             if decision.placements and not by_mirror and (refusal := refuse_more_partitions(topic)):
                 return refusal
+            if decision.placements and not by_mirror and self._ordered_queues(topic) != ordered:
+                return make_error(pb.NOT_YET_AVAILABLE, f"the queues of topic {topic.name!r} have just changed")
             response.topic.CopyFrom(self.topic_metadata(topic))
             for placement in decision.placements:
                 response.topic.partitions.add(partition=len(response.topic.partitions), replicas=placement.replicas)
             return ClusterCommand(add_partitions=decision) if decision.placements else None
 
-        self._changes.answer(
-            pb.AddPartitionsResponse, decide, partial(self._with_leaders, reply), validate_only=request.validate_only
-        )
+        def change(done: Callable[[pb.AddPartitionsResponse], None]) -> None:
+            with_leaders = partial(self._with_leaders, done)
+            self._changes.answer(pb.AddPartitionsResponse, decide, with_leaders, validate_only=request.validate_only)
+
+        async def change_if_drained(topic: Topic) -> pb.AddPartitionsResponse:
+            if refusal := await self._registry.before_more_partitions(topic, ordered):
+                raise Refused(refusal)
+            return await uninterrupted(Callback(change))
+
+        if known is not None and ordered and not by_mirror:
+            self._tasks.answer(pb.AddPartitionsResponse, change_if_drained(known), reply)
+        else:
+            change(reply)
+
+    def _ordered_queues(self, topic: Topic) -> list[pb.Queue]:
+        return [queue for queue in self._catalogue.queues_of(topic.topic_id) if queue.policy.ordered_by_key]
 
     def _with_leaders(self, reply: Callable[[_Grown], None], response: _Grown) -> None:
         """New partitions may have elected their leaders since the decision."""

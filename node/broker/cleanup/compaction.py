@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
@@ -24,11 +24,14 @@ from quorumlog.node.broker.core.supervisor import Part
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.compaction.cleaner import Cleaner, PassPlan
+from quorumlog.node.compaction.kept_tombstones import KeyQuestion
 from quorumlog.node.compaction.queue_cleaner import QueueCleaner, QueuePassPlan
 from quorumlog.node.compaction.segments import Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.metadata.configs import CompactionConfig, compaction_config, is_compacted
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import with_default_configs
+from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.queues.unsettled import keeps_unsettled
 from quorumlog.node.replica.records import Extent, dirty_bytes, extent_of
 from quorumlog.node.replica.replica import CommittedEntry, Replica
@@ -55,6 +58,7 @@ HELD_RETRY_SECONDS: Final = 60.0
 """The pause after a pass over a queue's topic ran out of disk space, or its copies were discarded."""
 
 T = TypeVar("T")
+FindValues = Callable[[Topic, int, Sequence[bytes]], Awaitable[set[bytes] | None]]
 
 _log = logging.getLogger(__name__)
 
@@ -78,6 +82,8 @@ class _Checked:
     problem: str = ""
     retry_at: float = 0.0
     finished_at: float = float("-inf")
+    expire_at: float = 0.0
+    """No tombstone expires before this time, because the last pass could not check them all."""
 
 
 @dataclass(slots=True)
@@ -89,9 +95,9 @@ class _Pass:
     cleaner: Cleaner | QueueCleaner
     segments: list[internal_pb2.CompactedSegment] = field(default_factory=list)
     appended_bytes: int = 0
-    steps: Iterator[Segment | None] | None = None
+    steps: Iterator[Segment | KeyQuestion | None] | None = None
 
-    def step(self, storage: Storage) -> Segment | Exception | None:
+    def step(self, storage: Storage) -> Segment | KeyQuestion | Exception | None:
         """Runs in a reader thread."""
         self.steps = self.steps or self.cleaner.steps(storage)
         try:
@@ -106,6 +112,9 @@ class Compactor(Service):
     Args:
         reserve_allows: whether a log may take so many bytes from the reserve of a full disk.
     """
+
+    find_values: FindValues
+    """Returns those of the keys that have a value outside a partition. Set once the node has its key indexes."""
 
     def __init__(
         self, context: BrokerContext, cold: ColdReader, floor: Floor, reserve_allows: Callable[[Replica, int], bool]
@@ -131,6 +140,7 @@ class Compactor(Service):
         self.keys_max = context.config.compaction_keys_max
         self._leaders = context.leaders
         self._supervisor = context.supervisor
+        self._tasks = context.tasks
 
     def trim_limit(self, replica: Replica, index: int) -> int:
         """How far a log may be dropped towards `index` without losing what a running pass reads or has written."""
@@ -241,6 +251,11 @@ class Compactor(Service):
         topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
         return None if topic is None or topic.restoring else compaction_config(with_default_configs(topic))
 
+    def _keeps_all_tombstones(self, topic: Topic, expired_ms: int) -> bool:
+        """Whether it was only just restored, or cannot yet tell which tombstones hide values in other partitions."""
+        can_ask = self._catalogue.feature_level >= FeatureLevel.KEPT_TOMBSTONES
+        return expired_ms < topic.restored_at_ms or (not can_ask and topic.may_have_grown)
+
     def _obstacle(self, replica: Replica) -> str:
         """Why no pass by key can run now; empty if one can."""
         partition = replica.partition
@@ -299,8 +314,9 @@ class Compactor(Service):
         expired_ms = now_ms - config.tombstone_ms
         expired_below = partial(partition.compaction.tombstones_before, expired_ms)
         topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
-        is_newly_restored = topic is not None and expired_ms < topic.restored_at_ms
-        tombstones_below = 0 if is_newly_restored else expired_below()
+        tombstones_below = expired_below() if now >= checked.expire_at else 0
+        if topic is None or (tombstones_below and self._keeps_all_tombstones(topic, expired_ms)):
+            tombstones_below = 0
         if tombstones_below and config.keeps_unread:
             if floor is None and first_index is None and expired_below(self._floor.estimate(leader)):
                 self._with_floor(
@@ -333,6 +349,7 @@ class Compactor(Service):
             keys_max=self.keys_max,
             limits=OPEN_LIMITS,
             scratch_bytes_max=self._room_bytes,
+            keys_moved=topic is not None and topic.may_have_grown,
         )
         self._running = _Pass(leader, config, plan, Cleaner(plan))
         self._step(self._running)
@@ -413,7 +430,7 @@ class Compactor(Service):
             on_step = partial(self._on_step, run, self._clock.now())
             self._cold.submit(*self._timers.containment.bind_read(run.step, on_step))
 
-    def _on_step(self, run: _Pass, began: float, result: Segment | Exception | None) -> None:
+    def _on_step(self, run: _Pass, began: float, result: Segment | KeyQuestion | Exception | None) -> None:
         def pause(committed: CommittedEntry | None = None) -> None:
             if committed is not None:
                 run.segments[-1].index = committed.header.index
@@ -431,6 +448,8 @@ class Compactor(Service):
             return
         if result is None:
             pause()
+        elif isinstance(result, KeyQuestion):
+            self._tasks.spawn(self._answer(run, result))
         elif isinstance(result, Segment):
             if isinstance(run.cleaner, QueueCleaner) and not run.segments:
                 self._if_it_pays(run, run.cleaner, partial(append, result))
@@ -442,6 +461,13 @@ class Compactor(Service):
             self._catch_up(partial(self._commit, run))  # the policy may have changed on another node
         else:
             self._end_empty(run)
+
+    async def _answer(self, run: _Pass, question: KeyQuestion) -> None:
+        place = run.leader.replica.descriptor
+        topic = self._catalogue.topic_by_id(place.topic_id)
+        assert topic is not None, "the pass continues"
+        question.with_values = await self.find_values(topic, place.partition, question.keys)
+        self._step(run)
 
     def _end_empty(self, run: _Pass) -> None:
         replica = run.leader.replica
@@ -457,6 +483,11 @@ class Compactor(Service):
             self._running = None
             checked.finished_at = self._clock.now()
             checked.retry_at = 0.0
+            if (
+                isinstance(run.plan, PassPlan)
+                and run.cleaner.result.tombstones_removed_below < run.plan.tombstones_below
+            ):
+                checked.expire_at = checked.finished_at + FAILURE_RETRY_SECONDS
 
         if not self._continues(run):
             return

@@ -24,6 +24,7 @@ WriteGuard = Callable[[Topic, LeaderTerm, int], WriteOutcome | None]
 """Gets a led partition of a topic, and the write's `Exempt` flags."""
 BatchStore = Callable[[Found, Any, pb.RecordBatch, Done, Receipt | None], pb.Error | None]
 BeforeDeletion = Callable[[Sequence[pb.Queue]], Awaitable[pb.Error | None]]
+BeforeGrowth = Callable[[Topic, Sequence[pb.Queue]], Awaitable[pb.Error | None]]
 
 
 class Registry:
@@ -49,5 +50,7 @@ class Registry:
         """Handlers for batches that become visible later, such as delayed ones, by `PartitionBatch` field name."""
         self.dead_letter_routes: list[Callable[[pb.Queue, int], Route | None]] = []
         """Functions that find a route for a queue partition whose user has named no dead-letter queue."""
+        self.before_more_partitions: BeforeGrowth = lambda *_: Callback(lambda done: done(None))
+        """Awaited with a topic's queues that are ordered by key, if it has any. An error refuses the partitions."""
         self.before_queue_deletion: BeforeDeletion = lambda _: Callback(lambda done: done(None))
         """A hook that the leader of `__cluster` awaits before any queue deletion. An error cancels the deletion."""

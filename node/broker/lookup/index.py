@@ -94,7 +94,8 @@ class KeyIndex:
     @property
     def removed(self) -> RemovedBelow:
         """Rows of these records are ignored."""
-        return RemovedBelow(self.replica.log_start_offset, self._partition.compaction.tombstones_removed_below)
+        state = self._partition.compaction
+        return RemovedBelow(self.replica.log_start_offset, state.tombstones_removed_below, state.kept_tombstones)
 
     @property
     def lag(self) -> float | None:

@@ -87,8 +87,10 @@ def test_a_roll_call_is_answered_once_every_partition_has_a_living_owner(world: 
     alive.join()
     world.pass_time(29)
     assert asking.roll_calls == [1]
-    while asking.roll_calls == [1] and world.now < 1000:
+    for _ in range(200):
         world.pass_time(0.05)
+        if len(asking.roll_calls) == 2:
+            break
     assert (asking.roll_calls, shares(asking, alive)) == ([1, 2], [3, 3])
 
 

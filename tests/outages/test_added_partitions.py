@@ -1,0 +1,106 @@
+"""The order of a key after partitions are added."""
+
+import asyncio
+import random
+
+import pytest
+
+from quorumlog import InvalidRequest
+from quorumlog.aio import table as tables
+from quorumlog.node.compaction import kept_tombstones
+from quorumlog.proto.murmur2 import partition_for_key
+from tests.outages.scenes import play
+from tests.simulation.helpers.compaction import EAGER
+
+pytestmark = pytest.mark.slow
+
+KEYS = [b"key-%d" % number for number in range(40)]
+
+
+async def write(client, values, **options):
+    """Each record has a batch of its own, which a node merges for a reader."""
+    async with client.producer() as producer:
+        for key, value in values.items():
+            await (await producer.send("users", value, key=key, **options))
+
+
+async def looked_up(client):
+    return {record.key: record.value for record in await client.lookup("users", KEYS) if record is not None}
+
+
+@pytest.mark.parametrize("first_count", [1, 2])
+def test_a_table_agrees_with_a_lookup(first_count, monkeypatch):
+    monkeypatch.setattr(tables, "DELETION_SECONDS", 1.0)
+
+    async def act(scene):
+        client, rng = scene.client, random.Random(first_count)
+        await client.topics.create("users", partitions=first_count, configs={"cleanup.policy": "compact"})
+        expected = dict.fromkeys(KEYS, b"old")
+        await write(client, expected)
+        following = await client.table("users")
+        for total in 3, 4, 7:
+            await client.topics.add_partitions("users", total=total)
+            changes = {key: rng.choice([None, b"%d" % total]) for key in rng.sample(KEYS, 30)}
+            await write(client, changes, timestamp=100.0 - total)  # the order of appending counts
+            expected = {key: value for key, value in (expected | changes).items() if value is not None}
+            await following.sync()
+            async with client.table("users") as fresh:
+                assert fresh.copy() == following.copy() == await looked_up(client) == expected
+            await asyncio.sleep(3)
+
+    play(act, nodes=1)
+
+
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seed", range(3))
+def test_a_tombstone_stays_only_while_it_hides_a_value_in_another_partition(seed, monkeypatch):
+    monkeypatch.setattr(kept_tombstones, "KEYS_MAX", 3)
+    monkeypatch.setattr(kept_tombstones, "KEPT_MAX", 4 if seed == 2 else 100)
+
+    async def act(scene):
+        client, rng = scene.client, random.Random(seed)
+
+        async def expired_and_left():
+            """Return the keys of the remaining tombstones."""
+            for partition in range(3):  # a partition's last record always stays
+                await write(client, {b"last-%d" % partition: b""}, partition=partition)
+            await asyncio.sleep(60)
+            async with client.consumer("users", stop="latest") as consumer:
+                return {record.key async for record in consumer if record.value is None}
+
+        await client.topics.create("users", partitions=2, configs=EAGER | {"delete.retention.ms": "1000"})
+        old = rng.sample(KEYS, 25)
+        await write(client, dict.fromkeys(old, b"old"))
+        await client.topics.add_partitions("users", total=3)
+        await write(client, dict.fromkeys(KEYS))
+        moved = {key for key in old if partition_for_key(key, 2) != partition_for_key(key, 3)}
+        left = await expired_and_left()
+        assert left > moved if seed == 2 else left == moved
+        assert await looked_up(client) == {}
+        async with client.table("users") as table:
+            assert not table.keys() & KEYS
+        if seed != 2:
+            for key in moved:
+                await write(client, {key: None}, partition=partition_for_key(key, 2))
+            await write(client, dict.fromkeys(set(KEYS) - moved))
+            assert await expired_and_left() == set()
+
+    play(act)
+
+
+def test_partitions_are_refused_until_an_ordered_queue_is_drained():
+    async def act(scene):
+        client = scene.client
+        await client.queues.create("unordered", topic="t")
+        await client.queues.create("ordered", topic="t", ordered_by="key")
+        await scene.send(1)
+        async with client.worker("ordered") as worker:
+            job = await worker.get()
+            for validate_only in True, False:
+                with pytest.raises(InvalidRequest, match="'ordered'"):
+                    await client.topics.add_partitions("t", total=3, validate_only=validate_only)
+            assert len((await client.topics.add_partitions("t", total=2)).partitions) == 2
+            await job.ack()
+        assert len((await client.topics.add_partitions("t", total=3)).partitions) == 3
+
+    play(act)
