@@ -3308,7 +3308,6 @@ class Compacted(_message.Message):
     TOMBSTONES_REMOVED_BELOW_FIELD_NUMBER: _builtins.int
     HAS_NEW_TOMBSTONES_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
-    KEYS_MOVED_FIELD_NUMBER: _builtins.int
     KEPT_TOMBSTONES_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """from now on, the records below it are read from `segments`"""
@@ -3318,8 +3317,6 @@ class Compacted(_message.Message):
     """where the pass began to read"""
     tombstones_removed_below: _builtins.int
     has_new_tombstones: _builtins.bool
-    keys_moved: _builtins.bool
-    """feature level 14: a key may have an older value in another partition"""
     @_builtins.property
     def segments(self) -> _containers.RepeatedCompositeFieldContainer[Global___CompactedSegment]: ...
     @_builtins.property
@@ -3328,7 +3325,7 @@ class Compacted(_message.Message):
 
     @_builtins.property
     def kept_tombstones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """likewise: the offsets of expired tombstones that stay, to hide such values"""
+        """feature level 14: offsets of expired ones that hide values in other partitions"""
 
     def __init__(
         self,
@@ -3340,12 +3337,11 @@ class Compacted(_message.Message):
         tombstones_removed_below: _builtins.int = ...,
         has_new_tombstones: _builtins.bool = ...,
         kept: _abc.Iterable[Global___KeptMessages] | None = ...,
-        keys_moved: _builtins.bool = ...,
         kept_tombstones: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_new_tombstones", b"has_new_tombstones", "kept", b"kept", "kept_tombstones", b"kept_tombstones", "keys_moved", b"keys_moved", "log_start_offset", b"log_start_offset", "offset", b"offset", "passes", b"passes", "segments", b"segments", "tombstones_removed_below", b"tombstones_removed_below"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_new_tombstones", b"has_new_tombstones", "kept", b"kept", "kept_tombstones", b"kept_tombstones", "log_start_offset", b"log_start_offset", "offset", b"offset", "passes", b"passes", "segments", b"segments", "tombstones_removed_below", b"tombstones_removed_below"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3497,13 +3493,10 @@ class CompactionSnapshot(_message.Message):
     TOMBSTONES_FIELD_NUMBER: _builtins.int
     COPIES_FIELD_NUMBER: _builtins.int
     TOMBSTONES_REMOVED_BELOW_FIELD_NUMBER: _builtins.int
-    KEYS_MOVED_FIELD_NUMBER: _builtins.int
     KEPT_TOMBSTONES_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     passes: _builtins.int
     tombstones_removed_below: _builtins.int
-    keys_moved: _builtins.bool
-    """as in Compacted"""
     @_builtins.property
     def segments(self) -> _containers.RepeatedCompositeFieldContainer[Global___CompactedSegment]: ...
     @_builtins.property
@@ -3515,7 +3508,9 @@ class CompactionSnapshot(_message.Message):
         """uncompacted offset: bytes of SEGMENT entries directly before it"""
 
     @_builtins.property
-    def kept_tombstones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def kept_tombstones(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """as in Compacted"""
+
     def __init__(
         self,
         *,
@@ -3525,12 +3520,11 @@ class CompactionSnapshot(_message.Message):
         tombstones: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         copies: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         tombstones_removed_below: _builtins.int = ...,
-        keys_moved: _builtins.bool = ...,
         kept_tombstones: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "kept_tombstones", b"kept_tombstones", "keys_moved", b"keys_moved", "offset", b"offset", "passes", b"passes", "segments", b"segments", "tombstones", b"tombstones", "tombstones_removed_below", b"tombstones_removed_below"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "kept_tombstones", b"kept_tombstones", "offset", b"offset", "passes", b"passes", "segments", b"segments", "tombstones", b"tombstones", "tombstones_removed_below", b"tombstones_removed_below"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -588,13 +588,10 @@ class Forwarded(_message.Message):
     STREAM_MEMBER_ANSWER_FIELD_NUMBER: _builtins.int
     READERS_QUERY_FIELD_NUMBER: _builtins.int
     READERS_ANSWER_FIELD_NUMBER: _builtins.int
-<<<<<<< HEAD
     DELETION_REPORT_FIELD_NUMBER: _builtins.int
     DELETION_REPORT_ANSWER_FIELD_NUMBER: _builtins.int
-=======
     KEY_QUERY_FIELD_NUMBER: _builtins.int
     KEY_ANSWER_FIELD_NUMBER: _builtins.int
->>>>>>> c27248a4 (Keep the order of a key after partitions are added)
     SHARE_MEMBERS_FIELD_NUMBER: _builtins.int
     LAG_REPORT_FIELD_NUMBER: _builtins.int
     LAG_CONFIRMED_FIELD_NUMBER: _builtins.int
@@ -637,17 +634,14 @@ class Forwarded(_message.Message):
     """internal.ReadersQuery, for a coordinator"""
     readers_answer: _builtins.bytes
     """internal.ReadersAnswer"""
-<<<<<<< HEAD
     deletion_report: _builtins.bytes
     """internal.DeletionReport, for a coordinator"""
     deletion_report_answer: _builtins.bytes
     """internal.DeletionReportAnswer"""
-=======
     key_query: _builtins.bytes
     """client LookupRequest, for the partition's leader"""
     key_answer: _builtins.bytes
     """client LookupResponse, its answer; the records have only offsets"""
->>>>>>> c27248a4 (Keep the order of a key after partitions are added)
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -706,36 +700,24 @@ class Forwarded(_message.Message):
         stream_member_answer: _builtins.bytes = ...,
         readers_query: _builtins.bytes = ...,
         readers_answer: _builtins.bytes = ...,
-<<<<<<< HEAD
         deletion_report: _builtins.bytes = ...,
         deletion_report_answer: _builtins.bytes = ...,
-=======
         key_query: _builtins.bytes = ...,
         key_answer: _builtins.bytes = ...,
->>>>>>> c27248a4 (Keep the order of a key after partitions are added)
         share_members: Global___ShareMembers | None = ...,
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-<<<<<<< HEAD
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_deletion: _TypeAlias = _typing.Literal["drain", "drained"]  # noqa: Y015
     _WhichOneofArgType_deletion: _TypeAlias = _typing.Literal["deletion", b"deletion"]  # noqa: Y015
     _WhichOneofReturnType_deletions: _TypeAlias = _typing.Literal["deletion_report", "deletion_report_answer"]  # noqa: Y015
     _WhichOneofArgType_deletions: _TypeAlias = _typing.Literal["deletions", b"deletions"]  # noqa: Y015
-=======
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_deletion: _TypeAlias = _typing.Literal["drain", "drained"]  # noqa: Y015
-    _WhichOneofArgType_deletion: _TypeAlias = _typing.Literal["deletion", b"deletion"]  # noqa: Y015
     _WhichOneofReturnType_keys: _TypeAlias = _typing.Literal["key_query", "key_answer"]  # noqa: Y015
     _WhichOneofArgType_keys: _TypeAlias = _typing.Literal["keys", b"keys"]  # noqa: Y015
->>>>>>> c27248a4 (Keep the order of a key after partitions are added)
     _WhichOneofReturnType_lag: _TypeAlias = _typing.Literal["lag_report", "lag_confirmed"]  # noqa: Y015
     _WhichOneofArgType_lag: _TypeAlias = _typing.Literal["lag", b"lag"]  # noqa: Y015
     _WhichOneofReturnType_leadership: _TypeAlias = _typing.Literal["transfer", "transferred"]  # noqa: Y015
@@ -755,11 +737,9 @@ class Forwarded(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_deletion) -> _WhichOneofReturnType_deletion | None: ...
     @_typing.overload
-<<<<<<< HEAD
     def WhichOneof(self, oneof_group: _WhichOneofArgType_deletions) -> _WhichOneofReturnType_deletions | None: ...
-=======
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_keys) -> _WhichOneofReturnType_keys | None: ...
->>>>>>> c27248a4 (Keep the order of a key after partitions are added)
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_lag) -> _WhichOneofReturnType_lag | None: ...
     @_typing.overload
