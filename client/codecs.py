@@ -24,7 +24,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.aliases import reading_written_names
 from quorumlog.util.codec_checks.classes import name_of
-from quorumlog.util.codec_checks.dropped_fields import warn_of_dropped
+from quorumlog.util.codec_checks.dropped_fields import check_same_class, warn_of_dropped
 from quorumlog.util.codec_checks.round_trip import RoundTrip
 from quorumlog.util.codec_checks.union_tags import UnionCheck
 from quorumlog.util.typed_json import dumps, is_typed_dict, members_of, reader_for, split
@@ -120,10 +120,12 @@ def codec_for(given: CodecLike[_T], option: str = "codec") -> Codec[_T]:
     return codec
 
 
-def decode_reply_value(codec: Codec[_T], data: bytes) -> _T:
-    """Decode, and warn if a built-in codec drops fields: a reply is read with the request's codec by default."""
+def decode_reply_value(codec: Codec[_T], data: bytes, *, is_guess: bool = False) -> _T:
+    """Decode, and warn if a built-in codec drops fields. With `is_guess`, raise ValueError for another class."""
     value = codec.decode(data)
     if isinstance(codec, _ClassCodec):
+        if is_guess:
+            check_same_class(data, value)
         warn_of_dropped(data, value)
     return value
 

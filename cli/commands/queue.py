@@ -77,7 +77,9 @@ def queue(parser: argparse.ArgumentParser) -> None:
         "-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help="of its own topic; repeatable"
     )
     create.add_argument(
-        "--if-not-exists", action="store_true", help="accept an existing queue; raise limits by which it keeps less"
+        "--if-not-exists",
+        action="store_true",
+        help="accept an existing queue; it then keeps at least what is asked for",
     )
     alter = add("alter", _alter, "change the settings of a queue")
     _add_settings(alter)

@@ -34,7 +34,9 @@ def topic(parser: argparse.ArgumentParser) -> None:
     )
     create.add_argument("-c", "--config", type=pair, action="append", metavar="KEY=VALUE", help=CONFIG_HELP)
     create.add_argument(
-        "--if-not-exists", action="store_true", help="accept an existing topic; raise its retention if it keeps less"
+        "--if-not-exists",
+        action="store_true",
+        help="accept an existing topic; it then keeps at least what is asked for",
     )
     create.add_argument("-d", "--dry-run", action="store_true", help="validate without creating the topic")
     create.set_defaults(run=run_create)

@@ -74,7 +74,11 @@ class Consumer(Subscription, Typed[V, K]):
         self._commit_in_doubt = False
         """Whether a transaction is committing its offsets, and the program has not heard the outcome."""
         self._stopped = False
-        self._sends = RecordSends(self._wake_reader, enabled=settings.group is not None and settings.commit == "after")
+        self._sends = RecordSends(
+            self._wake_reader,
+            enabled=settings.group is not None and settings.commit == "after",
+            manual=settings.group is not None and settings.commit == "manual",
+        )
         self._left_by: type[BaseException] | None = None
         """The kind of exception that has ended its `with` block."""
         self._loops = Loops()
@@ -540,7 +544,7 @@ class Consumer(Subscription, Typed[V, K]):
     # -- positions
 
     async def commit(self, offsets: Committable | None = None, *, timeout: Timeout = 30.0) -> None:
-        """Commit, and wait until the commit is replicated.
+        """Wait until what the reader has sent is stored, commit, and wait until the commit is replicated.
 
         Args:
             offsets: the last record that was processed, a list of records, or `{TopicPartition: next offset}`. An
@@ -551,6 +555,7 @@ class Consumer(Subscription, Typed[V, K]):
 
         Raises:
             InvalidRequest: there is no group, or an offset is beyond the end of its partition.
+            DeliveryFailed: one of those sends has failed, and the program had not seen that. Nothing was committed.
             Fenced: a partition is not assigned any more. Its records are delivered again; the others are committed.
             TimedOut: no answer within `timeout`.
             Closed: the consumer is closed, or was closed before the answer came.
@@ -564,6 +569,7 @@ class Consumer(Subscription, Typed[V, K]):
             await self.open(timeout=timeout)
         if self._membership is not None:
             await self._check_ends(positions, deadline)
+            await self._sends.confirm(deadline)
             await self._membership.commit(deadline.left(), positions)
         elif positions:
             raise _not_assigned(next(iter(positions)))

@@ -203,12 +203,12 @@ class Requester:
         self._opened.set()
 
 
-def decode_reply(reply: Reply, codec: Codec[Any] | None) -> Reply:
-    """Apply a request's `reply_codec`."""
+def decode_reply(reply: Reply, codec: Codec[Any] | None, *, is_guess: bool = False) -> Reply:
+    """Apply a request's `reply_codec`. `is_guess` says that it had none, so this is its `value_codec`."""
     if codec is None or reply.value is None:
         return reply
     try:
-        return reply._replace(value=decode_reply_value(codec, reply.value))
+        return reply._replace(value=decode_reply_value(codec, reply.value, is_guess=is_guess))
     except Exception as error:
         raise Fatal(
             f"cannot decode the reply {reply.value[:80]!r}: {error}",

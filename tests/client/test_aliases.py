@@ -1,5 +1,6 @@
 """Pydantic models read back whatever their aliases are, and replies that lose fields are reported."""
 
+import dataclasses
 from dataclasses import dataclass
 from datetime import date
 from typing import Annotated, Generic, Literal, TypeVar
@@ -20,6 +21,7 @@ from pydantic import (
 from pydantic.alias_generators import to_camel
 from pydantic.dataclasses import dataclass as pydantic_dataclass
 
+import quorumlog
 from quorumlog import JSON
 from quorumlog.aio.replies import decode_reply
 from quorumlog.codecs import codec_for
@@ -135,6 +137,14 @@ def test_a_reply_that_loses_fields_is_logged_once(codec, data, named, caplog, mo
     for _ in range(2):
         decode_reply(Reply(data, headers=()), codec_for(codec))
     assert [line.args[0] for line in caplog.records] == ([named] if named else [])
+
+
+def test_a_reply_of_another_class_is_not_read_as_the_requests_with_its_defaults():
+    codec = codec_for(dataclasses.make_dataclass("Query", [("item", str, ""), ("cents", int, 0)]))
+    newer = Reply(b'{"item":"lamp","cents":5,"tax":1}', headers=())
+    assert decode_reply(newer, codec, is_guess=True).value.cents == 5
+    with pytest.raises(quorumlog.Fatal, match="reply_codec"):
+        decode_reply(Reply(b'{"item":"lamp","price":5}', headers=()), codec, is_guess=True)
 
 
 def test_a_pydantic_dataclass_with_aliases_comes_back_in_the_same_bytes():

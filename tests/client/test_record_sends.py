@@ -100,6 +100,22 @@ def test_these_failures_do_not_hold_a_record_back(target, way):
     assert committed(target) == 10
 
 
+@pytest.mark.parametrize("commit", ["manual", "after"])
+def test_an_explicit_commit_waits_for_the_sends_and_raises_their_failure(target, commit):
+    with pytest.raises(DeliveryFailed), member(target.client, commit=commit) as consumer:  # noqa: PT012
+        for record in consumer:
+            if record.offset == 0:
+                target.hold()
+                target.producer.send("out", b"x")
+                with pytest.raises(quorumlog.TimedOut):
+                    consumer.commit(timeout=0.1)
+                assert committed(target) == 0
+                target.release()
+            target.producer.send("refused" if record.offset == 4 else "out", b"x")
+            consumer.commit()
+    assert committed(target) == 4
+
+
 def test_commits_follow_the_sends_and_reading_does_not_wait(target):
     target.hold()
     with member(target.client, stop=None) as consumer:

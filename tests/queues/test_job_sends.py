@@ -87,6 +87,7 @@ def test_only_a_failed_send_that_nobody_retrieved_fails_its_job(client, name, ta
 
     failing = {
         "send": lambda job: send(),
+        "acked": lambda job: (send(), job.ack()),
         "many": lambda job: target.producer.send_many("refused", [b"x", b"y"]),
         "delayed": lambda job: send(delay=60),
         "last of a burst": lambda job: [one.exception() for one in [send() for _ in range(50)][:-1]],
@@ -97,7 +98,7 @@ def test_only_a_failed_send_that_nobody_retrieved_fails_its_job(client, name, ta
         "many retrieved": lambda job: target.producer.send_many("refused", [b"x", b"y"]).exception(),
         "callback": lambda job: send().add_done_callback(lambda _: None),
         "detached": lambda job: target.detached.send("refused", b"x"),
-        "acked": lambda job: (send(), job.ack()),
+        "acked first": lambda job: (job.ack(), send()),
         "flushed": flushed,
     }
     handlers = failing | passing
@@ -121,6 +122,21 @@ def test_later_jobs_run_while_acks_wait_for_sends(client, name, target, work):
     work(handle, 8)
     assert seen == [8]
     assert outcome(client, name, 8) == (8, set())
+
+
+def test_the_future_of_an_ack_follows_the_jobs_sends(client, name, target):
+    enqueue(client, name, "out", "refused")
+    errors = []
+    with client.worker(name, value_codec=str) as worker:
+        for _ in range(2):
+            target.hold()
+            with worker.get() as job:
+                target.producer.send(job.value, b"x")
+                acked = job.ack()
+            assert not acked.done
+            target.release()
+            errors.append(type(acked.exception(timeout=30)))
+    assert errors == [type(None), quorumlog.DeliveryFailed]
 
 
 def test_a_full_queue_loses_no_follow_up(client, name):

@@ -83,6 +83,7 @@ THIRD_PARTY = {
     "amqp": ("integrations/celery/",),
     "celery": ("integrations/celery/",),
     "kombu": ("integrations/celery/",),
+    "click": ("integrations/celery/plugin.py",),  # Celery's own dependency
     "django": ("integrations/django/",),
     "psycopg": ("client/aio/sql/drivers.py",),
     "psycopg2": ("client/aio/sql/drivers.py",),

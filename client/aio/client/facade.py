@@ -426,6 +426,7 @@ class Client(ClientBase):
         """
         self._check_usable()
         value, key = Serializer(value_codec, key_codec).record(value, key)
+        is_guess = reply_codec is None
         reply_codec = reply_codec or value_codec
         codec = None if reply_codec is None else codec_for(reply_codec, "reply_codec")
         if self._requester is None or self._requester.closed:
@@ -434,7 +435,7 @@ class Client(ClientBase):
             self._remember(self._requester)
         pairs = headers_for(topic, value, key, headers)
         reply = await self._requester.request(topic, value, key, pairs, limit("timeout", timeout))
-        return decode_reply(reply, codec)
+        return decode_reply(reply, codec, is_guess=is_guess)
 
     async def reply(
         self,

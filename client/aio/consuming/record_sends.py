@@ -14,17 +14,21 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.core.consumer.cursor import Cursor, Hold, Mark, Reading
 from quorumlog.core.handlers import note_position
 from quorumlog.core.sends import SENDS_POLL_SECONDS, log_failed_send
-from quorumlog.errors import DeliveryFailed
+from quorumlog.errors import DeliveryFailed, TimedOut
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
 
 _log = logging.getLogger("quorumlog")
 
 
 class RecordSends:
-    """Tracks the sends of one consumer. `on_failure` is a method of the consumer, and is called from any thread."""
+    """Tracks the sends of one consumer. `on_failure` is a method of the consumer, and is called from any thread.
 
-    def __init__(self, on_failure: Callable[[], None], *, enabled: bool) -> None:
+    `enabled` is for a member that commits automatically, and `manual` for one whose program calls `commit`.
+    """
+
+    def __init__(self, on_failure: Callable[[], None], *, enabled: bool, manual: bool = False) -> None:
         self.enabled = enabled
+        self._uncommitted = _Uncommitted() if manual else None
         self.sources: Sequence[tuple[Cursor, Reading]] = ()
         """Where the program's current records come from."""
         self.failed: deque[tuple[Cursor, BatchCompletion]] = deque()
@@ -43,6 +47,24 @@ class RecordSends:
             self._reader.open = False
             self._reader, self._reading_task = _Reader(self), _current_task()
             self._register(self._reader)
+        elif self._uncommitted is not None and self._uncommitted not in COLLECTORS.get():
+            self._register(self._uncommitted)
+
+    async def confirm(self, deadline: Deadline) -> None:
+        """Before an explicit commit, wait for the sends so far. Raises TimedOut, or a failure that nobody has seen."""
+        if self._uncommitted is not None:
+            sends = [(batch, list(indexes)) for batch, indexes in self._uncommitted.current()]
+        else:
+            places = [*self._pending.copy(), *self.failed.copy()]
+            sends = [(batch, list(hold.sends)) for cursor, batch in places if (hold := cursor.holds.get(batch))]
+        for batch, indexes in sends:
+            while not batch.done:
+                if deadline.passed:
+                    raise TimedOut("what was sent for these records is not stored yet, so nothing was committed")
+                await asyncio.sleep(SENDS_POLL_SECONDS)
+            if failures := batch.unretrieved(indexes):
+                batch.retrieved.update(indexes)  # the program decides what follows, and may commit again
+                raise failures[0][1].with_traceback(None)
 
     def _register(self, collector: Collector) -> None:
         COLLECTORS.set((*(one for one in COLLECTORS.get() if one.open and one is not self._creator), collector))
@@ -105,10 +127,41 @@ class RecordSends:
     def close(self) -> None:
         """Leave further failures to the producers' logs. No commit may follow."""
         self.enabled = self._reader.open = self._creator.open = False
+        if self._uncommitted is not None:
+            self._uncommitted.open = False
         self.sources, self._reading_task = (), None
         for cursor, _ in (*self._pending.copy(), *self.failed.copy()):
             if (limit := cursor.commit_limit()) is not None:
                 _rewind(cursor, limit)
+
+
+class _Uncommitted(Collector):
+    """The sends of a reader that commits manually, until they are stored or the program has seen their failure."""
+
+    def __init__(self) -> None:
+        self.open = True
+        self._batches: dict[BatchCompletion, list[int]] = {}
+
+    def add(self, batch: BatchCompletion, index: int) -> None:
+        if (indexes := self._batches.get(batch)) is not None:
+            indexes.append(index)
+        elif self.open:
+            self._batches[batch] = [index]
+            batch.on_done(partial(self._on_done, batch))
+
+    def _on_done(self, done: BatchCompletion) -> None:
+        if done.error is None:
+            self._batches.pop(done, None)
+            return
+        # One unseen failure stops a commit. More would pile up in a program that commits through transactions.
+        failed = [(batch, indexes) for batch, indexes in self.current() if batch.done and batch is not done]
+        unseen = next((batch for batch, indexes in failed if batch.unretrieved(indexes)), None)
+        for batch, _ in failed:
+            if batch is not unseen:
+                self._batches.pop(batch, None)
+
+    def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
+        return self._batches.copy().items()
 
 
 class _Reader(Collector):

@@ -12,6 +12,7 @@ from quorumlog.aio.sql import ownership
 from quorumlog.aio.sql.ownership import Identity, check_owner, tails
 from quorumlog.aio.sql.rows import Row
 from quorumlog.core.producer.batch import headers_size_bytes
+from quorumlog.core.producer.send_plan import headers_of
 from quorumlog.errors import (
     DeliveryFailed,
     InvalidRequest,
@@ -235,4 +236,4 @@ def _cause(error: QuorumlogError) -> QuorumlogError:
 
 
 def _size(row: Row) -> int:
-    return len(row.value or b"") + len(row.key or b"") + headers_size_bytes(row.record_headers())
+    return len(row.value or b"") + len(row.key or b"") + headers_size_bytes(headers_of(row.record_headers()))

@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from enum import Enum, auto
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
@@ -88,6 +89,7 @@ class SettleFuture(WaitableCompletion):
 
         Raises:
             LeaseLost: the lease had ended. An ack still counts, but another worker may have run the job too.
+            DeliveryFailed: an ack waited for a send that has failed, so the job has failed instead.
             Closed: the worker was closed first, so the job may be delivered again.
             TimedOut: the commit was not confirmed within `timeout`.
         """
@@ -256,9 +258,32 @@ class Job(Typed[AnyV, AnyK], Handled):
         return self._replying is None and bool(self._record.headers) and is_request(headers_of(self._record))
 
     def ack(self) -> SettleFuture:
-        """The job is done: remove the message. Unlike `with job:`, this waits for no sends, only for a `reply`."""
+        """The job is done: remove the message, once its `reply` has left.
+
+        In a handler or `with job:`, the ack also waits for what was sent so far. If that fails, so does the job, and
+        the future has the send's error.
+        """
         self._check_unsettled()
-        return self._submit(None)
+        if (sends := self._sends) is None or not sends.batches:
+            return self._submit(None)
+        future = SettleFuture()
+        future.loop = self._session.loop
+        future._session = self._session
+
+        def on_settled(error: QuorumlogError | None, settled: SettleFuture) -> None:
+            future.finish(error or settled.error)
+            future.call_back()
+
+        def on_sends_done(error: QuorumlogError | None) -> None:
+            self._on_sends_done(error)
+            assert self._future is not None
+            self._future.on_done(partial(on_settled, error, self._future))
+
+        self._reply: tuple[int, pb.ReplyRequest] | None = None
+        self._start = _FINISHED
+        self._session.defer(self)
+        sends.when_done(on_sends_done)
+        return future
 
     def nack(self, *, delay: Duration | None = None, reason: str = "") -> SettleFuture:
         """Report that this attempt failed.

@@ -30,6 +30,19 @@ def warn_of_dropped(data: bytes, value: Any) -> None:
                 _warn(cls, ", ".join(repr(name[:_NAME_CHARACTERS]) for name in sorted(names)[:_NAMES_SHOWN]))
 
 
+def check_same_class(data: bytes, value: Any) -> None:
+    """Raise ValueError if the JSON has other fields than the value's class. A newer version would only have more."""
+    kind: Any = type(value)
+    attributes = _attributes(kind)
+    stored = None
+    with suppress(ValueError, RecursionError):
+        stored = None if attributes is None else json.loads(data)
+    if attributes is None or type(stored) is not dict or stored.keys() <= attributes.keys():
+        return
+    if defaulted := set(attributes.values()) - {attributes.get(key) for key in stored} - {""}:
+        raise ValueError(f"it is no {kind.__name__}: it has other fields, and lacks {min(defaulted)!r}")
+
+
 def _warn(cls: type, fields: str) -> None:
     if cls not in _warned:
         _warned.add(cls)
