@@ -56,7 +56,7 @@ OLDEST_SERVED: Final = FeatureLevel.RELEASE_0_7
 """The lowest level at which this version serves. Data of a lower one is migrated: see `controller/migration.py`."""
 MIGRATION_FIX: Final = (
     "start a majority of the nodes with this release and --migrate, and stop those of older releases; "
-    "or, if the others run 0.7, run `quorumlog cluster upgrade` at one of them"
+    "or, if the others run 0.7, run `quorumlog cluster upgrade --to 13`"
 )
 _PREFIX: Final = "level="
 ADVERTISED: Final = (f"{_PREFIX}{NEWEST}",)

@@ -187,7 +187,7 @@ def test_a_node_that_joins_0_7_with_an_empty_folder_leaves_raising_the_level_to_
         start(node)
     until(lambda: (status := third.status()) and status.state == "migrating", "it is readmitted")
     assert first.status().feature_level == 9
-    old.run("quorumlog", "cluster", "upgrade", "-b", first.client_address)
+    old.run("quorumlog", "cluster", "upgrade", "--to=13", "-b", first.client_address)
     until(lambda: third.status().state == "member", "it serves")
 
 
