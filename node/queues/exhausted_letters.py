@@ -11,10 +11,10 @@ from typing import Final
 
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata.features import FeatureLevel
-from quorumlog.node.metadata.mqtt_topics import is_share_queue
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ChangeQueues, KeepLettersRequest
+from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import DEAD_SUFFIX
 
 STEM_CHARACTERS_MAX: Final = 224
