@@ -53,7 +53,7 @@ from quorumlog.node.broker.leadership.transfers import Transfers
 from quorumlog.node.broker.lookup.indexer import Indexer
 from quorumlog.node.broker.lookup.other_partitions import KeyCalls
 from quorumlog.node.broker.mirror import MirrorHandler
-from quorumlog.node.broker.mqtt.service import MqttService
+from quorumlog.node.broker.mqtt.service import MqttService, Retaining
 from quorumlog.node.broker.mqtt.shares import SharedSubscriptions
 from quorumlog.node.broker.produce.append import Appender, WriteObserver
 from quorumlog.node.broker.produce.handler import ProduceHandler
@@ -195,9 +195,17 @@ class Components:
             )
         )
         shares = SharedSubscriptions(context, self.queue_admin, self.subscriptions)
+        retaining = Retaining(self.floor, self.holds, self.compactor)
         self.mqtt = add(
             MqttService(
-                context, self.producing, self.internal_producer, self.fetching, self.forwarder, self.indexer, shares
+                context,
+                self.producing,
+                self.internal_producer,
+                self.fetching,
+                self.forwarder,
+                self.indexer,
+                shares,
+                retaining,
             )
         )
 

@@ -1,11 +1,14 @@
-"""One pass over a queue's own topic, in short steps that a reader thread runs. It keeps the unsettled messages."""
+"""One pass over a queue's own topic, in short steps that a reader thread runs. It keeps the unsettled messages.
+
+The same pass thins out the overdue part of the topic `mqtt`, where it keeps what sessions are owed.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, Protocol
 
 from quorumlog.node.compaction.cleaner import STEP_RECORDS, end_of
 from quorumlog.node.compaction.segments import Segment, SegmentWriter
@@ -24,6 +27,16 @@ BUFFER_BYTES: Final = 4 << 20
 """A larger copy is made twice: first only to measure it."""
 
 
+class NeededRecords(Protocol):
+    """What a reader still needs, as a copy for a thread."""
+
+    def next_candidate(self, offset: int) -> int:
+        """The first offset from this one on that it may need."""
+
+    def holds(self, record: pb.Record) -> bool:
+        """Whether it needs the record."""
+
+
 @dataclass(frozen=True, slots=True)
 class QueuePassPlan:
     """All that a pass needs, so that its thread touches nothing that the event loop changes."""
@@ -36,6 +49,8 @@ class QueuePassPlan:
     aborted: AbortedRanges
     copy_bytes_max: int
     limits: BatchLimits
+    other_readers: Sequence[NeededRecords] = ()
+    """What these need is kept too. Unlike with `queues`, the replicas do not check that."""
 
 
 class QueueCleaner:
@@ -45,6 +60,7 @@ class QueueCleaner:
         self.result = internal_pb2.Compacted(offset=plan.dirty.offset, log_start_offset=plan.log_start_offset)
         self.copy_bytes = 0
         self._plan = plan
+        self._readers: list[NeededRecords] = [*plan.queues, *plan.other_readers]
 
     def steps(self, storage: Storage) -> Iterator[Segment | None]:
         """Yield the new segments, and None between steps. Raises StorageCorrupt, BatchInvalid."""
@@ -101,7 +117,7 @@ class QueueCleaner:
         yield from writer.ready
 
     def _next_candidate(self, offset: int) -> int:
-        return min(self.result.offset - 1, *(queue.next_candidate(offset) for queue in self._plan.queues))
+        return min(self.result.offset - 1, *(reader.next_candidate(offset) for reader in self._readers))
 
     def _read(self, storage: Storage, offset: int) -> Iterator[pb.RecordBatch]:
         plan = self._plan
@@ -121,7 +137,7 @@ class QueueCleaner:
             position
             for start in range(0, batch.count, STEP_RECORDS)
             for position, record in enumerate(rows.decode(start, min(start + STEP_RECORDS, batch.count)), start)
-            if position == last or any(queue.holds(record) for queue in plan.queues)
+            if position == last or any(reader.holds(record) for reader in self._readers)
         ]
         if len(kept) == batch.count:
             writer.add_whole(batch)

@@ -529,7 +529,8 @@ class NodeFields:
     )
     mqtt_session_expiry_seconds: int = _setting(
         "How long the persistent session of an MQTT 3.1.1 client is kept while the client is offline. A client of "
-        "MQTT 5 chooses that itself. Lowering it also ends stored sessions. Use the same value on all nodes.",
+        "MQTT 5 chooses that itself. With the default, a session also stays while it is owed messages. "
+        "Lowering it also ends stored sessions. Use the same value on all nodes.",
         MQTT_SESSION_EXPIRY_SECONDS,
         unit="seconds",
         between=(1, 315_360_000),

@@ -1,4 +1,8 @@
-"""Applies the node's expiry settings to stored sessions, so that lowering a setting also ends existing sessions."""
+"""How long an offline session is kept, beyond what the replicated state decides by itself.
+
+The node's settings apply to stored sessions too, so lowering one ends existing sessions. A session with the default
+expiry is treated like a consumer group: it stays while it is owed messages, unless it is thrown away for lack of room.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,9 @@ from typing import Final, NamedTuple
 
 from quorumlog.node.config.fields import MQTT_SESSION_EXPIRY_SECONDS
 from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.groups.throw_away import BRIEF_HOURS, Standing, has_generated_part
 from quorumlog.node.mqtt.session import NEVER, StoredSession
+from quorumlog.node.mqtt.usage import client_id_of
 from quorumlog.node.mqtt.wire import V5
 
 PROTOCOL_UNKNOWN: Final = 0
@@ -38,7 +44,25 @@ class ExpiryLimits(NamedTuple):
         return min(session.expiry_seconds, self.v5 if session.protocol == V5 else self.before_v5)
 
     def has_expired(self, session: StoredSession, now_ms: int) -> bool:
-        """Whether the session is offline, and has been for longer than it is kept."""
+        """Whether the session is offline, and has been for longer than it is kept whatever it is owed."""
         seconds = self.seconds_for(session)
+        if session.has_default_expiry and seconds == session.expiry_seconds:
+            return False
         is_offline = not session.hub  # no node's hub has a connection for it
         return is_offline and seconds != NEVER and session.left_ms + 1000 * seconds <= now_ms
+
+
+def is_past_default_expiry(session: StoredSession, now_ms: int) -> bool:
+    """Whether only the messages that it is owed can keep a session any longer."""
+    return session.has_default_expiry and not session.hub and session.ends_ms <= now_ms
+
+
+def standing_of(session: StoredSession, now_ms: int) -> Standing:
+    """Judge a session by the rule for consumer groups. An expiry that a client or an operator has chosen is kept."""
+    if session.was_resumed or not session.has_default_expiry:
+        return Standing.KEPT
+    is_generated = has_generated_part(client_id_of(session.key).decode())
+    if not is_past_default_expiry(session, now_ms):
+        return Standing.UNPROVEN if is_generated else Standing.KEPT
+    was_brief = session.left_ms - session.began_ms < BRIEF_HOURS * 3_600_000
+    return Standing.THROW_AWAY if is_generated or was_brief else Standing.KEPT

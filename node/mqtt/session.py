@@ -12,10 +12,13 @@ from math import inf
 from typing import Final, NamedTuple
 
 from quorumlog.node.mqtt.backlog import SessionBacklog
+from quorumlog.node.mqtt.wire import V5
 from quorumlog.proto import mqtt_pb2 as mq
 
 NEVER: Final = 0xFFFF_FFFF
 """The expiry, in seconds, that MQTT uses for a session that never expires."""
+DEFAULT_EXPIRY_SECONDS: Final = 7 * 24 * 3600
+"""The default of `mqtt_session_expiry_seconds`. Replicas decide by it, so it must never change."""
 
 # Estimates of memory. They decide which sessions and filters are refused, so all replicas must use the same.
 SESSION_BYTES: Final = 1000
@@ -97,6 +100,10 @@ class StoredSession:
     """5 if its last connection spoke MQTT 5, 4 for an earlier version, and 0 if that was not recorded."""
     user_deleted_ms: int = 0
     """The last deletion of a user with this name before the session began; 0 if none. A later one ends the session."""
+    began_ms: int = 0
+    """When it was created, in milliseconds since the epoch; 0 if that was before feature level 14."""
+    was_resumed: bool = False
+    """Whether a client has returned to it. One from before that level counts so once it has been used since."""
     _filters_bytes: int = field(init=False)
     """The sum of `filter_bytes` over `filters`."""
     _encoded_filters: bytearray | None = field(init=False, default=None)
@@ -123,6 +130,8 @@ class StoredSession:
             received=received_in(stored),
             protocol=stored.protocol,
             user_deleted_ms=stored.user_deleted_ms,
+            began_ms=stored.began_ms,
+            was_resumed=stored.was_resumed,
         )
 
     def put_filter(self, added: Filter) -> None:
@@ -172,6 +181,8 @@ class StoredSession:
             ends=backlog.ranges.ends if backlog.has_ends else (),
             protocol=self.protocol,
             user_deleted_ms=self.user_deleted_ms,
+            began_ms=self.began_ms,
+            was_resumed=self.was_resumed,
             progress=self.progress,
             received=packet_ids,
             checksums=[self.received[one] for one in packet_ids] if any(self.received.values()) else (),
@@ -182,6 +193,11 @@ class StoredSession:
         """Its memory, with its encoded copy, but without its backlog."""
         copied_bytes = len(self.key) + len(self.will) + len(self.progress)
         return SESSION_BYTES + 2 * copied_bytes + self._filters_bytes + PACKET_ID_BYTES * len(self.received)
+
+    @property
+    def has_default_expiry(self) -> bool:
+        """Whether neither its client nor an operator has chosen its expiry. Then it stays while it is owed messages."""
+        return self.protocol != V5 and self.expiry_seconds == DEFAULT_EXPIRY_SECONDS
 
     @property
     def ends_ms(self) -> float:

@@ -8,7 +8,7 @@ Terms (see docs/design/mqtt.md, and mqtt.proto for the messages):
 - A *backlog* holds the matches that a session has not received yet (backlog.py).
 - A *cursor* is the offset below which a session is owed nothing. A filter applies from the offset `since`.
 - A *walk* sends the retained messages of a new subscription (walks.py).
-- An *ending* is the leader's order to end a session: for an operator, a lowered expiry, or the deletion of its user.
+- An *ending* is the leader's order to end a session: for an operator, a deleted user, or an expiry that it judges.
 
 A connection owns its session until it releases it, another claims it by force, or its hub is lost.
 A session without an owner is *offline*, and its `hub` is 0.
@@ -113,6 +113,8 @@ class StoredSessions:
         """Below this offset of the log, the leader has logged the matches and copied the retained messages."""
         self.has_fleets_level = stored.fleets
         """False while stored steps of level 12 are replayed, whose rules differ. Any later step sets it for good."""
+        self.keeps_backlogs = stored.keeps_backlogs
+        """Whether the rules of MQTT_KEPT_BACKLOGS apply. The first step of that feature level sets it for good."""
         self.filter_backlogs = {one.filter: OffsetRanges(one.offsets[:], one.ends[:]) for one in stored.filter_backlogs}
         """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}
@@ -127,7 +129,7 @@ class StoredSessions:
         self.due_wills = dict.fromkeys(stored.due_wills[:])
         """The keys of the sessions whose will must be appended next, oldest first."""
         self.usage = Usage(stored.usage)
-        self._range_count = stored.offsets
+        self.range_count = stored.offsets
         """How many ranges all backlogs have, with those of filters."""
         self._deadlines: list[tuple[float, bytes]] | None = None
         """A heap of offline sessions' `deadline_ms` and keys, some outdated. None until the leader builds it."""
@@ -138,9 +140,10 @@ class StoredSessions:
         """The state for a snapshot."""
         hubs = [one.stored() for one in self.hubs.values()]
         snapshot = mq.SessionsSnapshot(
-            hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self._range_count
+            hubs=hubs, matched=self.matched, due_wills=self.due_wills, offsets=self.range_count
         )
         snapshot.fleets = self.has_fleets_level
+        snapshot.keeps_backlogs = self.keeps_backlogs
         for name, ranges in self.filter_backlogs.items():
             snapshot.filter_backlogs.add(filter=name, offsets=ranges.starts, ends=ranges.ends)
         for name, share in self.shares.items():
@@ -152,6 +155,27 @@ class StoredSessions:
     def session_of(self, hub: HubState, connection: int) -> StoredSession | None:
         """The session that a connection owns."""
         return None if (key := hub.connections.get(connection)) is None else self.by_key[key]
+
+    def missing_room(self, step: mq.Step) -> int:
+        """About how many sessions must end, so that the limits on sessions refuse no call of a hub's next step."""
+        hub = self.hubs.get(step.hub)
+        added_bytes = 0
+        count = 0
+        missing = 0
+        for call in step.calls:
+            session = None if hub is None else self.session_of(hub, call.connection)
+            if call.HasField("claim") and call.claim.key not in self.by_key:
+                key = call.claim.key
+                size_bytes = _claimed_bytes(call.claim, is_new=True)
+                count += 1
+            elif session is not None and (size_bytes := _subscribed_bytes(session, call.change_filters)):
+                key = session.key
+            else:
+                continue
+            added_bytes += size_bytes
+            if not self.usage.has_room(key, added_bytes, count):
+                missing += max(1, size_bytes // SESSION_BYTES)
+        return missing
 
     def largest_sharers(self, count: int) -> list[UserShare]:
         """The users who have begun most shared subscriptions, the largest first."""
@@ -190,6 +214,7 @@ class StoredSessions:
         """Apply a committed step. `end_offset` is where the log ends after the step's own records."""
         self.usage.size_bytes_max = step.size_bytes_max
         self.has_fleets_level |= step.fleets
+        self.keeps_backlogs |= step.keeps_backlogs
         if step.hub:
             self._apply_calls(step, end_offset)
         for hub_id in step.lost_hubs:
@@ -217,26 +242,26 @@ class StoredSessions:
     @property
     def _ranges_max(self) -> int:
         """How many ranges a growing backlog may have now."""
-        return RANGES_MAX if self._range_count <= ALL_RANGES_MAX else FEW_RANGES
+        return RANGES_MAX if self.range_count <= ALL_RANGES_MAX else FEW_RANGES
 
     def _add_to_session(self, session: StoredSession, matches: mq.Matches, log_start: int) -> None:
         backlog = session.backlog
         self.by_key.mark_changed(session)
-        self._range_count -= len(backlog.ranges)
+        self.range_count -= len(backlog.ranges)
         if matches.ends:
             backlog.add_ranges(OffsetRanges(matches.offsets[:], matches.ends[:]), self._ranges_max, log_start)
         else:
             # A stored step of level 12 has single offsets. With `dense`, the backlog becomes one range instead.
-            backlog.add_offsets(matches.offsets[:], dense=matches.dense or self._range_count > ALL_OFFSETS_MAX)
-        self._range_count += len(backlog.ranges)
+            backlog.add_offsets(matches.offsets[:], dense=matches.dense or self.range_count > ALL_OFFSETS_MAX)
+        self.range_count += len(backlog.ranges)
 
     def _add_to_filter(self, matches: mq.Matches, log_start: int) -> None:
         ranges = self.filter_backlogs.setdefault(matches.filter, OffsetRanges())
-        self._range_count -= len(ranges)
+        self.range_count -= len(ranges)
         ranges.drop_below(matches.cursor)  # no session with this filter is owed anything below it
         ranges.update(OffsetRanges(matches.offsets[:], matches.ends[:]))
         ranges.coarsen(self._ranges_max, log_start)  # joins neighbouring ranges if there are too many
-        self._range_count += len(ranges)
+        self.range_count += len(ranges)
         if not ranges:
             del self.filter_backlogs[matches.filter]
 
@@ -298,16 +323,17 @@ class StoredSessions:
             return mq.BUSY
         session = self.by_key.get(claim.key)
         is_new = session is None
-        # Sizes count twice here and below, because a session is also kept encoded.
-        added_bytes = 2 * len(claim.will.record) + (SESSION_BYTES + 2 * len(claim.key) if is_new else 0)
+        added_bytes = _claimed_bytes(claim, is_new=is_new)
         # A session that exists may return to a full cluster, unless it brings a large will.
         needs_room = added_bytes >= SESSION_BYTES
         if needs_room and not self._has_room(claim.key, added_bytes, count=int(is_new)):
             return mq.FULL
         if session is None:
             session = StoredSession(claim.key, SessionBacklog(end_offset))
+            session.began_ms = now_ms if self.keeps_backlogs else 0
             self.by_key.add(session)
             self.usage.add(claim.key, session.size_bytes, count=1)
+        session.was_resumed |= self.keeps_backlogs and not is_new
         self._set_will(session, claim.will)
         session.hub = hub.hub
         session.connection = call.connection
@@ -381,7 +407,7 @@ class StoredSessions:
     def _change_filters(
         self, session: StoredSession, change: mq.ChangeFilters, end_offset: int
     ) -> mq.Outcome.ValueType:
-        added_bytes = sum(filter_bytes(one.name) for one in change.added if one.name not in session.filters)
+        added_bytes = _subscribed_bytes(session, change)
         if added_bytes and not self._has_room(session.key, added_bytes, count=0):
             return mq.FULL
         begun = {one.name for one in change.added if one.name.startswith(SHARE_PREFIX) and one.name not in self.shares}
@@ -435,9 +461,9 @@ class StoredSessions:
         published and completed with PUBREL; they are forgotten. The other fields describe deliveries to the client,
         and are stored encoded.
         """
-        self._range_count -= len(session.backlog.ranges)
+        self.range_count -= len(session.backlog.ranges)
         session.backlog.advance(progress.cursor)
-        self._range_count += len(session.backlog.ranges)
+        self.range_count += len(session.backlog.ranges)
         for packet_id in progress.released:
             if session.received.pop(packet_id, None) is not None:
                 self.usage.add(session.key, -PACKET_ID_BYTES)
@@ -479,6 +505,7 @@ class StoredSessions:
         session.hub = 0
         session.connection = 0
         session.left_ms = now_ms
+        session.was_resumed |= self.keeps_backlogs and not session.began_ms  # it may have been, before that was noted
         self._apply_deadline(session, now_ms)
 
     def _apply_deadline(self, session: StoredSession, now_ms: int) -> None:
@@ -488,7 +515,9 @@ class StoredSessions:
             session.will_is_due = True
             self.due_wills[session.key] = None
         elif session.deadline_ms <= now_ms:
-            self._remove(session)
+            # Only the leader knows whether one with the default expiry is owed anything. If not, it sends an ending.
+            if not (self.keeps_backlogs and session.has_default_expiry):
+                self._remove(session)
         elif self._deadlines is not None and len(self._deadlines) > 2 * len(self.by_key) + 64:
             self.forget_deadlines()  # most entries are outdated, so rebuild the heap
         elif self._deadlines is not None and session.deadline_ms < inf:
@@ -496,7 +525,17 @@ class StoredSessions:
 
     def _remove(self, session: StoredSession) -> None:
         self.usage.add(session.key, -session.size_bytes, count=-1)
-        self._range_count -= len(session.backlog.ranges)
+        self.range_count -= len(session.backlog.ranges)
         for name in list(session.filters):
             self._remove_filter(session, name)
         self.by_key.remove(session.key)
+
+
+def _claimed_bytes(claim: mq.Claim, *, is_new: bool) -> int:
+    """The memory that a claim adds. Sizes count twice, here and elsewhere, because a session is also kept encoded."""
+    return 2 * len(claim.will.record) + (SESSION_BYTES + 2 * len(claim.key) if is_new else 0)
+
+
+def _subscribed_bytes(session: StoredSession, change: mq.ChangeFilters) -> int:
+    """The memory of the filters that a change adds to a session."""
+    return sum(filter_bytes(one.name) for one in change.added if one.name not in session.filters)

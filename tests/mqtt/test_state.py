@@ -25,7 +25,7 @@ def random_call(rng, end):
     progress = mq.Progress(cursor=rng.randint(0, end), done=[end], sending={3: 2, 1: 0}, released=[rng.randint(1, 3)])
     will = rng.choice([None, mq.Will(record=b"will", delay_seconds=rng.choice((0, 2)))])
     claim = mq.Claim(key=rng.choice(KEYS), clean=rng.random() < 0.2, force=rng.random() < 0.5, will=will)
-    claim.expiry_seconds = rng.choice((0, 3, session.NEVER))
+    claim.expiry_seconds = rng.choice((0, 3, session.NEVER, session.DEFAULT_EXPIRY_SECONDS))
     claim.user_deleted_ms = end // 400  # half way through a run, the users are deleted and created again
     added = [mq.Filter(name=name, options=rng.randrange(3), walk=rng.randrange(3)) for name in rng.choices(NAMES, k=2)]
     kinds = {
@@ -41,6 +41,7 @@ def random_call(rng, end):
 
 def random_step(rng, state, now_ms, end):
     step = mq.Step(now_ms=now_ms, size_bytes_max=7000, fleets=end > 300)  # the level is raised on the way
+    step.keeps_backlogs = end > 500
     if rng.random() < 0.7:  # from a hub
         step.hub = rng.randint(1, 3)
         last_sequence = state.hubs[step.hub].sequence if step.hub in state.hubs else 0

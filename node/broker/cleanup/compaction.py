@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from quorumlog.node.broker.cleanup.held_messages import Gains, HeldMessages, Thresholds, gain_search
@@ -86,13 +86,24 @@ class _Checked:
     """No tombstone expires before this time, because the last pass could not check them all."""
 
 
+class CopyOrder(NamedTuple):
+    """The callbacks of a service that has planned a pass by itself."""
+
+    is_still_right: Callable[[], bool]
+    """Asked with current metadata, before the result replaces the records."""
+    on_declined: Callable[[], None]
+    """Called if there was too much to copy."""
+
+
 @dataclass(slots=True)
 class _Pass:
     leader: LeaderTerm
     config: CompactionConfig | None
-    """None for a queue's own topic."""
+    """None unless the topic is compacted by key."""
     plan: PassPlan | QueuePassPlan
     cleaner: Cleaner | QueueCleaner
+    order: CopyOrder | None = None
+    """Set for a pass of `copy_forward`."""
     segments: list[internal_pb2.CompactedSegment] = field(default_factory=list)
     appended_bytes: int = 0
     steps: Iterator[Segment | KeyQuestion | None] | None = None
@@ -174,6 +185,13 @@ class Compactor(Service):
             leader = self._leaders.serving.get(group_id := self._unchecked.popleft())
             if leader is not None and group_id not in self._searching:
                 self._part(leader.replica).run(self._check_any, leader, now)
+
+    def copy_forward(self, leader: LeaderTerm, plan: QueuePassPlan, order: CopyOrder) -> None:
+        """Run a pass that another service has planned just now, unless this node is busy or has lately failed at it."""
+        checked = self._checked.setdefault(leader.replica, _Checked())
+        if self._running is None and self._clock.now() >= checked.retry_at:
+            self._running = _Pass(leader, None, plan, QueueCleaner(plan), order)
+            self._part(leader.replica).run(self._step, self._running)
 
     def _part(self, replica: Replica) -> Part:
         """The owner of one check, and of the pass that it may begin."""
@@ -451,7 +469,7 @@ class Compactor(Service):
         elif isinstance(result, KeyQuestion):
             self._tasks.spawn(self._answer(run, result))
         elif isinstance(result, Segment):
-            if isinstance(run.cleaner, QueueCleaner) and not run.segments:
+            if isinstance(run.cleaner, QueueCleaner) and run.order is None and not run.segments:
                 self._if_it_pays(run, run.cleaner, partial(append, result))
             else:
                 append(result)
@@ -472,7 +490,9 @@ class Compactor(Service):
     def _end_empty(self, run: _Pass) -> None:
         replica = run.leader.replica
         self._running = None
-        if isinstance(run.cleaner, QueueCleaner):
+        if run.order is not None:
+            run.order.on_declined()
+        elif isinstance(run.cleaner, QueueCleaner):
             self._held[replica].decline()
         else:
             self._checked[replica].empty_below = run.plan.dirty.limit_offset if run.cleaner.reached_limit else 0
@@ -495,7 +515,8 @@ class Compactor(Service):
             self._timers.at(self._clock.now() + 1, partial(self._catch_up, partial(self._commit, run)))
             return
         assert run.leader.replica.partition is not None
-        if run.config is None and not keeps_unsettled(run.cleaner.result, run.leader.replica.partition.queues):
+        loses_jobs = run.config is None and not keeps_unsettled(run.cleaner.result, run.leader.replica.partition.queues)
+        if loses_jobs or (run.order is not None and not run.order.is_still_right()):
             self._running = None
             return
         control = internal_pb2.ControlRecord(compacted=run.cleaner.result)

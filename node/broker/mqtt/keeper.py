@@ -26,6 +26,7 @@ from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.config.budgets import budgets_of
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.expiry import ExpiryLimits
 from quorumlog.node.mqtt.session import StoredSession
@@ -93,6 +94,7 @@ class Keeper:
 
     Args:
         copy: stores retained messages in the topic `mqtt.retained`.
+        make_room: given a hub's step, it may begin to end sessions whose place the step needs, and then returns True.
         part: owns all its work. An unexpected exception there replaces the keeper.
     """
 
@@ -101,6 +103,7 @@ class Keeper:
         context: BrokerContext,
         producing: ProduceHandler,
         copy: Callable[[LeaderTerm, list[pb.Record]], Awaitable[None]],
+        make_room: Callable[[mq.Step], bool],
         topic: Topic,
         leader: LeaderTerm,
         part: Part,
@@ -111,6 +114,7 @@ class Keeper:
         """The hubs' waiting reads, each under the function that ends it early when there is news for its hub."""
         self.context = context
         self._producing = producing
+        self._make_room = make_room
         self._topic = topic
         self._empty = StoredSessions()
         """Serves as `state` until the log has its first step."""
@@ -191,8 +195,9 @@ class Keeper:
         while self.is_active and not self._evicting_steps:
             for position, waiting in enumerate(self._waiting):
                 if waiting.request.step.hub not in self._open:
-                    del self._waiting[position]
-                    self._begin(waiting.request, waiting.reply)
+                    if not self._make_room(waiting.request.step):
+                        del self._waiting[position]
+                        self._begin(waiting.request, waiting.reply)
                     break
             else:  # none of them can begin
                 return
@@ -293,6 +298,7 @@ class Keeper:
         step.now_ms = self.context.clock.wall_ms()
         step.size_bytes_max = self._size_bytes_max
         step.fleets = True  # tells it from the stored steps of release 0.6, which are replayed by their own rules
+        step.keeps_backlogs = self.context.catalogue.feature_level >= FeatureLevel.MQTT_KEPT_BACKLOGS
         if not self.is_active:
             done(not_the_keeper())
         elif records:

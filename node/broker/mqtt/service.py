@@ -13,10 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.backup.sealing import being_replaced, is_sealed
 from quorumlog.node.broker.admin.forwarding import TopicForwarder
+from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.relay import RelaySession, failure
@@ -30,7 +31,9 @@ from quorumlog.node.broker.mqtt.copier import Copier
 from quorumlog.node.broker.mqtt.hub import HEARTBEAT_SECONDS, Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper, not_the_keeper
 from quorumlog.node.broker.mqtt.limits import lag_findings, limit_findings
+from quorumlog.node.broker.mqtt.overdue import OverdueCompaction
 from quorumlog.node.broker.mqtt.session_admin import end_sessions, list_sessions
+from quorumlog.node.broker.mqtt.session_readers import SessionReaders
 from quorumlog.node.broker.mqtt.session_review import SessionReview
 from quorumlog.node.broker.mqtt.shares import SharedSubscriptions
 from quorumlog.node.broker.mqtt.uplink import explain
@@ -38,6 +41,8 @@ from quorumlog.node.broker.mqtt.write_guard import guard_mqtt_topics
 from quorumlog.node.broker.produce.exemptions import size_limit
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
+from quorumlog.node.broker.readers.floor import Floor
+from quorumlog.node.broker.readers.holds import Holds
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, is_marked, new_topic, refuse_use
 from quorumlog.node.mirror.mqtt import has_lost_its_mark
@@ -58,6 +63,14 @@ MISSED_WARNING_SECONDS: Final = 3600
 """How long the warning about missed messages lasts."""
 
 
+class Retaining(NamedTuple):
+    """The parts of the broker that keep the messages which sessions are owed, and drop the rest."""
+
+    floor: Floor
+    holds: Holds
+    compactor: Compactor
+
+
 class MqttService(Service):
     """Owns the hub and the keeper. It is idle until the topic `mqtt` exists or a client connects."""
 
@@ -70,14 +83,20 @@ class MqttService(Service):
         forwarder: TopicForwarder,
         indexer: Indexer,
         shares: SharedSubscriptions,
+        retaining: Retaining,
     ) -> None:
         self.hub: Hub | None = None
         self.keeper: Keeper | None = None
         self._review: SessionReview | None = None
-        """Ends the sessions of deleted users, and those past a lowered expiry. It exists while `keeper` does."""
+        """Ends the sessions that must end, and finds those that are behind. It exists while `keeper` does."""
+        self._overdue: OverdueCompaction | None = None
+        """It too exists while `keeper` does."""
+        self._retaining = retaining
+        readers = SessionReaders(lambda: self._review)
+        retaining.floor.add(pb.READER_MQTT_SESSION, readers)
         self.shares = shares
         self._context = context
-        self._make_keeper = partial(Keeper, context, producing, self._copy_retained)
+        self._make_keeper = partial(Keeper, context, producing, self._copy_retained, readers.make_room)
         self._copier = Copier(producer)
         self._indexer = indexer
         self._fetching = fetching
@@ -222,12 +241,15 @@ class MqttService(Service):
 
         part = context.supervisor.part("the MQTT keeper", leader.replica, drop, restart)
         self.keeper = self._make_keeper(topic, leader, part)
-        self._review = SessionReview(self.keeper)
+        self._review = SessionReview(self.keeper, partial(self._retaining.holds.review, leader))
+        retaining = self._retaining
+        self._overdue = OverdueCompaction(retaining.floor, retaining.holds, retaining.compactor, self.keeper)
         part.run(self.keeper.start)
 
     def _stop_keeper(self) -> None:
         keeper, self.keeper = self.keeper, None
         self._review = None
+        self._overdue = None
         if keeper is not None:
             keeper.close()
 
@@ -245,6 +267,8 @@ class MqttService(Service):
             keeper.part.run(keeper.tick, now)
             if self._review is not None:
                 keeper.part.run(self._review.tick, now)
+            if self._overdue is not None:
+                keeper.part.run(self._overdue.tick, now)
             if now >= self._delete_unused_at:
                 self._delete_unused_at = now + DELETE_UNUSED_SECONDS
                 keeper.part.run(self._context.tasks.spawn, self.shares.delete_unused(keeper))

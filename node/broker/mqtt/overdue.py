@@ -1,0 +1,163 @@
+"""Keeps one absent device from holding all devices' messages on disk.
+
+All share one log, and retention can only cut its start. So once sessions hold records that are past their retention,
+a compaction pass copies forward the few that they are owed. The others can then be dropped. Offsets do not change.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from math import inf
+from typing import Final, NamedTuple
+
+from quorumlog.node.broker.cleanup.compaction import READ_BYTES, Compactor, CopyOrder
+from quorumlog.node.broker.cleanup.held_messages import Gains, GainSearch, Thresholds
+from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.mqtt.keeper import Keeper
+from quorumlog.node.broker.readers.floor import Floor
+from quorumlog.node.broker.readers.holds import Holds
+from quorumlog.node.broker.readers.reader import Reader
+from quorumlog.node.compaction.queue_cleaner import QueuePassPlan
+from quorumlog.node.mqtt.owed import OwedRecords, first_owed
+from quorumlog.node.queues.replicated.state import QueueState
+from quorumlog.node.queues.unsettled import Unsettled
+from quorumlog.node.replica.records import extent_of
+from quorumlog.node.replica.searches import Missed
+from quorumlog.node.util.tasks import Callback, Refused, pause
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.mqtt_shares import is_share_queue
+
+THRESHOLDS: Final = Thresholds(freed_bytes=16 << 10)
+"""A pass copies at most a fraction of what it frees, so even a small one is worth it."""
+PAUSE_SECONDS_MIN: Final = 10.0
+SESSIONS_PER_SECOND: Final = 200
+"""A check may look at all sessions. The pause after it keeps the average below this rate."""
+SESSIONS_PER_SLICE: Final = 256
+"""How many sessions are examined before yielding to the event loop."""
+
+
+class _Attempt(NamedTuple):
+    """What a pass was expected to do."""
+
+    freed_bytes: int
+    owed_count: int
+    """An upper bound for the records that it must copy."""
+
+
+class OverdueCompaction:
+    """Plans the passes over `mqtt`, for one term of its keeper. The node's `Compactor` runs them."""
+
+    def __init__(self, floor: Floor, holds: Holds, compactor: Compactor, keeper: Keeper) -> None:
+        self._floor = floor
+        self._holds = holds
+        self._compactor = compactor
+        self._keeper = keeper
+        self._leader = keeper.leader
+        self._check_at = 0.0
+        """When the next check may begin, in seconds of the monotonic clock; infinite while one runs."""
+        self._declined: _Attempt | None = None
+        """The last attempt, if it found too much to copy. The next waits until the gain doubles or the copy halves."""
+
+    def tick(self, now: float) -> None:
+        hold = self._holds.by_leader.get(self._leader)
+        if hold is not None and now >= self._check_at and self._keeper.state.keeps_backlogs:
+            self._check_at = inf
+            self._keeper.context.tasks.spawn(self._check(hold.deletion.before_offset))
+
+    async def _check(self, expired_end: int) -> None:
+        with suppress(Refused):
+            await self._begin_pass(expired_end)
+        pause_seconds = max(PAUSE_SECONDS_MIN, len(self._keeper.state.by_key) / SESSIONS_PER_SECOND)
+        self._check_at = self._keeper.context.clock.now() + pause_seconds
+
+    async def _begin_pass(self, expired_end: int) -> None:
+        """Begin a pass over the records below `expired_end`, if one pays. Raises Refused."""
+        context = self._keeper.context
+        replica = self._leader.replica
+        configs = self._configs()
+        extent = extent_of(replica)
+        start = extent.log_start_offset
+        # Other readers need every record from their position on.
+        if min(expired_end, self._floor.estimate(self._leader, self._is_copied_for)) <= extent.dirty_offset:
+            return
+        readers = await self._floor.readers(self._leader)
+        end = min((expired_end, *(one.offset for one in readers if not self._is_copied_for(one))))
+        if end <= extent.dirty_offset:
+            return
+        search = GainSearch(extent, start, [end])
+        gains = await Callback[Gains | Missed](partial(context.multi.searches.submit, replica, search.run))
+        if isinstance(gains, Missed) or gains.freed_bytes[end] < THRESHOLDS.freed_bytes:
+            return
+        owed = await self._owed_below(end)
+
+        # Nothing is awaited from here on, so the plan has the log and the queues as they are.
+        partition = replica.partition
+        assert partition is not None
+        is_unchanged = (replica.log_start_offset, partition.compaction.passes) == (start, extent.compaction.passes)
+        shares = [(state, queue) for state, queue in self._shares() if state.floor() < end]
+        waiting_count = sum(backlog.count for state, _ in shares for backlog in state.backlogs.values())
+        attempt = _Attempt(gains.freed_bytes[end], owed.count_max + waiting_count)
+        if not (self._keeper.is_active and is_unchanged and self._is_promising(attempt)):
+            return
+        segments = list(partition.compaction.segments_from(start))
+        dirty = replica.log.plan_read(extent.dirty_offset, 0, READ_BYTES)
+        plan = QueuePassPlan(
+            log_start_offset=start,
+            segment_indexes=[segment.index for segment in segments],
+            segment_ends=[segment.end_offset for segment in segments],
+            dirty=replace(dirty, limit_offset=end, first_index=gains.first_index, last_index=replica.applied),
+            queues=[],
+            other_readers=[owed, *(Unsettled(state, queue.policy) for state, queue in shares)],
+            aborted=partition.transactions.aborted,
+            copy_bytes_max=attempt.freed_bytes // THRESHOLDS.ratio,
+            limits=OPEN_LIMITS,
+        )
+
+        def is_still_right() -> bool:
+            return self._configs() == configs and self._floor.estimate(self._leader, self._is_copied_for) >= end
+
+        def on_declined() -> None:
+            self._declined = attempt
+
+        self._declined = None
+        self._compactor.copy_forward(self._leader, plan, CopyOrder(is_still_right, on_declined))
+
+    def _configs(self) -> dict[str, str]:
+        topic = self._keeper.context.catalogue.topic_by_id(self._leader.replica.descriptor.topic_id)
+        return {} if topic is None else dict(topic.configs)
+
+    def _is_promising(self, attempt: _Attempt) -> bool:
+        if (old := self._declined) is None:
+            return True
+        return attempt.freed_bytes >= 2 * old.freed_bytes or 2 * attempt.owed_count < old.owed_count
+
+    def _shares(self) -> list[tuple[QueueState, pb.Queue]]:
+        """The queues of shared subscriptions whose messages a pass can tell."""
+        queues = self._keeper.context.catalogue.queues_of(self._leader.replica.descriptor.topic_id)
+        return [(state, queue) for queue in queues if (state := self._share_state(queue)) is not None]
+
+    def _share_state(self, queue: pb.Queue) -> QueueState | None:
+        partition = self._leader.replica.partition
+        assert partition is not None
+        return partition.queues.by_id.get(queue.queue_id) if is_share_queue(queue) and not queue.tags_version else None
+
+    def _is_copied_for(self, reader: Reader) -> bool:
+        """Whether a pass keeps what this reader needs, and so may go beyond its position."""
+        if reader.kind != pb.READER_MQTT_SHARE:
+            return reader.kind == pb.READER_MQTT_SESSION
+        queue = self._keeper.context.catalogue.queues.get(reader.name)
+        return queue is not None and self._share_state(queue) is not None
+
+    async def _owed_below(self, end: int) -> OwedRecords:
+        owed = OwedRecords(end)
+        for number, key in enumerate(list(self._keeper.state.by_key), 1):
+            state = self._keeper.state
+            session = state.by_key.get(key)
+            offset = None if session is None else first_owed(state, session, self._leader.replica.log_start_offset)
+            if session is not None and offset is not None and offset < end:
+                owed.add(state, session)
+            if not number % SESSIONS_PER_SLICE:
+                await pause()
+        return owed

@@ -1,0 +1,172 @@
+"""On default settings, a persistent session gets all that it is owed, however late, and holds little else on disk."""
+
+from random import Random
+
+import pytest
+
+from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
+from quorumlog.node.mqtt import usage
+from quorumlog.node.mqtt.expiry import ExpiryLimits
+from quorumlog.node.mqtt.packets import NO_LOCAL, PUBACK
+from quorumlog.node.mqtt.session import NEVER
+from quorumlog.node.mqtt.wire import Reason
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days
+from tests.simulation.scenes import fetch, fetched, restart
+
+pytestmark = pytest.mark.slow
+
+MONTH = {"SessionExpiryInterval": 30 * DAY_SECONDS}
+RANDOM_ID = "probe-3f9a1c2e77d0"
+
+
+def keys(fleet):
+    return sorted(key.removeprefix(b"\0").decode() for key in fleet.replica.partition.mqtt.by_key)
+
+
+def holders(fleet):
+    holds = fleet.keeper.broker.parts.holds.by_leader.values()
+    return [one.reader.name for hold in holds for one in hold.overdue]
+
+
+def old_device(fleet, name, node=0):
+    """Connect with MQTT 3.1.1, which has no expiry."""
+    return fleet.client(node, version=4).connect(name, clean=False)
+
+
+def replace_keeper(fleet):
+    restart(fleet.world, fleet.keeper)
+    fleet.world.run(3)
+
+
+def noise(count):
+    return [pb.Record(key=b"other", value=bytes(1000))] * count
+
+
+def stored_offsets(fleet):
+    """The offsets of the records that the topic `mqtt` still has."""
+    offsets = []
+    offset = fleet.replica.log_start_offset
+    while records := fetched(fleet.world, fetch(fleet.keeper, offset, topic="mqtt")).rows.records:
+        offsets += [one.offset for one in records]
+        offset = offsets[-1] + 1
+    return offsets
+
+
+@pytest.mark.main_path
+@pytest.mark.parametrize("name", ["valves/#", "$share/control/valves/#"])
+@pytest.mark.parametrize("version", [4, 5])
+def test_a_session_gets_its_messages_after_three_weeks_and_then_holds_nothing(fleet, version, name):
+    def connect():
+        return old_device(fleet, "valve") if version == 4 else fleet.client(0).resume("valve", **MONTH)
+
+    connect().subscribe(name).disconnect()
+    fleet.produce(*noise(2))
+    fleet.client(1).connect().publish("valves/7", b"open", b"close")
+    fleet.world.run(6)
+    pass_days(fleet.world, 8, seconds=15)
+    assert fleet.replica.log_start_offset == 2
+    holder = holders(fleet)[0]
+    assert holder.startswith("mqtt.share.") if name.startswith("$") else holder == "ANONYMOUS/valve"
+    replace_keeper(fleet)
+    pass_days(fleet.world, 21, seconds=15)
+    device = connect()
+    assert device.session_present
+    assert device.take_payloads(2) == [b"open", b"close"]
+    fleet.world.run_until(lambda: fleet.replica.log_start_offset == 4, 30, "the log is still held")
+    fleet.world.run(3)
+    assert holders(fleet) == []
+
+
+def test_a_session_ends_when_it_is_owed_nothing_or_when_a_chosen_expiry_says(fleet):
+    old_device(fleet, "idle").subscribe("quiet").subscribe("$share/g/quiet").disconnect()
+    old_device(fleet, "owed").subscribe("a").disconnect()
+    fleet.client(0).resume("week", SessionExpiryInterval=7 * DAY_SECONDS).subscribe("a").disconnect()
+    fleet.client(0).resume("month", **MONTH).subscribe("a").disconnect()
+    fleet.produce(pb.Record(key=b"a", value=b"x"))
+    pass_days(fleet.world, 8, seconds=40)
+    assert keys(fleet) == ["month", "owed"]
+    pass_days(fleet.world, 31, seconds=5)
+    assert keys(fleet) == ["owed"]
+    fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=DAY_SECONDS, v5=NEVER)
+    fleet.world.run_until(lambda: fleet.replica.log_start_offset == 1, 30, "the log is still held")
+    assert keys(fleet) == []
+
+
+def test_a_connected_client_holds_nothing_that_it_is_not_sent(fleet):
+    bridge = fleet.client(0).resume("site").subscribe("#", 1 | NO_LOCAL)
+    bridge.publish("a", b"own")
+    fleet.world.run(6)
+    pass_days(fleet.world, 8)
+    fleet.world.run_until(lambda: fleet.replica.log_start_offset == 1, 30, "the log is still held")
+
+
+def test_at_the_limit_the_oldest_throw_away_session_gives_way(fleet, monkeypatch):
+    monkeypatch.setattr(usage, "SESSIONS_MAX", 4)
+    for name in "valve", "valve", "service", RANDOM_ID, "brief":
+        device = old_device(fleet, name).subscribe("a")
+        if name == "service":  # it runs for two days, from its first start to its first outage
+            pass_days(fleet.world, 2)
+        device.disconnect()
+        fleet.world.run(0.1)
+    fleet.produce(pb.Record(key=b"a", value=b"x"))
+    fleet.world.run(6)
+    assert fleet.client(1).try_connect("too early") == Reason.QUOTA_EXCEEDED
+    pass_days(fleet.world, 10, seconds=5)
+    fleet.client(1).connect("first")
+    assert keys(fleet) == ["brief", "first", "service", "valve"]
+    fleet.client(1).connect("second")
+    assert fleet.client(1).try_connect("third") == Reason.QUOTA_EXCEEDED
+    assert keys(fleet) == ["first", "second", "service", "valve"]
+    assert old_device(fleet, "service").take_payloads() == [b"x"]
+
+
+def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
+    old_device(fleet, "valve").subscribe("valves/#").disconnect()
+    stuck = fleet.client(1, acks=False).resume("stuck").subscribe("other")
+    fleet.produce(pb.Record(key=b"valves/7", value=b"close"))
+    for turn in range(6):
+        fleet.produce(*noise(500))
+        stuck.take_payloads()
+        finished = stuck.last_taken if turn else stuck.last_taken[1:]  # it never acknowledges its first message
+        stuck.feed(*(client_packets.ack(PUBACK, one.packet_id) for one in finished))
+    commit(fleet.world, "billing", 2501, topic="mqtt")
+    fleet.world.run(6)
+    size_bytes = fleet.replica.log.size_bytes
+    pass_days(fleet.world, 8, seconds=30)
+    assert stored_offsets(fleet) == [0, 1, *range(2500, 3001)]  # the last record of a pass stays
+    commit(fleet.world, "billing", 3001, topic="mqtt")
+    fleet.world.run(60)
+    assert stored_offsets(fleet) == [0, 1, 3000]
+    assert fleet.replica.log.size_bytes < size_bytes / 3
+    assert old_device(fleet, "valve", node=2).take_payloads() == [b"close"]
+    assert len(fleet.client(2).resume("stuck").take_payloads()) == 1
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_each_session_gets_exactly_its_messages_through_passes_and_changes_of_leader(fleet, seed):
+    rng = Random(seed)
+    topics = ["a/0", "a/1", "b"]
+    # By client id: its filter, and the topics that it matches. Two sessions have the same filter.
+    wanted = {"x": ("a/0", ["a/0"]), "y": ("a/+", topics[:2]), "z": ("a/+", topics[:2]), "s": ("$share/g/b", ["b"])}
+    for name, (pattern, _) in wanted.items():
+        fleet.client(0).resume(name, SessionExpiryInterval=NEVER).subscribe(pattern).disconnect()
+    sent = []  # the topics; a message's payload is its index here
+    got = {name: [] for name in wanted}
+    for turn in range(1, 6):
+        for _ in range(4):
+            sent.append(rng.choice(topics))
+            fleet.produce(*noise(rng.randrange(40)), pb.Record(key=sent[-1].encode(), value=b"%d" % (len(sent) - 1)))
+        fleet.world.run(6)
+        pass_days(fleet.world, 5 * turn, seconds=rng.uniform(0, 15))
+        if rng.random() < 0.4:
+            replace_keeper(fleet)
+        for name in wanted if turn == 5 else rng.sample(sorted(wanted), 1):
+            device = fleet.client(rng.randrange(3)).resume(name, SessionExpiryInterval=NEVER)
+            got[name] += map(int, device.take_payloads(2))
+            device.disconnect()
+    assert fleet.replica.partition.compaction.passes
+    assert got == {name: [at for at, one in enumerate(sent) if one in own] for name, (_, own) in wanted.items()}
+    pass_days(fleet.world, 40)
+    end = fleet.replica.high_watermark
+    fleet.world.run_until(lambda: fleet.replica.log_start_offset == end, 60, "the log is still held")
