@@ -31,7 +31,7 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.groups import MemberStream
 from quorumlog.node.broker.lookup.request import Lookup
 from quorumlog.node.config.listeners import CLIENT_EXTERNAL
-from quorumlog.node.metadata.features import MIGRATION_FIX, FeatureLevel
+from quorumlog.node.metadata.features import MIGRATION_FIX
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import WILDCARD
@@ -106,11 +106,6 @@ class ClientApi:
         if not broker.catalogue.cluster_id:
             raise RequestRejected(make_error(pb.NOT_YET_AVAILABLE, f"node {self.host.node_id} has no metadata yet"))
         return broker
-
-    def require_level(self, context: RequestContext, operation: str, level: FeatureLevel, feature: str) -> None:
-        """Like `admit`, for a protocol that needs a cluster feature level."""
-        if (error := self.admit_with_metadata(context, operation).catalogue.require(level, feature)) is not None:
-            raise RequestRejected(error)
 
     def count_bug(self) -> None:
         """A listener has caught an unexpected exception that a request raised at once."""

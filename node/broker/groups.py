@@ -125,7 +125,6 @@ class GroupsHandler(Service):
             wall_ms=self._clock.wall_ms,
             catch_up=self._catch_up,
             confirm=leader.confirm,
-            feature_level=lambda: self._router.catalogue.feature_level,
         )
 
     def _propose(

@@ -51,7 +51,6 @@ class GroupCoordinator(UnaryCalls):
         wall_ms: milliseconds since the Unix epoch, for the time of a commit.
         catch_up: brings `topics` up to date; see `CatchUp`.
         confirm: proves that `state` is up to date; see `Confirm`.
-        feature_level: that of the cluster.
 
     `now` is monotonic seconds, in every method.
     """
@@ -67,14 +66,12 @@ class GroupCoordinator(UnaryCalls):
         wall_ms: Callable[[], int],
         catch_up: CatchUp,
         confirm: Confirm,
-        feature_level: Callable[[], int],
     ) -> None:
         super().__init__(
             state=state, propose=propose, topics=topics, settings=settings, wall_ms=wall_ms, catch_up=catch_up
         )
         self._rng = rng
         self._confirm = confirm
-        self._feature_level = feature_level
         self._now = 0.0
         self._reign = 0
         self._hour_ends_at = 0.0

@@ -23,9 +23,6 @@ class FeatureLevel(IntEnum):
 
     BASE = 1
     """Release 0.1."""
-    KAFKA = 2
-    COMPACTION = 6
-    RELEASE_0_5 = 11
     SECURITY = 7
     """From here on, a new cluster has default limits, and the metadata records removed nodes."""
     LEADER_COMPRESSION = 10

@@ -57,10 +57,6 @@ class QueueLog(Protocol):
         """The number of records that will be appended when they are due."""
 
     @property
-    def feature_level(self) -> int:
-        """What its updates may contain."""
-
-    @property
     def writable(self) -> bool:
         """False while leadership is being transferred."""
 
@@ -106,7 +102,6 @@ class MemoryLog:
         self.end = 0
         self.restored_end = 0
         self.delayed = 0
-        self.feature_level = 0
         self.passes = 0
         self.compacted_end = 0
         self._swept = 0

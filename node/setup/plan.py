@@ -26,13 +26,11 @@ PORTS: Final = {
 }
 """The listeners that are turned on, each with the port of a host's first node. Further nodes count up from there.
 
-A new listener reaches existing hosts with their next bundle. Add its setting to `_FIRST_RELEASES` in host/settings.py.
+A new listener reaches existing hosts with their next bundle.
 """
 NODES_PER_HOST_MAX: Final = 64
 VACANT: Final = 0
 """Fills the slot of a removed node, so that the host's other nodes keep their ports."""
-_OPTIONAL_FIELDS: Final = ("passwords", "mqtt_client_certificates", "mqtt_client_ca", "backup", "backup_host")
-"""These fields of `Plan` are stored only if set, so that release 0.6 can read a plan that does not use them."""
 
 
 @dataclass(slots=True, eq=False)
@@ -174,8 +172,7 @@ class Plan:
         return result | {"peers": list(self.addresses("peer").values()), "login_required": True}
 
     def encode(self) -> bytes:
-        fields = {name: value for name, value in asdict(self).items() if value or name not in _OPTIONAL_FIELDS}
-        return json.dumps(fields, indent=2).encode() + b"\n"
+        return json.dumps(asdict(self), indent=2).encode() + b"\n"
 
     @classmethod
     def decode(cls, text: str) -> Plan:

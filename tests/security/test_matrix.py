@@ -189,7 +189,6 @@ def test_every_operation_in_the_source_has_a_rule():
         "admit",
         "authorize",
         "admit_with_metadata",
-        "require_level",
         "when_current",
         "allows",
         "check",

@@ -1,6 +1,5 @@
 """How a plan is corrected by the cluster's members."""
 
-import json
 import random
 
 import pytest
@@ -49,10 +48,6 @@ def test_a_member_with_other_ports_keeps_its_id_and_is_named():
     notes = correct(plan, cluster({1: "a:7070", 7: "z:9000"})).notes
     assert (list(plan.addresses("client")), plan.last_node_id) == ([1], 7)
     assert any("z:9000" in note for note in notes)
-
-
-def test_a_plan_without_new_options_has_the_fields_of_release_0_6():
-    assert set(json.loads(Plan().encode())) == {"hosts", "last_node_id", "bundle_number", "cluster_id", "joined"}
 
 
 @pytest.mark.parametrize("seed", range(30))

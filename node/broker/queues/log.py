@@ -80,11 +80,6 @@ class ReplicaQueueLog:
         return self.replica.partition.timers.delayed
 
     @property
-    def feature_level(self) -> int:
-        """See QueueLog."""
-        return self._router.catalogue.feature_level
-
-    @property
     def writable(self) -> bool:
         """See QueueLog."""
         return self.leader.active and self.replica.raft.transferring_to is None

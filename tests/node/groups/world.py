@@ -62,7 +62,6 @@ class World:
         self.apply_at_once = apply_at_once
         self.directory = Directory()
         self.now = 1000.0
-        self.feature_level = 14
         self.log: list[bytes] = []
         self.pending: deque[tuple[bytes, Callable[[Result], None]]] = deque()
         self.refusal: pb.Error | None = None
@@ -83,7 +82,6 @@ class World:
             wall_ms=lambda: WALL_MS,
             catch_up=self._on_catch_up,
             confirm=lambda done: done(True),
-            feature_level=lambda: self.feature_level,
         )
 
     def _on_catch_up(self, done: Callable[[bool], None]) -> None:

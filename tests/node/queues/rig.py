@@ -3,7 +3,6 @@
 import random
 
 from quorumlog.node.clock import ClusterClock, ManualClock
-from quorumlog.node.metadata.features import NEWEST
 from quorumlog.node.metadata.queues import with_defaults
 from quorumlog.node.queues import dispatcher
 from quorumlog.node.queues.log import MemoryLog, NotLoaded
@@ -83,7 +82,6 @@ class Log(MemoryLog):
 
     def __init__(self):
         super().__init__()
-        self.feature_level = NEWEST
         self.reads = 0
         self.reads_max = float("inf")
         """After this many reads, records count as not loaded."""
