@@ -52,6 +52,8 @@ if TYPE_CHECKING:
         Recovery,
         ReplicaDescription,
         TopicDescription,
+        TopicHolder,
+        TopicHolders,
         TransactionDescription,
     )
     from quorumlog.errors import (
@@ -146,6 +148,8 @@ _HOMES = {
         "Recovery",
         "ReplicaDescription",
         "TopicDescription",
+        "TopicHolder",
+        "TopicHolders",
         "TransactionDescription",
     ),
     "errors": (
@@ -336,6 +340,8 @@ __all__ = [
     "TimedOut",
     "TopicDescription",
     "TopicExists",
+    "TopicHolder",
+    "TopicHolders",
     "TopicPartition",
     "Transaction",
     "TransactionAborted",

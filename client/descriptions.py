@@ -41,6 +41,37 @@ class TopicDescription:
 
 
 @dataclass(frozen=True, slots=True)
+class TopicHolder:
+    """A reader that has not read records which would otherwise be deleted."""
+
+    kind: str
+    """group, share group, queue, archive, MQTT session or shared subscription."""
+    name: str
+    """Empty if the user may not describe the reader."""
+    cause: str
+    """What would delete the records: age, queue, archiver or mirror."""
+    partitions: tuple[int, ...]
+    records: int
+    size_bytes: int
+    """On each replica."""
+    oldest_ms: int
+    """When the oldest record was appended, in Unix milliseconds."""
+    stops_writes: bool
+    """Whether the topic refuses writes because of it, since a disk is nearly full."""
+    release_command: str
+    """The command that gives up the reader's backlog."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicHolders:
+    """The readers that are furthest behind in a topic's partitions, the largest first."""
+
+    holders: tuple[TopicHolder, ...]
+    unknown_partitions: tuple[int, ...]
+    """Those whose leaders have not answered."""
+
+
+@dataclass(frozen=True, slots=True)
 class GroupSummary:
     """One consumer group in a list. `state`: empty, stable or assigning."""
 

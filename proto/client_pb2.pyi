@@ -3861,6 +3861,7 @@ class DeleteRecordsRequest(_message.Message):
     BEFORE_OFFSET_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     COPIED_FIELD_NUMBER: _builtins.int
+    REFUSE_UNREAD_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     """used if topic_id is empty"""
@@ -3868,9 +3869,13 @@ class DeleteRecordsRequest(_message.Message):
     before_offset: _builtins.int
     """the first offset to keep; -1: the high watermark"""
     validate_only: _builtins.bool
+    refuse_unread: _builtins.bool
+    """Such a request also stops at the first record that a reader needs.
+    refuse if a reader needs one of the records; since 0.8
+    """
     @_builtins.property
     def copied(self) -> Global___CopiedLog:
-        """refuse with DIVERGED if the log is another one now"""
+        """refuse with DIVERGED if the log is another one now."""
 
     def __init__(
         self,
@@ -3881,10 +3886,11 @@ class DeleteRecordsRequest(_message.Message):
         before_offset: _builtins.int = ...,
         validate_only: _builtins.bool = ...,
         copied: Global___CopiedLog | None = ...,
+        refuse_unread: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["copied", b"copied"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_offset", b"before_offset", "copied", b"copied", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before_offset", b"before_offset", "copied", b"copied", "partition", b"partition", "refuse_unread", b"refuse_unread", "topic", b"topic", "topic_id", b"topic_id", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3899,21 +3905,25 @@ class CopiedLog(_message.Message):
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
     END_OFFSET_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
     created_at_ms: _builtins.int
     """as in TopicMetadata; 0: not compared"""
     end_offset: _builtins.int
     leader_epoch: _builtins.int
     """of the record before `end_offset`; 0: not compared"""
+    group: _builtins.str
+    """the client's own group, for which nothing is kept; since 0.8"""
     def __init__(
         self,
         *,
         created_at_ms: _builtins.int = ...,
         end_offset: _builtins.int = ...,
         leader_epoch: _builtins.int = ...,
+        group: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "end_offset", b"end_offset", "leader_epoch", b"leader_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_at_ms", b"created_at_ms", "end_offset", b"end_offset", "group", b"group", "leader_epoch", b"leader_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3925,22 +3935,159 @@ class DeleteRecordsResponse(_message.Message):
 
     ERROR_FIELD_NUMBER: _builtins.int
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
+    HELD_BY_FIELD_NUMBER: _builtins.int
     log_start_offset: _builtins.int
     @_builtins.property
     def error(self) -> Global___Error: ...
+    @_builtins.property
+    def held_by(self) -> Global___PartitionReader:
+        """with `copied`: the reader for which records have stayed"""
+
     def __init__(
         self,
         *,
         error: Global___Error | None = ...,
         log_start_offset: _builtins.int = ...,
+        held_by: Global___PartitionReader | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "held_by", b"held_by"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "log_start_offset", b"log_start_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "held_by", b"held_by", "log_start_offset", b"log_start_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DeleteRecordsResponse: _TypeAlias = DeleteRecordsResponse  # noqa: Y015
+
+@_typing.final
+class DescribeReadersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    partition: _builtins.int
+    """also list its readers; only its leader can"""
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        partition: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
+    _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
+
+Global___DescribeReadersRequest: _TypeAlias = DescribeReadersRequest  # noqa: Y015
+
+@_typing.final
+class DescribeReadersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    HOLDS_FIELD_NUMBER: _builtins.int
+    READERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> Global___Error: ...
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___Hold]:
+        """in each partition, up to three of the readers that are furthest behind"""
+
+    @_builtins.property
+    def readers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionReader]:
+        """lowest offset first"""
+
+    def __init__(
+        self,
+        *,
+        error: Global___Error | None = ...,
+        holds: _abc.Iterable[Global___Hold] | None = ...,
+        readers: _abc.Iterable[Global___PartitionReader] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "holds", b"holds", "readers", b"readers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeReadersResponse: _TypeAlias = DescribeReadersResponse  # noqa: Y015
+
+@_typing.final
+class PartitionReader(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    IS_THROW_AWAY_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    kind: Global___ReaderKind.ValueType
+    name: _builtins.str
+    """empty if the caller may not describe it"""
+    offset: _builtins.int
+    """it needs the records from here on; may be below the log start"""
+    is_throw_away: _builtins.bool
+    """a filling disk would end it"""
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        kind: Global___ReaderKind.ValueType = ...,
+        name: _builtins.str = ...,
+        offset: _builtins.int = ...,
+        is_throw_away: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_throw_away", b"is_throw_away", "kind", b"kind", "name", b"name", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PartitionReader: _TypeAlias = PartitionReader  # noqa: Y015
+
+@_typing.final
+class Hold(_message.Message):
+    """Records that stay only because a reader needs them."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    READER_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    OLDEST_MS_FIELD_NUMBER: _builtins.int
+    STOPS_WRITES_FIELD_NUMBER: _builtins.int
+    cause: Global___HoldCause.ValueType
+    records: _builtins.int
+    size_bytes: _builtins.int
+    """on each replica"""
+    oldest_ms: _builtins.int
+    """when the first of them was appended"""
+    stops_writes: _builtins.bool
+    """a disk is nearly full, so the partition refuses writes"""
+    @_builtins.property
+    def reader(self) -> Global___PartitionReader: ...
+    def __init__(
+        self,
+        *,
+        reader: Global___PartitionReader | None = ...,
+        cause: Global___HoldCause.ValueType = ...,
+        records: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        oldest_ms: _builtins.int = ...,
+        stops_writes: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reader", b"reader"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "oldest_ms", b"oldest_ms", "reader", b"reader", "records", b"records", "size_bytes", b"size_bytes", "stops_writes", b"stops_writes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Hold: _TypeAlias = Hold  # noqa: Y015
 
 @_typing.final
 class UpgradeClusterRequest(_message.Message):

@@ -660,6 +660,11 @@ class AdminStub(object):
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsResponse.FromString,
                 )
+        self.DescribeReaders = channel.unary_unary(
+                '/quorumlog.v1.Admin/DescribeReaders',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeReadersRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeReadersResponse.FromString,
+                )
         self.UpgradeCluster = channel.unary_unary(
                 '/quorumlog.v1.Admin/UpgradeCluster',
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.UpgradeClusterRequest.SerializeToString,
@@ -757,6 +762,13 @@ class AdminServicer(object):
 
     def DeleteRecords(self, request, context):
         """Deletes the records of one partition below an offset. Send it to the partition's leader.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeReaders(self, request, context):
+        """Who still needs a topic's records, in the partitions that this node leads. Since 0.8.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -870,6 +882,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.DeleteRecords,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteRecordsResponse.SerializeToString,
+            ),
+            'DescribeReaders': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeReaders,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.DescribeReadersRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.DescribeReadersResponse.SerializeToString,
             ),
             'UpgradeCluster': grpc.unary_unary_rpc_method_handler(
                     servicer.UpgradeCluster,
@@ -1038,6 +1055,23 @@ class Admin(object):
         return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Admin/DeleteRecords',
             quorumlog_dot_proto_dot_client__pb2.DeleteRecordsRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.DeleteRecordsResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DescribeReaders(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Admin/DescribeReaders',
+            quorumlog_dot_proto_dot_client__pb2.DescribeReadersRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.DescribeReadersResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

@@ -286,6 +286,8 @@ class AdminStub:
     """Raises a topic's partition count. Asking for the current count changes nothing."""
     DeleteRecords: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]
     """Deletes the records of one partition below an offset. Send it to the partition's leader."""
+    DescribeReaders: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeReadersRequest, _client_pb2.DescribeReadersResponse]
+    """Who still needs a topic's records, in the partitions that this node leads. Since 0.8."""
     UpgradeCluster: _grpc.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
     DescribeQuotas: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeQuotasRequest, _client_pb2.DescribeQuotasResponse]
@@ -325,6 +327,8 @@ class AdminAsyncStub(AdminStub):
     """Raises a topic's partition count. Asking for the current count changes nothing."""
     DeleteRecords: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]  # type: ignore[assignment]
     """Deletes the records of one partition below an offset. Send it to the partition's leader."""
+    DescribeReaders: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeReadersRequest, _client_pb2.DescribeReadersResponse]  # type: ignore[assignment]
+    """Who still needs a topic's records, in the partitions that this node leads. Since 0.8."""
     UpgradeCluster: _aio.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]  # type: ignore[assignment]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
     DescribeQuotas: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeQuotasRequest, _client_pb2.DescribeQuotasResponse]  # type: ignore[assignment]
@@ -397,6 +401,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.DeleteRecordsResponse, _abc.Awaitable[_client_pb2.DeleteRecordsResponse]]:
         """Deletes the records of one partition below an offset. Send it to the partition's leader."""
+
+    @_abc_1.abstractmethod
+    def DescribeReaders(
+        self,
+        request: _client_pb2.DescribeReadersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.DescribeReadersResponse, _abc.Awaitable[_client_pb2.DescribeReadersResponse]]:
+        """Who still needs a topic's records, in the partitions that this node leads. Since 0.8."""
 
     @_abc_1.abstractmethod
     def UpgradeCluster(

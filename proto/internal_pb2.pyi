@@ -1857,11 +1857,14 @@ class GroupCommand(_message.Message):
     REVERT_TO_CLASSIC_FIELD_NUMBER: _builtins.int
     COUNT_MISSED_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    NOTES_USE_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     ensure_empty_share_group: _builtins.bool
     """creates it if need be; from level 9"""
     revert_to_classic: _builtins.bool
     """only classic members are left; from level 9"""
+    notes_use: _builtins.bool
+    """the group records a join, a leave or a reset: see GroupState.is_kept; from level 14"""
     @_builtins.property
     def add_member(self) -> Global___AddMember: ...
     @_builtins.property
@@ -1915,10 +1918,11 @@ class GroupCommand(_message.Message):
         revert_to_classic: _builtins.bool = ...,
         count_missed: Global___DeletedRecords | None = ...,
         transaction: _client_pb2.ProducerIdentity | None = ...,
+        notes_use: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "notes_use", b"notes_use", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit", "transaction_control", "convert_classic", "ensure_empty_share_group", "revert_to_classic", "count_missed"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
@@ -2358,21 +2362,73 @@ Global___CommitOffsets: _TypeAlias = CommitOffsets  # noqa: Y015
 class DeleteGroup(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    LAST_ACTIVE_HOUR_FIELD_NUMBER: _builtins.int
+    last_active_hour: _builtins.int
+    """refuse if the group was used since; from level 14"""
     def __init__(
         self,
+        *,
+        last_active_hour: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_active_hour", b"_last_active_hour", "last_active_hour", b"last_active_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_active_hour", b"_last_active_hour", "last_active_hour", b"last_active_hour"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__last_active_hour: _TypeAlias = _typing.Literal["last_active_hour"]  # noqa: Y015
+    _WhichOneofArgType__last_active_hour: _TypeAlias = _typing.Literal["_last_active_hour", b"_last_active_hour"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_active_hour) -> _WhichOneofReturnType__last_active_hour | None: ...
 
 Global___DeleteGroup: _TypeAlias = DeleteGroup  # noqa: Y015
 
 @_typing.final
+class ReleaseGroup(_message.Message):
+    """Asks a coordinator to delete a throw-away group. From level 14."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    group: _builtins.str
+    reason: _builtins.str
+    """for people"""
+    def __init__(
+        self,
+        *,
+        group: _builtins.str = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseGroup: _TypeAlias = ReleaseGroup  # noqa: Y015
+
+@_typing.final
+class ReleaseGroupAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReleaseGroupAnswer: _TypeAlias = ReleaseGroupAnswer  # noqa: Y015
+
+@_typing.final
 class ExpireGroups(_message.Message):
     """The coordinator has led for another hour. Deletes consumer groups, with their offsets, that have had no members and
-    no activity for `retention_hours`.
+    no activity for `retention_hours`. Since release 0.8 that is never reached: only a group without a backlog may go.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

@@ -592,6 +592,9 @@ class Forwarded(_message.Message):
     DELETION_REPORT_ANSWER_FIELD_NUMBER: _builtins.int
     KEY_QUERY_FIELD_NUMBER: _builtins.int
     KEY_ANSWER_FIELD_NUMBER: _builtins.int
+    RELEASE_GROUP_FIELD_NUMBER: _builtins.int
+    RELEASE_GROUP_ANSWER_FIELD_NUMBER: _builtins.int
+    HELD_BYTES_FIELD_NUMBER: _builtins.int
     SHARE_MEMBERS_FIELD_NUMBER: _builtins.int
     LAG_REPORT_FIELD_NUMBER: _builtins.int
     LAG_CONFIRMED_FIELD_NUMBER: _builtins.int
@@ -642,6 +645,10 @@ class Forwarded(_message.Message):
     """client LookupRequest, for the partition's leader"""
     key_answer: _builtins.bytes
     """client LookupResponse, its answer; the records have only offsets"""
+    release_group: _builtins.bytes
+    """internal.ReleaseGroup, for the group's coordinator"""
+    release_group_answer: _builtins.bytes
+    """internal.ReleaseGroupAnswer"""
     @_builtins.property
     def request(self) -> Global___AdminRequest:
         """instead of a command; from feature level 2"""
@@ -661,6 +668,10 @@ class Forwarded(_message.Message):
     @_builtins.property
     def space_report(self) -> Global___SpaceReport:
         """its answer"""
+
+    @_builtins.property
+    def held_bytes(self) -> Global___HeldBytes:
+        """instead of a command; from level 14"""
 
     @_builtins.property
     def share_members(self) -> Global___ShareMembers:
@@ -704,13 +715,16 @@ class Forwarded(_message.Message):
         deletion_report_answer: _builtins.bytes = ...,
         key_query: _builtins.bytes = ...,
         key_answer: _builtins.bytes = ...,
+        release_group: _builtins.bytes = ...,
+        release_group_answer: _builtins.bytes = ...,
+        held_bytes: Global___HeldBytes | None = ...,
         share_members: Global___ShareMembers | None = ...,
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_deletion: _TypeAlias = _typing.Literal["drain", "drained"]  # noqa: Y015
     _WhichOneofArgType_deletion: _TypeAlias = _typing.Literal["deletion", b"deletion"]  # noqa: Y015
@@ -730,6 +744,8 @@ class Forwarded(_message.Message):
     _WhichOneofArgType_readers: _TypeAlias = _typing.Literal["readers", b"readers"]  # noqa: Y015
     _WhichOneofReturnType_redrive: _TypeAlias = _typing.Literal["settle", "settled"]  # noqa: Y015
     _WhichOneofArgType_redrive: _TypeAlias = _typing.Literal["redrive", b"redrive"]  # noqa: Y015
+    _WhichOneofReturnType_releases: _TypeAlias = _typing.Literal["release_group", "release_group_answer"]  # noqa: Y015
+    _WhichOneofArgType_releases: _TypeAlias = _typing.Literal["releases", b"releases"]  # noqa: Y015
     _WhichOneofReturnType_space: _TypeAlias = _typing.Literal["space_query", "space_report"]  # noqa: Y015
     _WhichOneofArgType_space: _TypeAlias = _typing.Literal["space", b"space"]  # noqa: Y015
     _WhichOneofReturnType_stream_members: _TypeAlias = _typing.Literal["stream_member", "stream_member_answer"]  # noqa: Y015
@@ -753,11 +769,57 @@ class Forwarded(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_redrive) -> _WhichOneofReturnType_redrive | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_releases) -> _WhichOneofReturnType_releases | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_space) -> _WhichOneofReturnType_space | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_stream_members) -> _WhichOneofReturnType_stream_members | None: ...
 
 Global___Forwarded: _TypeAlias = Forwarded  # noqa: Y015
+
+@_typing.final
+class HeldBytes(_message.Message):
+    """What readers hold of other teams' topics, in the partitions that the sender leads. It replaces its last report."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ByPrefixEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    BY_PREFIX_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def by_prefix(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """by the prefix of the readers' names that has a limit on stored bytes"""
+
+    def __init__(
+        self,
+        *,
+        by_prefix: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_prefix", b"by_prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeldBytes: _TypeAlias = HeldBytes  # noqa: Y015
 
 @_typing.final
 class SpaceReport(_message.Message):

@@ -229,7 +229,7 @@ def _add_standing(partition: PartitionStatus, standing: PartitionStanding) -> No
     if standing.lag is not None:
         waited_ms = 0 if standing.waiting_since_ms is None else wall_ms() - standing.waiting_since_ms
         partition.lag_seconds = max(0, waited_ms) / 1000
-    partition.held_by = None if standing.hold is None else standing.hold.reason
+    partition.held_by = standing.held_by
 
 
 def _partitions(chain: ChainStatus) -> list[PartitionStatus]:

@@ -2,6 +2,7 @@
 
 import argparse
 from dataclasses import replace
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -9,11 +10,12 @@ from quorumlog.cli.arguments import add_common, open_client, pair, pairs, positi
 from quorumlog.cli.commands.group import resolve_offsets
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.output import note, plain, print_json, print_table
+from quorumlog.common.text import first_few, size
 from quorumlog.core.refusals import needing
-from quorumlog.descriptions import ClusterStatus, TopicDescription
+from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
 from quorumlog.errors import TopicExists, UnknownTopic
 from quorumlog.proto.findings.replication import two_replicas_finding
-from quorumlog.tools.forms.descriptions import topic_json
+from quorumlog.tools.forms.descriptions import holders_json, topic_json
 from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
@@ -44,7 +46,7 @@ def topic(parser: argparse.ArgumentParser) -> None:
     listing = verbs.add_parser("list", help="list all topics")
     listing.set_defaults(run=run_list)
 
-    describe = verbs.add_parser("describe", help="show the partitions, leaders and configs of a topic")
+    describe = verbs.add_parser("describe", help="show the partitions, leaders, holders and configs of a topic")
     describe.add_argument("name", help="topic name")
     describe.set_defaults(run=run_describe)
 
@@ -73,6 +75,9 @@ def topic(parser: argparse.ArgumentParser) -> None:
         "--before", type=position, required=True, metavar="end|OFFSET|@TIME", help="the first record to keep"
     )
     trim.add_argument("-p", "--partition", type=whole_32, action="append", help="only this partition; repeatable")
+    trim.add_argument(
+        "--unread-too", action="store_true", help="also delete what a group or another reader still needs"
+    )
     trim.add_argument("-d", "--dry-run", action="store_true", help="show the new start offsets without deleting")
     trim.set_defaults(run=run_delete_records)
 
@@ -147,8 +152,9 @@ def run_describe(arguments: argparse.Namespace) -> int:
         described = client.topics.describe(arguments.name, timeout=arguments.timeout)
         compacted = "compact" in described.configs.get("cleanup.policy", "")
         compaction = _compaction(described.name, client.cluster.status(timeout=arguments.timeout)) if compacted else []
+        held = client.topics.holders(arguments.name, timeout=arguments.timeout)
     if arguments.output == "json":
-        print_json(topic_json(described) | ({"compaction": compaction} if compacted else {}))
+        print_json(topic_json(described) | holders_json(held) | ({"compaction": compaction} if compacted else {}))
         return 0
     print(f"topic {described.name}, id {described.topic_id.hex()}\n")
     print_table(
@@ -161,6 +167,7 @@ def run_describe(arguments: argparse.Namespace) -> int:
     if compaction:
         print()
         print_table([key.replace("_", " ") for key in compaction[0]], [list(row.values()) for row in compaction])
+    _print_holders(held)
     print()
     print_table(
         ("config", "value", "default", "meaning"),
@@ -170,6 +177,28 @@ def run_describe(arguments: argparse.Namespace) -> int:
         ],
     )
     return 0
+
+
+def _print_holders(held: TopicHolders) -> None:
+    if held.holders:
+        print()
+        print_table(
+            ("held for", "unread records", "size", "oldest", "writes", "to give them up"),
+            [
+                (
+                    f"{one.kind} {one.name or '(hidden)'}",
+                    one.records,
+                    size(one.size_bytes),
+                    f"{datetime.fromtimestamp(one.oldest_ms / 1000, UTC):%F %R} UTC",
+                    "refused" if one.stops_writes else "taken",
+                    one.release_command,
+                )
+                for one in held.holders
+            ],
+        )
+    if held.unknown_partitions:
+        partitions = first_few([str(one) for one in held.unknown_partitions])
+        note(f"no leader has told whether readers hold records of partitions {partitions}")
 
 
 def _compaction(name: str, status: ClusterStatus) -> list[dict[str, Any]]:
@@ -236,7 +265,11 @@ def run_delete_records(arguments: argparse.Namespace) -> int:
         if any(one.name == arguments.topic and one.configs.get("cleanup.policy") == "compact" for one in topics):
             note(f"warning: topic {arguments.topic} is compacted: keys without a later record lose their current value")
         starts = client.topics.delete_records(
-            arguments.topic, before=before, validate_only=arguments.dry_run, timeout=arguments.timeout
+            arguments.topic,
+            before=before,
+            unread_too=arguments.unread_too,
+            validate_only=arguments.dry_run,
+            timeout=arguments.timeout,
         )
     if arguments.output == "json":
         partitions = [{"partition": partition, "log_start_offset": start} for partition, start in starts.items()]

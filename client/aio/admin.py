@@ -5,6 +5,7 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.holders import find_holders
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
@@ -13,7 +14,7 @@ from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_sta
 from quorumlog.core.existing import compare_topic, configs_to_raise, log_raised, without_units
 from quorumlog.core.metadata import describe
 from quorumlog.core.refusals import needing
-from quorumlog.descriptions import TopicDescription
+from quorumlog.descriptions import TopicDescription, TopicHolders
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TopicExists, UnknownPartition, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_topic_name
@@ -160,6 +161,14 @@ class Topics:
         answer = await self._cluster.ask_cluster_leader(self._cluster.current(call), limit("timeout", timeout))
         return describe(answer.topic, tuple(answer.configs))
 
+    async def holders(self, name: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> TopicHolders:
+        """Return the readers for which a topic keeps records that would otherwise be deleted.
+
+        Raises:
+            UnknownTopic: the topic does not exist.
+        """
+        return await find_holders(self._cluster, name, Deadline(limit("timeout", timeout)))
+
     async def alter(
         self,
         name: str,
@@ -242,6 +251,7 @@ class Topics:
         name: str,
         *,
         before: Where | Mapping[int, int],
+        unread_too: bool = True,
         validate_only: bool = False,
         timeout: Timeout = DEFAULT_TIMEOUT,
     ) -> dict[int, int]:
@@ -252,12 +262,13 @@ class Topics:
         Args:
             name: the topic.
             before: the first offset to keep, by partition; or, for all partitions, a time or "latest".
+            unread_too: if False, refuse if a group or another reader has not read one of the records.
             validate_only: check everything, delete nothing.
             timeout: for the whole call. If it expires, some partitions may be done.
 
         Raises:
             OffsetOutOfRange: an offset is beyond the end of its partition.
-            InvalidRequest: a queue has not finished with these records.
+            InvalidRequest: a queue has not finished with these records; or see `unread_too`.
             UnknownTopic: the topic does not exist; also UnknownPartition.
         """
         deadline = Deadline(limit("timeout", timeout))
@@ -280,6 +291,7 @@ class Topics:
                 partition=partition,
                 before_offset=offsets[partition],
                 validate_only=dry_run,
+                refuse_unread=not unread_too,
             )
 
             async def call(connection: Connection, seconds: float) -> pb.DeleteRecordsResponse:

@@ -216,16 +216,20 @@ class Chain:
         """Call it before trimming the log up to a file of another writer, which may not have finished its `append`."""
         self._store.sync(self._folder)
 
-    def expire(self, appended_before_ms: int) -> int:
+    def expire(self, appended_before_ms: int, needed_from: int | None = None) -> int:
         """Delete the oldest files, as far as all their records were appended before that time. Return how many.
 
-        The newest file stays. Files that an earlier expiry has left, or a frozen writer has created again, go too.
+        The newest file stays, and so do those with offsets from `needed_from` on. Files that an earlier expiry has
+        left, or a frozen writer has created again, go too.
         """
         listing = self.listing()
 
         def is_kept(name_offset: int) -> bool:
             file = self.open(name_offset)  # None if another archiver has just expired it
-            return file is not None and file.footer.append_time_ms >= appended_before_ms
+            if file is None:
+                return False
+            is_needed = needed_from is not None and file.footer.end > needed_from
+            return is_needed or file.footer.append_time_ms >= appended_before_ms
 
         candidates = listing.files[:-1]
         # Append times never fall along a chain, so bisection finds the first file to keep.

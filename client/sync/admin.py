@@ -14,6 +14,7 @@ class TopicsFace(AdminApi):
     create = blocking(Topics.create)
     list = blocking(Topics.list)
     describe = blocking(Topics.describe)
+    holders = blocking(Topics.holders)
     alter = blocking(Topics.alter)
     add_partitions = blocking(Topics.add_partitions)
     delete_records = blocking(Topics.delete_records)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
@@ -94,6 +94,10 @@ class AuditLog:
     def groups_recorded(self, user: str, display_name: str, groups: Iterable[str]) -> None:
         """Log that a login has changed the groups with which a user's routes and schedules act."""
         self._write(event="groups_recorded", principal=user, display_name=display_name or None, groups=list(groups))
+
+    def by_cluster(self, event: str, details: Mapping[str, object]) -> None:
+        """Log what the cluster has done by itself."""
+        self._write(event=event, principal=None, **details)
 
     def refusal(self, context: RequestContext, event: str, **details: object) -> None:
         """Log an event under the rate limit."""

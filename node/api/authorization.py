@@ -46,6 +46,7 @@ UNKNOWN_IDS_MAX: Final = 4096
 _SHOWN_CHARACTERS: Final = 260
 _SHOWN_STEPS: Final = 8
 _CONSUMING: Final = ("fetch", "subscribe", "receive", "lookup")
+_QUEUE_READERS: Final = (pb.READER_QUEUE, pb.READER_MQTT_SHARE)
 _WITHOUT_METADATA: Final = ("hello", "who_am_i", "log_in", "metadata", "status", "recover", "init_cluster")
 """What an operator needs of a node whose peers are gone. The answer to `metadata` is checked when it is sent."""
 
@@ -116,6 +117,8 @@ class Authorizer(Service):
         self._attached = True
         self._containment = broker.context.containment
         broker.context.registry.peer_permit = partial(PeerPermit, self)
+        broker.context.registry.may_see_reader = self._current_caller_may_see
+        broker.context.registry.audit = self.audit.by_cluster
         broker.context.services.add(self)
         self.state.on_change = self._on_change
         self._on_change()
@@ -301,24 +304,18 @@ class Authorizer(Service):
         for step in steps:
             self.check(context, *step)
 
-    def check_none_denied(self, context: RequestContext, operation: str) -> None:
-        """Raise AccessDenied if an ACL denies the caller the operation on any name, whether or not that exists.
+    def may_see_reader(self, context: RequestContext, kind: pb.ReaderKind.ValueType, name: str) -> bool:
+        """Whether the caller could list the reader. The permissions on its topic do not tell that."""
+        if kind == pb.READER_MQTT_SESSION:
+            return self.allows(context, "list_mqtt_sessions")
+        return self.allows(context, "list_queues" if kind in _QUEUE_READERS else "list_groups", name)
 
-        Only the audit log gets the name, since the ACL is there to hide it from the caller.
-        """
-        policy = self.state.policy
-        kind = RULES[operation].resource_type
-        denied = [
-            acl.name
-            for principal in policy.names_and_wildcard(context.principal or "")
-            for acl in policy.by_principal.get(principal, ())
-            if acl.deny and acl.resource_type == kind and not self.allows(context, operation, acl.name)
-        ]
-        if denied:
-            self.refuse(context, [(operation, min(denied))])  # for the audit log
-            message = f"an ACL denies user {context.principal!r} `describe` or `all` on some {kind}s"
-            hint = "use a user without such a deny (see quorumlog acl list), or archive without --local"
-            raise AccessDenied(make_error(pb.NOT_AUTHORIZED, message, hint=hint))
+    def _current_caller_may_see(self, kind: pb.ReaderKind.ValueType, name: str) -> bool:
+        """A write that a node makes for its clients has no caller, and its refusal may reach any of them."""
+        permit = self._containment.current
+        return (
+            self.may_see_reader(permit.context, kind, name) if isinstance(permit, RequestPermit) else not self.enabled
+        )
 
     def allows(self, context: RequestContext, operation: str, name: str = WILDCARD, *, needs: str = "") -> bool:
         """Whether it is permitted, for a caller that has passed `check`. `needs` replaces the rule's. Logs nothing."""

@@ -34,7 +34,6 @@ from quorumlog.node.config.listeners import CLIENT_EXTERNAL
 from quorumlog.node.metadata.features import MIGRATION_FIX
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.errors import make_error
 
 PROTOCOL_VERSION: Final = 1
@@ -379,8 +378,6 @@ class ClientApi:
                 reply(broker.parts.transactions.find_coordinator(request.transactional_id))
             else:
                 self.access.check(context, "find_coordinator", request.group)
-                if request.group == WILDCARD:  # an archiver asks whether it sees all groups
-                    self.access.check_none_denied(context, "find_coordinator")
                 reply(broker.parts.groups.find_coordinator(request))
 
     def commit_offsets(

@@ -29,7 +29,6 @@ from quorumlog.node.util import tasks
 from quorumlog.node.util.tasks import Callback, uninterrupted
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.names import DEAD_SUFFIX
 
@@ -263,8 +262,6 @@ class QueuesApi:
             reply(response)
 
         with self._api.serving(context, "list_queues", *filter(None, [request.name])) as broker:
-            if request.name == WILDCARD:  # an archiver asks whether it sees all queues
-                self._api.access.check_none_denied(context, "list_queues")
             visible = filtered(self._api.access, context, "list_queues", "queues", "name", answer)
             broker.answer(pb.ListQueuesResponse, broker.parts.queue_admin.list_queues(request), visible)
 

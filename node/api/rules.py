@@ -31,7 +31,8 @@ _OPERATIONS: Final = {
     Rule("alter", "cluster"): "locate_partition checkpoint export_log import_log run_mirror",  # too many to audit
     Rule("describe", "cluster"): "status monitor check_health describe_mirror describe_security describe_quotas "
     "list_mqtt_sessions",
-    Rule("describe", "topic"): "metadata list_offsets list_schedules list_delayed list_queues describe_queue",
+    Rule("describe", "topic"): "metadata list_offsets list_schedules list_delayed list_queues describe_queue "
+    "describe_readers",
     Rule("describe-configs", "cluster"): "describe_node_configs",
     Rule("alter-configs", "cluster", audited=True): "alter_node_configs",
     Rule("describe-configs", "group"): "describe_group_configs",

@@ -21,6 +21,7 @@ from quorumlog.node.broker.backup.restore import RestoreHandler
 from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.broker.cleanup.delete_records import DeleteRecordsHandler
 from quorumlog.node.broker.cleanup.leftovers import Leftovers
+from quorumlog.node.broker.cleanup.mirrored_starts import MirroredStarts
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.cleanup.snapshot_scheduler import SnapshotScheduler
 from quorumlog.node.broker.consuming.service import Subscriptions
@@ -70,6 +71,7 @@ from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.broker.readers.deletions import DeletionReports
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Holds
+from quorumlog.node.broker.readers.releases import Releases
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.broker.repair.quarantine import Quarantine
 from quorumlog.node.broker.repair.quarantine_restore import QuarantineRestore
@@ -83,6 +85,9 @@ from quorumlog.node.broker.share_groups.positions import PositionCalls
 from quorumlog.node.broker.share_groups.service import ShareGroupsHandler
 from quorumlog.node.broker.transactions.participants import Participants
 from quorumlog.node.broker.transactions.service import TransactionsHandler
+from quorumlog.node.broker.unread.filling_disk import FillingDisk
+from quorumlog.node.broker.unread.group_expiry import GroupExpiry
+from quorumlog.node.broker.unread.reports import HoldReports
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata.features import OLDEST_SERVED
 from quorumlog.node.storage.datadir.opened import Opened
@@ -140,7 +145,9 @@ class Components:
         self.scheduler = add(ReassignmentScheduler(context, self.node_admission.may_hand_over))
 
         group_settings = options.group_settings or GroupSettings(retention_seconds=config.group_retention_seconds)
-        self.floor = add(Floor(context, CommitCalls(context, group_settings)))
+        commits = CommitCalls(context, group_settings)
+        self.floor = add(Floor(context, commits))
+        self.releases = add(Releases(context))
         self.holds = add(Holds(context, self.floor))
         deletions = DeletionReports(context)
         self.retention = add(Retention(context, self.snapshots, self.floor, self.holds, deletions))
@@ -148,7 +155,7 @@ class Components:
         appender = Appender(context, options.observer)
         self.compactor = add(Compactor(context, cold_reader, self.floor, appender.reserve.may_grow))
         self.snapshot_scheduler = add(SnapshotScheduler(context, opened.storage))
-        self.record_deletion = DeleteRecordsHandler(context, deletions)
+        self.record_deletion = DeleteRecordsHandler(context, self.floor, self.holds, deletions)
 
         add(self.in_sync)
         self.claims = StartupElection(context)
@@ -209,10 +216,17 @@ class Components:
             )
         )
 
-        self.mirror = add(MirrorHandler(context, self.admin, self.groups, self.producing, appender))
+        mirrored_starts = add(MirroredStarts(context, self.floor, self.holds))
+        self.mirror = add(MirrorHandler(context, self.admin, self.groups, self.producing, appender, mirrored_starts))
         self.backup = add(BackupHandler(context))
         self.backup_age = add(BackupAge(context))
         self.restore = add(RestoreHandler(context, self.admin))
+
+        group_expiry = add(
+            GroupExpiry(context, group_settings, self.groups, self.share_groups, positions, commits, self.releases)
+        )
+        add(FillingDisk(context, self.floor, self.holds, group_expiry, self.releases))
+        self.hold_reports = add(HoldReports(context, self.floor, self.holds))
 
         add(ReplicationWarnings(context))
         add(GrowthWarnings(context))

@@ -22,6 +22,7 @@ from quorumlog.node.groups.topics import TopicView
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition, Topic
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import CommittedEntry, Replica
@@ -31,7 +32,9 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.raft import EntryKind
 
-_CREATE_GROUPS = ("add_member", "set_classic", "commit_offsets", "kafka_commit", "ensure_empty_share_group")
+_COMMITS = ("commit_offsets", "kafka_commit")
+_CHANGE_MEMBERS = ("add_member", "set_classic", "remove_members")
+_CREATE_GROUPS = ("add_member", "set_classic", "ensure_empty_share_group", *_COMMITS)
 
 
 class CatalogueTopics:
@@ -76,6 +79,7 @@ class GroupsHandler(Service):
     def __init__(self, context: BrokerContext, settings: GroupSettings) -> None:
         self._router = context.router
         self._multi = context.multi
+        self._registry = context.registry
         self._clock = context.clock
         self._rng = context.rng
         self._settings = settings
@@ -137,10 +141,20 @@ class GroupsHandler(Service):
                 lost = f"the coordinator of group {command.group!r} lost leadership before the change was committed"
                 on_result(make_error(client_pb2.NOT_COORDINATOR, lost, outcome=client_pb2.OUTCOME_UNKNOWN))
 
-        creates = command.WhichOneof("command") in _CREATE_GROUPS
-        if creates and (too_many := refuse_new_key(self._router.catalogue, self._multi, leader.replica, command.group)):
+        catalogue = self._router.catalogue
+        kind = command.WhichOneof("command")
+        too_many = (
+            refuse_new_key(catalogue, self._multi, leader.replica, command.group) if kind in _CREATE_GROUPS else None
+        )
+        if too_many is not None and not self._registry.make_room_for_group():
             on_result(too_many)
             return
+        if catalogue.feature_level >= FeatureLevel.READER_FLOOR:
+            is_from_outside = not (
+                command.commit_offsets.member_id or command.kafka_commit.member_id or command.transaction.producer_id
+            )
+            if kind in _CHANGE_MEMBERS or (kind in _COMMITS and is_from_outside):
+                command.notes_use = True
         payload = command.SerializeToString()
         if len(payload) > MESSAGE_BYTES_MAX:
             # It would not fit a peer frame, and so would block all later commits of this log.

@@ -11,6 +11,7 @@ from typing import Final
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
 from quorumlog.node.broker.cleanup.expiry import ExpirySearch
+from quorumlog.node.broker.cleanup.mirrored_starts import MirroredStarts, keeps_unread
 from quorumlog.node.broker.core.cluster.current_metadata import no_leader
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
@@ -48,7 +49,7 @@ INFLATED_BYTES_MAX: Final = 8 << 20
 GROUPS_MAX: Final = 100
 
 _Steps = Iterator[object]
-"""Each appends one entry at most. None is taken after one that yields an Error."""
+"""Each appends one entry at most. None is taken after one that yields an Error. A LogStart must wait for readers."""
 
 
 class MirrorHandler(Service):
@@ -61,7 +62,9 @@ class MirrorHandler(Service):
         groups: GroupsHandler,
         producing: ProduceHandler,
         appender: Appender,
+        starts: MirroredStarts,
     ) -> None:
+        self._starts = starts
         self._context = context
         self._admin = admin
         self._groups = groups
@@ -177,13 +180,20 @@ class MirrorHandler(Service):
             error = result if isinstance(result, pb.Error) else None
             reply(mp.MirrorLogResponse(error=error, end_offset=end, progress=progress))
 
-        steps = islice(self._steps(found, leader, request), ENTRIES_MAX)
-        if refusal := next((step for step in steps if isinstance(step, pb.Error)), None):
-            answer(refusal)
-        elif replica.applied < replica.raft.last_index:
-            leader.await_entry(replica.raft.last_index, answer)
-        else:
-            leader.confirm(lambda leads: answer(None if leads else leader.not_leader()))
+        def answer_once_committed() -> None:
+            if leader.active and replica.applied < replica.raft.last_index:
+                leader.await_entry(replica.raft.last_index, answer)
+            else:
+                leader.confirm(lambda leads: answer(None if leads else leader.not_leader()))
+
+        new_start = 0
+        for step in islice(self._steps(found, leader, request), ENTRIES_MAX):
+            if isinstance(step, pb.Error):
+                answer(step)
+                return
+            if isinstance(step, LogStart):
+                new_start = step.log_start_offset
+        self._starts.follow(leader, new_start, answer_once_committed)
 
     def _preview_retention(
         self, found: Found, leader: LeaderTerm, reply: Callable[[mp.MirrorLogResponse], None]
@@ -240,14 +250,14 @@ class MirrorHandler(Service):
             assert found.topic.mirror is not None
             if not follows_log_start(found.topic.mirror) and replica.log_start_offset < replica.log_end_offset:
                 source.log_start_offset = 0
-            yield from self._append(leader, source)
+            yield from self._append(found, leader, source)
 
     def _store(self, leader: LeaderTerm, progress: MirrorProgress) -> _Steps:
         if not isinstance(entry := _control(leader, ControlRecord(mirror=progress)), pb.Error):
             self._proposed[leader] = progress
         yield entry
 
-    def _append(self, leader: LeaderTerm, source: mp.SourceRange) -> _Steps:
+    def _append(self, found: Found, leader: LeaderTerm, source: mp.SourceRange) -> _Steps:
         replica = leader.replica
         clock = self._context.clock
         stored = self._context.stored_bytes
@@ -279,7 +289,9 @@ class MirrorHandler(Service):
                 yield self._appender.append(leader, prepared, lambda _: None, clock.now(), batch.append_time_ms)
         yield from _fill_gap(leader, source.end_offset)
         if (start := min(source.log_start_offset, source.end_offset)) > replica.log_start_offset:
-            yield _control(leader, ControlRecord(log_start=LogStart(log_start_offset=start)))
+            trim = LogStart(log_start_offset=start)
+            had_records = began_at > replica.log_start_offset
+            yield trim if had_records and keeps_unread(found.topic) else _control(leader, ControlRecord(log_start=trim))
 
 
 def _fill_gap(leader: LeaderTerm, end: int) -> _Steps:

@@ -7,7 +7,6 @@ rebuilt by a new leader from nothing: it grants every member a full session time
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable, Collection
 from typing import Final
@@ -23,6 +22,7 @@ from quorumlog.node.groups.state import GroupsState, Result, unknown_member
 from quorumlog.node.groups.targets import TargetSchedule, make_target, needs_target, unheard_of
 from quorumlog.node.groups.topics import TopicDirectory, resolve
 from quorumlog.node.groups.unary import Propose, UnaryCalls, not_coordinator
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -32,7 +32,7 @@ Confirm = Callable[[Callable[[bool], None]], None]
 False if this node does not lead. It may call back before it returns.
 """
 
-HOUR_SECONDS: Final = 3600.0
+_NEVER_HOURS: Final = 2**32 - 1
 
 _ENDED = (SessionState.LEAVING, SessionState.CLOSED)
 _NO_MEMBER_HERE = (pb.UNKNOWN_MEMBER, pb.NOT_COORDINATOR)
@@ -99,7 +99,7 @@ class GroupCoordinator(UnaryCalls):
         self._freshness.end()
         if is_leader:
             self._freshness.begin(now)
-            self._hour_ends_at = now + HOUR_SECONDS
+            self._hour_ends_at = now + self._settings.hour_seconds
             for name, group in self.state.groups.items():
                 for member in group.members.values():
                     self._vouch(name, member)
@@ -109,7 +109,7 @@ class GroupCoordinator(UnaryCalls):
                 self._end(session, not_coordinator(session.group))
 
     def on_tick(self, now: float) -> None:
-        """Expire members and groups, send pings, and write due target assignments. Call it about every 50 ms."""
+        """Expire members, send pings, and write due target assignments. Call it about every 50 ms."""
         self._now = now
         for session in list(self._sessions.values()):
             self._tick_session(session)
@@ -122,8 +122,8 @@ class GroupCoordinator(UnaryCalls):
         for name in self._targets.due(now, self.state.groups, self._topics):
             self._write_target(name)
         if now >= self._hour_ends_at:
-            self._hour_ends_at = now + HOUR_SECONDS
-            self._expire_groups()
+            self._hour_ends_at = now + self._settings.hour_seconds
+            self._count_hour()
 
     def on_catalogue_changed(self, now: float, topics: Collection[str] | None = None) -> None:
         """These topics were created, grown or deleted. None: any may have been."""
@@ -515,14 +515,18 @@ class GroupCoordinator(UnaryCalls):
         target = make_target(group, self._topics, up_to_date=up_to_date)
         self._propose(internal_pb2.GroupCommand(group=name, set_target=target), written)
 
-    def _expire_groups(self) -> None:
-        if all(group.size for group in self.state.groups.values()):
-            return  # no group can expire
-        command = internal_pb2.ExpireGroups(
-            retention_hours=math.ceil(self._settings.retention_seconds / HOUR_SECONDS),
-            keep_archives=True,
-        )
-        self._propose(internal_pb2.GroupCommand(expire_groups=command), lambda result: None)
+    def _count_hour(self) -> None:
+        """Advance the groups' clock. `broker/unread/group_expiry.py` deletes them, since that needs their backlogs."""
+        if self.state.groups:
+            command = internal_pb2.ExpireGroups(retention_hours=_NEVER_HOURS)
+            self._propose(internal_pb2.GroupCommand(expire_groups=command), lambda result: None)
+
+    def delete_unused(self, group: Group, done: Callable[[pb.Error | None], None]) -> None:
+        """Delete an empty group, unless a commit that is under way comes first."""
+        command = internal_pb2.GroupCommand(group=group.name, delete_group=internal_pb2.DeleteGroup())
+        if self._feature_level() >= FeatureLevel.READER_FLOOR:
+            command.delete_group.last_active_hour = group.last_active_hour
+        self._propose_raw(command, lambda result: done(result if isinstance(result, pb.Error) else None))
 
     def _forget_deleted(self, group: Group) -> None:
         """Forget what was committed for topics that are gone, once no member can commit there any more."""

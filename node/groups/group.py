@@ -90,6 +90,15 @@ class Group:
     missed: dict[TopicPartition, internal_pb2.MissedRecords] = field(default_factory=dict)
     """The partitions whose records were deleted before it had committed them."""
 
+    def note_member(self, hour: int, *, is_new_group: bool) -> None:
+        """Call before a member joins, changes or leaves."""
+        if self.size:
+            self.is_kept |= self.joined_hour is None  # its members are from before this was recorded
+        elif self.offsets or (self.share and not is_new_group):
+            self.is_kept = True
+        else:
+            self.joined_hour = hour
+
     def has_expired(self, hours: int, retention_hours: int) -> bool:
         """Whether it has been unused for longer than the retention. It is deleted then, unless it has a backlog."""
         return not self.size and not self.transactions.open and self.last_active_hour < hours - retention_hours

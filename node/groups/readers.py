@@ -26,22 +26,24 @@ def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) 
         for topic in query.topics
     }
     ids_by_name = {topic.name: topic.topic_id for topic in query.topics}
-    lowest: dict[tuple[str, Standing, bool], dict[TopicPartition, _Row]] = {}  # by class of readers
+    lowest: dict[tuple[str, bool, Standing, bool], dict[TopicPartition, _Row]] = {}  # by class of readers
     for group in state.groups.values():
         if group.share or not (topic_ids := asked.keys() & subscribed.topics_of(group, ids_by_name)):
             continue
         standing = standing_of(group, state.hours, retention_hours)
         # An archiver leaves its own group out, so that one must not stand for others.
         alone = group.name if query.every or is_archive_group(group.name) else ""
+        is_passed_over = standing is Standing.THROW_AWAY and group.size > 0  # on a filling disk
         for topic_id in sorted(topic_ids):
-            rows = lowest.setdefault((alone, standing, subscribed.is_copy(group, topic_id)), {})
+            is_copy = subscribed.is_copy(group, topic_id)
+            rows = lowest.setdefault((alone, is_passed_over, standing, is_copy), {})
             for partition in asked[topic_id]:
                 committed = group.offsets.get(partition)
                 offset = 0 if committed is None else max(0, committed.offset)
                 if partition not in rows or offset < rows[partition].offset:
                     rows[partition] = _Row(offset, group, committed)
     answer = ReadersAnswer()
-    for (_, standing, is_copy), rows in lowest.items():
+    for (_, _, standing, is_copy), rows in lowest.items():
         for partition, row in rows.items():
             answer.readers.append(_to_wire(partition, row, standing, is_copy))
     for name in query.share_groups:
@@ -55,7 +57,7 @@ def _to_wire(partition: TopicPartition, row: _Row, standing: int, is_copy: bool)
         group=row.group.name,
         partition=partition.stored(),
         offset=row.offset,
-        leader_epoch=None if row.committed is None else row.committed.leader_epoch,
+        leader_epoch=0 if row.committed is None else row.committed.leader_epoch or 0,
         standing=standing,
         has_members=row.group.size > 0,
         is_copy=is_copy,

@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import ceil
-from typing import Final
-
-HOUR_SECONDS: Final = 3600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +15,7 @@ class GroupSettings:
     a burst of joins costs few rounds of reassignment. A session that has not joined within `join_timeout_seconds` is
     closed. A join that names a topic not known here is refused only after `topic_wait_seconds`, since a topic that was
     created a moment ago on another node may not have arrived yet. A group that has had neither members nor commits for
-    `retention_seconds` is forgotten with its offsets.
+    `retention_seconds` is forgotten with its offsets, unless it has a backlog.
 
     A node that is silent for a second is taken for dead, which bounds what a tick may do. A target costs some
     microseconds for each subscription, that is for each topic of each member, of which a group may have
@@ -35,6 +32,8 @@ class GroupSettings:
     target_delay_seconds: float = 0.05
     target_interval_seconds: float = 0.5
     retention_seconds: float = 7 * 24 * 3600.0
+    hour_seconds: float = 3600.0
+    """The step of the clock by which groups expire. Only a simulation shortens it."""
     members_max: int = 1000
     topics_max: int = 1000
     subscriptions_max: int = 50_000
@@ -51,7 +50,7 @@ class GroupSettings:
     @property
     def retention_hours(self) -> int:
         """`retention_seconds` on the clock of `GroupsState`, rounded up."""
-        return ceil(self.retention_seconds / HOUR_SECONDS)
+        return ceil(self.retention_seconds / self.hour_seconds)
 
     def __post_init__(self) -> None:
         shortest = self.session_timeout_min_seconds

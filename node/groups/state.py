@@ -178,12 +178,15 @@ class GroupsState:
         if not add.member_id or (not add.topics and kafka is None):
             return _inconsistent(f"a member of group {command.group!r} has no id or subscribes to nothing")
         group = self.groups.get(command.group)
+        is_new_group = group is None
         if group is None:
             group = Group(command.group, share=add.kafka.share)
             self.groups[command.group] = group
         if group.classic is not None and group.size:
             fenced = GroupChange(group.name, fenced=GroupError.INCONSISTENT_GROUP_PROTOCOL)
             return _has_classic_members(group) if kafka is None else fenced
+        if command.notes_use:
+            group.note_member(self.hours, is_new_group=is_new_group)
         group.classic = None
         replaced: tuple[str, ...] = ()
         if (former := group.static_member(add.kafka.instance_id)) is not None and former.member_id != add.member_id:
@@ -220,7 +223,10 @@ class GroupsState:
 
     def _ensure_empty_share_group(self, command: internal_pb2.GroupCommand) -> Result:
         group = self.groups.setdefault(command.group, Group(command.group, share=True))
-        return group_not_empty(group) if group.size else GroupChange(group.name)
+        if group.size:
+            return group_not_empty(group)
+        group.is_kept |= command.notes_use
+        return GroupChange(group.name)
 
     def _set_classic(self, command: internal_pb2.GroupCommand) -> Result:
         if command.set_classic.generation >= 2**31:
@@ -228,6 +234,8 @@ class GroupsState:
         group = self.groups.setdefault(command.group, Group(command.group))
         if group.members:
             return GroupChange(group.name, fenced=GroupError.INCONSISTENT_GROUP_PROTOCOL)
+        if command.notes_use and (group.size or command.set_classic.members):
+            group.note_member(self.hours, is_new_group=False)
         group.classic = command.set_classic
         group.group_epoch = max(group.group_epoch, group.classic.generation)
         return GroupChange(group.name)
@@ -272,6 +280,8 @@ class GroupsState:
         ]
         if not removed:
             return unknown_member(command.group, ", ".join(command.remove_members.member_ids))
+        if command.notes_use:
+            group.note_member(self.hours, is_new_group=False)
         for member_id in removed:
             for partition in group.members.pop(member_id).owned:
                 del group.owners[partition]
@@ -350,7 +360,7 @@ class GroupsState:
     def _commit_offsets(self, command: internal_pb2.GroupCommand) -> Result:
         commit = command.commit_offsets
         if not commit.member_id:
-            return self._commit_without_membership(command.group, commit)
+            return self._commit_without_membership(command.group, commit, command.notes_use)
         group, member = self._find_member(command.group, commit.member_id)
         if group is None or member is None:
             return unknown_member(command.group, commit.member_id)
@@ -366,7 +376,7 @@ class GroupsState:
                 group.offsets[partition] = loaded_offset(stored)
         return GroupChange(command.group, refused=tuple(refused))
 
-    def _commit_without_membership(self, name: str, commit: internal_pb2.CommitOffsets) -> Result:
+    def _commit_without_membership(self, name: str, commit: internal_pb2.CommitOffsets, notes_use: bool) -> Result:
         group = self.groups.get(name)
         # Forgetting concerns topics that are gone, so it disturbs no member; the coordinator alone asks for it.
         forgets = all(stored.offset == NO_OFFSET for stored in commit.offsets)
@@ -377,6 +387,8 @@ class GroupsState:
                 return unknown_group(name)
             group = Group(name)
             self.groups[name] = group
+        if notes_use and not forgets and not commit.offsets[0].mirrored:
+            group.is_kept = True  # an operator has reset it
         for stored in commit.offsets:
             partition = TopicPartition.of(stored.partition)
             if stored.mirrored and partition in group.offsets and not group.offsets[partition].mirrored:
@@ -395,6 +407,9 @@ class GroupsState:
         if fenced := fence(self.groups.get(command.group), sender):
             return GroupChange(command.group, fenced=fenced)
         group = self.groups.setdefault(command.group, Group(command.group))
+        # A consumer that assigns its own partitions commits like this too. But then the group has never had a member.
+        if command.notes_use and group.joined_hour is not None:
+            group.is_kept = True
         refused = []
         for stored in commit.offsets:
             partition = TopicPartition.of(stored.partition)
@@ -450,6 +465,9 @@ class GroupsState:
         if group.transactions.open:
             message = f"group {group.name!r} is part of an open transaction"
             return make_error(pb.GROUP_NOT_EMPTY, message, hint="wait until it has ended: quorumlog transaction list")
+        condition = command.delete_group
+        if condition.HasField("last_active_hour") and condition.last_active_hour != group.last_active_hour:
+            return make_error(pb.GROUP_NOT_EMPTY, f"group {group.name!r} was used meanwhile")
         del self.groups[command.group]
         self.index.remove(command.group)
         return GroupChange(command.group)

@@ -47,4 +47,9 @@ def standing_of(group: Group, hours: int, retention_hours: int) -> Standing:
     if group.has_expired(hours, retention_hours):
         was_brief = group.joined_hour is not None and group.last_active_hour - group.joined_hour < BRIEF_HOURS
         return Standing.THROW_AWAY if is_generated or was_brief else Standing.KEPT
-    return Standing.UNPROVEN if is_generated else Standing.KEPT
+    if not is_generated:
+        return Standing.KEPT
+    is_long_running = group.joined_hour is not None and hours - group.joined_hour > BRIEF_HOURS
+    # Members that never commit keep their position to themselves. Such a group would hold everything while it runs.
+    never_commits = group.size > 0 and is_long_running and not (group.offsets or group.share)
+    return Standing.THROW_AWAY if never_commits else Standing.UNPROVEN

@@ -112,6 +112,20 @@ def all_queues(catalogue: CatalogueState, group: str) -> list[pb.Queue]:
     return [one for one in catalogue.queues.values() if one.group == group and one.group_type == SHARE]
 
 
+def rivals(catalogue: CatalogueState, request: ShareGroupRequest, refusal: pb.Error) -> list[pb.Queue]:
+    """The queues of other groups on the topic whose deletion may lift the limit that has refused a new one."""
+    following = [queue for queue in catalogue.queues_of(request.topic_id) if queue.policy.follows_retention]
+    others = [queue for queue in following if queue.group_type == SHARE and queue.group != request.group]
+    if refusal.code not in (pb.INVALID_CONFIG, pb.LIMIT_EXCEEDED) or request.replaces:
+        return []
+    if refusal.code == pb.LIMIT_EXCEEDED or len(following) >= queues.QUEUES_PER_TOPIC_MAX:
+        return others
+    own_count = sum(queue.creator == request.creator for queue in following) if request.creator else 0
+    return (
+        [one for one in others if one.creator == request.creator] if own_count >= queues.QUEUES_PER_READER_MAX else []
+    )
+
+
 def is_for_streams(catalogue: CatalogueState, group: str) -> bool:
     """Whether `Consume` has created a share group's queues."""
     return any(queue.policy.ordered_by_key for queue in all_queues(catalogue, group))

@@ -368,6 +368,21 @@ class Metric(Enum):
         "mirror",
     )
 
+    UNREAD_HELD = (
+        "quorumlog.unread.held",
+        "gauge",
+        "By",
+        "Records that stay only because a reader needs them, in the partitions that this node leads",
+        TOPIC,
+        "reader",
+    )
+    RELEASED_READERS = (
+        "quorumlog.unread.released.readers",
+        "counter",
+        "{reader}",
+        "Throw-away readers that were given up, for space or at a limit",
+    )
+    RELEASED_RECORDS = "quorumlog.unread.released.records", "counter", "{record}", "What those readers had not read"
     ARCHIVE_BEHIND = (
         "quorumlog.archive.behind",
         "gauge",

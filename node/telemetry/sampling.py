@@ -34,6 +34,7 @@ from quorumlog.node.telemetry.survey import (
     survey_quotas,
     survey_replicas,
     survey_suspensions,
+    survey_unread,
 )
 from quorumlog.node.telemetry.traffic import Traffic
 from quorumlog.node.tls.expiry import TimesLeft
@@ -113,6 +114,7 @@ class Sampler(Service):
                 sample.add(Metric.ID_LIFETIME, member.broker.parts.receipt_expiry.id_lifetime_seconds)
                 survey_backup(member.broker, sample)
                 survey_archives(member.broker, sample)
+                survey_unread(member.broker, sample)
                 survey_mqtt(member.broker, sample)
                 survey_database(member.storage.pressure(), sample)
                 survey_plane(member.broker, sample)

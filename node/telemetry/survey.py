@@ -22,6 +22,7 @@ from quorumlog.node.storage.kv.rocks_options import PENDING_COMPACTION_SLOWDOWN_
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.pacing import paced
+from quorumlog.proto.findings.holds import KIND_NAMES
 from quorumlog.raft import LogIndex
 
 
@@ -131,6 +132,16 @@ def survey_archives(broker: Broker, sample: Sample) -> None:
     for archive in broker.parts.archive_warnings.health():
         sample.add(Metric.ARCHIVE_STALLED, archive.stalled_partitions.total(), *names.labels(archive.group))
         sample.add(Metric.ARCHIVE_BEHIND, archive.behind_partitions.total(), *names.labels(archive.group))
+
+
+def survey_unread(broker: Broker, sample: Sample) -> None:
+    """Add the holders of the partitions that this node leads, and the readers that it has given up."""
+    names = Names(broker.context.config.metrics_names_max)
+    for holder in broker.parts.hold_reports.holders():
+        reader = f"{KIND_NAMES[holder.reader.kind]} {holder.reader.name}"
+        sample.add(Metric.UNREAD_HELD, holder.size_bytes, *names.labels(holder.topic, reader))
+    sample.add(Metric.RELEASED_READERS, broker.parts.releases.readers)
+    sample.add(Metric.RELEASED_RECORDS, broker.parts.releases.records)
 
 
 def survey_mqtt(broker: Broker, sample: Sample) -> None:

@@ -23,3 +23,5 @@ COPIED: Final[tuple[str, ...]] = (
 
 SHORT_RETENTION_MS: Final = 3_600_000
 """With less, records go so soon after a promotion or a restore that its operator must be told."""
+SOFT_DEFAULTS: Final = {"retention.ms": "604800000", "delete.retention.ms": "86400000"}
+"""These defaults wait for readers. They are not copied as values, because a value that is set waits for nobody."""

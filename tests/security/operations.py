@@ -52,6 +52,7 @@ GRPC = {
     "DeleteTopic": ({"name": "new"}, "delete topic new"),
     "AddPartitions": ({"name": "t", "total": 1}, "alter topic t"),
     "DeleteRecords": (T, "delete topic t"),
+    "DescribeReaders": ({"topic": "t"}, "describe topic t"),
     "DescribeTopic": ({"name": "t"}, "describe-configs topic t"),
     **dict.fromkeys(["Status", "DescribeSecurity", "DescribeQuotas"], ({}, VIEW)),
     **dict.fromkeys(["InitCluster", "UpgradeCluster", "TransferLeadership", "Recover", "AddNode"], ({}, ADMIN)),

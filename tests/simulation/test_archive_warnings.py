@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from quorumlog.node.groups import coordinator
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
@@ -101,8 +100,9 @@ def test_an_archiver_that_has_finished_may_return_the_next_day():
 
 @pytest.mark.parametrize("seed", range(2))
 def test_a_dead_archiver_is_reported_after_other_groups_have_expired_and_until_its_group_is_deleted(seed, monkeypatch):
-    monkeypatch.setattr(coordinator, "HOUR_SECONDS", 1)
-    monkeypatch.setattr("tests.simulation.scenes.GroupSettings", partial(GroupSettings, retention_seconds=2))
+    monkeypatch.setattr(
+        "tests.simulation.scenes.GroupSettings", partial(GroupSettings, retention_seconds=2, hour_seconds=1)
+    )
     world, _ = with_topic(seed)
     commit(world, 0)
     commit(world, 0, group="billing")

@@ -14,8 +14,8 @@ from quorumlog.node.broker.core.cluster import forwarded
 from quorumlog.node.broker.health import growth_warnings
 from quorumlog.node.broker.leadership import slowness
 from quorumlog.node.broker.queues import cache
+from quorumlog.node.broker.unread.group_expiry import GroupExpiry
 from quorumlog.node.groups.settings import GroupSettings
-from quorumlog.node.groups.state import GroupChange, GroupsState
 from quorumlog.node.metadata import queues, quotas
 from quorumlog.node.replica import producers, snapshots
 from quorumlog.node.scheduling import requests as timer_requests
@@ -151,16 +151,13 @@ def test_ten_times_the_visitors_leave_no_more_behind_than_votes(caplog):
 
 
 def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
-    def keep_groups(self, command):
-        return GroupChange(command.group)
-
     def close_and_keep(self):
         vars(self._api).setdefault("closed_streams", []).append(self)
         close(self)
 
     close = ConsumeStream.close
     monkeypatch.setattr(ConsumeStream, "close", close_and_keep)
-    monkeypatch.setattr(GroupsState, "_expire_groups", keep_groups)
+    monkeypatch.setattr(GroupExpiry, "_expired_in", lambda *_: ())
     cluster = VisitedCluster()
     cluster.run_rounds(1)  # the warm-up
     leaks = {"objects of ConsumeStream", "items in ClientApi.closed_streams", "objects of Group", "bytes in STATE"}

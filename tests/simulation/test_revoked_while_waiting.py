@@ -169,6 +169,7 @@ def on_the_queues_leader(replica):
         ("subscribe", subscribe),
         ("list_offsets", rpc("ListOffsets", pb.ListOffsetsRequest(partitions=[TOPIC | {"latest": True}]))),
         ("delete_records", rpc("DeleteRecords", pb.DeleteRecordsRequest(topic="t"))),
+        ("describe_readers", rpc("DescribeReaders", pb.DescribeReadersRequest(topic="t", partition=0))),
         ("describe_producers", kafka(KafkaProducersApi, "partition", "t", 0)),
         ("list_schedules", rpc("ListSchedules", pb.ListSchedulesRequest(topic="t"))),
         ("list_delayed", rpc("ListDelayed", pb.ListDelayedRequest(topic="t"))),

@@ -12,8 +12,8 @@ from quorumlog.node.api.kafka.share_session import ShareSession
 from quorumlog.node.backup.decisions import decide
 from quorumlog.node.broker.queues import findings
 from quorumlog.node.broker.share_groups import service
-from quorumlog.node.groups import coordinator as group_coordinator
 from quorumlog.node.groups.kafka.errors import GroupError
+from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.share import sessions as share_sessions
@@ -419,19 +419,20 @@ def test_a_group_id_has_one_type_also_in_a_snapshot():
     assert state.groups[GROUP].share
 
 
-def test_idle_groups_and_queues_without_a_group_expire(monkeypatch):
+def test_idle_groups_and_queues_without_a_group_expire_unless_they_have_a_backlog(monkeypatch):
     monkeypatch.setattr(service, "SWEEP_SECONDS", 0.5)
-    monkeypatch.setattr(group_coordinator, "HOUR_SECONDS", 1)
+    short = partial(GroupSettings, hour_seconds=1, retention_seconds=3)
+    monkeypatch.setattr("tests.simulation.scenes.GroupSettings", short)
     world, admin, _, _ = started()
-    join(at_coordinator(world, "idle")).heartbeat(-1)
-    restored = ShareGroupRequest(group="restored", topic_id=admin.topic.topic_id)
-    answer(world, call(admin.node, admin.broker.parts.queue_admin.change, restored))
+    join(at_coordinator(world, "idle")).heartbeat(-1)  # it starts at the earliest record
+    for group, offset in ("restored", 6), ("behind", 5):
+        restored = ShareGroupRequest(group=group, topic_id=admin.topic.topic_id, start_offsets=[offset])
+        answer(world, call(admin.node, admin.broker.parts.queue_admin.change, restored))
     world.run(2)
-    assert len(admin.broker.catalogue.queues) == 3
-    monkeypatch.setattr("quorumlog.node.groups.kafka.coordinator.HOUR_SECONDS", 1e9)  # the retention is one such hour
-    world.run(4)
-    assert [one.group for one in admin.broker.catalogue.queues.values()] == [GROUP]
-    assert [one.name for node in world.nodes.values() for one in node.broker.parts.groups.led_groups()] == [GROUP]
+    assert len(admin.broker.catalogue.queues) == 4
+    world.run(6)
+    groups = {one.name for node in world.nodes.values() for one in node.broker.parts.groups.led_groups()}
+    assert {one.group for one in admin.broker.catalogue.queues.values()} == groups == {GROUP, "idle", "behind"}
 
 
 def test_a_member_is_told_why_its_group_cannot_start(monkeypatch):

@@ -2,20 +2,20 @@
 
 import pytest
 
+from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
-from tests.simulation.consumers import Reader, store
+from quorumlog.node.replica.searches import LogSearches
+from quorumlog.node.telemetry.metrics import Metric
+from quorumlog.proto import client_pb2 as pb
+from tests.simulation.consumers import Reader, call
 from tests.simulation.helpers import compaction
+from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.queues import Worker, transfer, with_queue, work
-from tests.simulation.helpers.unread import commit, delete_group, log_start, pass_days
+from tests.simulation.helpers.unread import commit, delete_group, fill, log_start, pass_days
 from tests.simulation.scenes import founded, leader, replica_of, with_topic
 
 pytestmark = pytest.mark.slow
-
-
-def fill(world, count, partition=0, size_bytes=100):
-    for _ in range(count):
-        store(world, b"x" * size_bytes, partition=partition)
 
 
 @pytest.mark.main_path
@@ -121,3 +121,57 @@ def test_a_tombstone_stays_until_it_is_read_unless_its_retention_is_set(configs,
     commit(world, "cache", 3)
     world.run(2)
     assert compaction.offsets_on_all_replicas(world) == [2]
+
+
+def delete_records(world, **fields):
+    request = pb.DeleteRecordsRequest(topic="t", before_offset=8, **fields)
+    return call(world, lambda api: api.delete_records, request, leader(world))
+
+
+def test_deleting_records_stops_refuses_or_goes_on_as_its_caller_asks():
+    world, _ = with_topic(configs={"retention.ms": "-1"})
+    fill(world, 10)
+    commit(world, "billing", 5)
+    commit(world, "quorumlog-archive-own", 1)
+    commit(world, "quorumlog-archive-other", 3)
+    archiver = pb.CopiedLog(group="quorumlog-archive-own")
+    trimmed = delete_records(world, copied=archiver)
+    assert (trimmed.log_start_offset, trimmed.held_by.name) == (3, "quorumlog-archive-other")
+    delete_group(world, "quorumlog-archive-other")
+    trimmed = delete_records(world, copied=archiver)
+    assert (trimmed.log_start_offset, trimmed.held_by.name) == (5, "billing")
+    world.run(0.5)
+    assert reported(world, "topic t", Metric.UNREAD_HELD).severities == ["WARNING"]
+    delete_group(world, "quorumlog-archive-own")
+    assert "'billing' has not read offsets 5 to 7" in delete_records(world, refuse_unread=True).error.message
+    assert delete_records(world).log_start_offset == 8
+    world.run(1)
+    assert reported(world, "topic t", Metric.UNREAD_HELD) == ([], 0)
+
+
+def test_a_held_partition_costs_no_message_and_no_read_while_nothing_changes(monkeypatch):
+    world, _ = with_topic(partitions=3)
+    for partition in range(3):
+        fill(world, 3, partition)
+    commit(world, "billing", 1)
+    pass_days(world, 8, seconds=3)
+    monkeypatch.setattr(CommitCalls, "ask", None)
+    monkeypatch.setattr(LogSearches, "submit", None)
+    world.run(10)
+    assert not any(broker.context.supervisor.failures for broker in world.brokers().values())
+    assert reported(world, "topic t", Metric.UNREAD_HELD).total > 8 * 100
+
+
+def test_below_the_feature_level_a_node_without_all_groups_deletes_nothing_and_says_so(monkeypatch):
+    world, _ = with_topic()
+    fill(world, 3)
+    for broker in world.brokers().values():
+        broker.catalogue.feature_level = FeatureLevel.RELEASE_0_7
+    monkeypatch.setattr(CommitCalls, "_local_replica", lambda *_: None)
+    pass_days(world, 8)
+    assert log_start(world) == 0
+    assert "RETENTION_AWAITS_UPGRADE" in {one.code for one in leader(world).broker.parts.reporting.status().findings}
+    for broker in world.brokers().values():
+        broker.catalogue.feature_level = FeatureLevel.READER_FLOOR
+    world.run(2)
+    assert log_start(world) == 3

@@ -18,7 +18,7 @@ LAYERS = {
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < admin < produce fetch < readers < cleanup"
     " < consuming groups lookup queues scheduling < transactions amqp backup mqtt share_groups"
-    " < mirror < health < components < broker",
+    " < mirror unread < health < components < broker",
     "node/broker/core": "resources < peers < leader outcomes < supervisor < service registry"
     " < cluster < context < leader_rpc",
     "client": "errors records descriptions < util < waiting futures codecs s3 < core < archive"

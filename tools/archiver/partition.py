@@ -202,8 +202,8 @@ class PartitionArchiver:
             self._source, self.log, range(self.log_start, self.newest.end), appended_before_ms
         )
 
-    async def trim(self, before_offset: int) -> None:
-        """Delete records from the cluster, up to at most `trimmable_end`."""
+    async def trim(self, before_offset: int, own_group: str) -> pb.PartitionReader | None:
+        """Delete records from the cluster, up to at most `trimmable_end`. Returns the reader for which some stay."""
         if before_offset > self.log_start:
             assert self.newest is not None, "only archived records may be trimmed"
             await self.find_end()  # raises if the newest file is gone
@@ -211,7 +211,11 @@ class PartitionArchiver:
                 in_cluster = await self._source.offsets(self.log)  # `log_start` may still lie before a gap
                 await in_thread(partial(self._check_files, range(in_cluster.start, before_offset)))
             await in_thread(self.chain.make_durable)  # another archiver may not have synced its file yet
-            self.log_start = await self._source.trim(self.log, before_offset, archived_end=self.position)
+            trimmed = await self._source.trim(self.log, before_offset, self.position, own_group)
+            self.log_start = trimmed.log_start_offset
+            if trimmed.HasField("held_by"):
+                return trimmed.held_by
+        return None
 
     def _check_files(self, offsets: range) -> None:
         """Raise ArchiveDamaged if these offsets were never stored, or their file is missing or damaged. Blocks."""

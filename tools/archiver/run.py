@@ -22,7 +22,7 @@ from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.backlog import FileLimits
 from quorumlog.tools.archiver.copier import Copier, Totals
 from quorumlog.tools.archiver.duty import Duty, Failure, FailureLog, for_a_round
-from quorumlog.tools.archiver.permissions import check_may_report, check_sees_all_readers
+from quorumlog.tools.archiver.permissions import check_may_report
 from quorumlog.tools.archiver.progress import ArchiveGroup
 from quorumlog.tools.archiver.source import Log, Source
 from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, chain_id_of, check_not_compacted, decided_lives
@@ -67,8 +67,8 @@ class ArchiveRun:
         self._topics = [TopicWork(name) for name in dict.fromkeys(options.topics)]
         self._group = ArchiveGroup(source, options.group)
         self._copier = Copier(source, store, self._group, options.limits, totals)
-        self._trimmer = None if options.local_ms is None else Trimmer(source, options.group, options.local_ms, note)
-        self._expirer = None if options.keep_ms is None else Expirer(store, options.keep_ms)
+        self._trimmer = None if options.local_ms is None else Trimmer(options.group, options.local_ms, note)
+        self._expirer = None if options.keep_ms is None else Expirer(source, store, options.keep_ms, note)
         self._describing = Duty()
         """Asking the cluster for the topics' descriptions. Nothing is archived while that fails."""
         self._committing = Duty()
@@ -84,8 +84,6 @@ class ArchiveRun:
                 raise topic
             await self._check_archivable(topic)
         await check_may_report(self._source, self._group.name)
-        if self._trimmer is not None:
-            await check_sees_all_readers(self._source)
         await in_thread(partial(check_conditional_writes, self._store))
 
     async def run(self, terminated: asyncio.Event) -> list[Failure]:

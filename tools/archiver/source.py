@@ -2,7 +2,7 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
@@ -173,15 +173,20 @@ class Source:
             else:
                 return range(fetched.log_start_offset, fetched.last_stable_offset)
 
-    async def trim(self, log: Log, before_offset: int, archived_end: Offset) -> int:
-        """Delete the records before an offset, and return the log's new start.
+    async def trim(
+        self, log: Log, before_offset: int, archived_end: Offset, own_group: str
+    ) -> pb.DeleteRecordsResponse:
+        """Delete the records before an offset, as far as no reader but `own_group` needs them.
 
         `archived_end` is where the archived records end, with the leader epoch of the last one. The leader compares it
         with its log, and refuses if a restore or a recovery has replaced those records.
         """
         assert before_offset <= archived_end.offset
         copied = pb.CopiedLog(
-            created_at_ms=log.created_at_ms, end_offset=archived_end.offset, leader_epoch=archived_end.leader_epoch or 0
+            created_at_ms=log.created_at_ms,
+            end_offset=archived_end.offset,
+            leader_epoch=archived_end.leader_epoch or 0,
+            group=own_group,
         )
         request = pb.DeleteRecordsRequest(
             topic_id=log.topic_id, partition=log.partition, before_offset=before_offset, copied=copied
@@ -192,7 +197,18 @@ class Source:
             lambda node, seconds: node.admin.DeleteRecords(request, timeout=seconds),
             self.timeout,
         )
-        return response.log_start_offset
+        return response
+
+    async def readers(self, log: Log) -> Sequence[pb.PartitionReader]:
+        """All readers of a log, the lowest first. Those that the user may not describe have no name."""
+        request = pb.DescribeReadersRequest(topic=log.topic, partition=log.partition)
+        response: pb.DescribeReadersResponse = await self.cluster.ask_partition_leader(
+            log.topic,
+            log.partition,
+            lambda node, seconds: node.admin.DescribeReaders(request, timeout=seconds),
+            self.timeout,
+        )
+        return response.readers
 
     async def turn_retention_off(self, topic: TopicDescription) -> None:
         """Make the cluster keep a topic's records until the archiver deletes them."""

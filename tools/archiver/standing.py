@@ -9,7 +9,7 @@ from quorumlog.tools.archiver.partition import PartitionArchiver
 from quorumlog.tools.archiver.progress import ArchiveGroup, check_not_vanished
 from quorumlog.tools.archiver.source import Log, Source, logs_of
 from quorumlog.tools.archiver.topic import chain_id_of, check_not_compacted, decided_lives
-from quorumlog.tools.archiver.trimming import Hold, find_readers
+from quorumlog.tools.archiver.trimming import lowest_reader, why_held
 from quorumlog.tools.backup.remote import for_each
 
 
@@ -24,8 +24,8 @@ class PartitionStanding:
     """How many of them no file holds."""
     waiting_since_ms: int | None = None
     """When the oldest of those was appended."""
-    hold: Hold | None = None
-    """The queue or group that still needs archived records, so that `archive run --local` cannot delete them."""
+    held_by: str | None = None
+    """Which reader still needs archived records, so that `archive run --local` cannot delete them."""
 
 
 @dataclass(slots=True)
@@ -40,7 +40,6 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
     """Compare a topic with its archive. Raises UnknownTopic, or the failure of the cluster."""
     standing = TopicStanding()
     topic = await source.topic(name)
-    readers = await find_readers(source, group.name)
     try:
         check_not_compacted(topic)
         lives = await decided_lives(store, chain_id_of(topic))
@@ -61,10 +60,10 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
                 await check_not_vanished(group, source, archiver)  # raises if it had files, and they are lost
             partition.waiting_since_ms = await _waiting_since_ms(source, archiver)
             partition.lag = max(0, partition.local.stop - archiver.position.offset)
-            hold = await readers.hold(log)
+            hold = await lowest_reader(source, log, group.name)
             # A hold matters only if it keeps records that are archived, and that the cluster still has.
             if hold is not None and max(hold.offset, partition.local.start) < archiver.position.offset:
-                partition.hold = hold
+                partition.held_by = why_held(hold)
         except QuorumlogError as error:
             standing.problems.append(error)
 

@@ -5,7 +5,7 @@ due time of one kind of work: copying records to files, trimming them from the c
 A topic that is restored, promoted or created again is a new *life* of its name, with chains of its own.
 """
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -178,10 +178,17 @@ async def decided_lives(store: Store, own: ChainId) -> Lives:
 
 
 def expire_other_chains(
-    store: Store, topic: str, current: Container[tuple[ChainId, int]], appended_before_ms: int
+    store: Store,
+    topic: str,
+    current: Container[tuple[ChainId, int]],
+    appended_before_ms: int,
+    needed_from: Mapping[int, int | None],
 ) -> None:
-    """Expire the files of all chains of a topic, except those of the `current` chains and partitions."""
+    """Expire the files of all chains of a topic, except those of the `current` chains and partitions.
+
+    `needed_from` has the offset for `Chain.expire`, by partition.
+    """
     for chain_id in list_chains(store, topic):
         for partition in list_partitions(store, chain_id):
             if (chain_id, partition) not in current:
-                Chain(store, chain_id, partition).expire(appended_before_ms)
+                Chain(store, chain_id, partition).expire(appended_before_ms, needed_from.get(partition))

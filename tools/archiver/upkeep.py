@@ -7,16 +7,14 @@ error, and sets the time of the next attempt.
 """
 
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Final
 
 from quorumlog.archive.store import Store
-from quorumlog.errors import QuorumlogError
 from quorumlog.tools.archiver.duty import for_a_round
-from quorumlog.tools.archiver.permissions import check_sees_all_readers
-from quorumlog.tools.archiver.source import Source
+from quorumlog.tools.archiver.source import Log, Source
 from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, expire_other_chains
-from quorumlog.tools.archiver.trimming import Readers, find_readers
+from quorumlog.tools.archiver.trimming import reader_of_files, why_held
 from quorumlog.util.clock import wall_ms
 from quorumlog.util.threads import in_thread
 
@@ -39,14 +37,11 @@ class Trimmer:
     `note` shows a message to the user.
     """
 
-    def __init__(self, source: Source, own_group: str, local_ms: int, note: Callable[[str], None]) -> None:
-        self._source = source
+    def __init__(self, own_group: str, local_ms: int, note: Callable[[str], None]) -> None:
         self._own_group = own_group
         self._local_ms = local_ms
-        self._note = note
+        self._tell_once = cache(note)
         self._interval_seconds = _interval_seconds(local_ms, TRIM_SECONDS_MAX)
-        self._told: set[str] = set()
-        """The messages that were already passed to `note`."""
 
     async def trim(self, due: Sequence[PartitionWork]) -> None:
         """Trim these partitions, or as many as `for_a_round` reaches within its time limit."""
@@ -59,39 +54,27 @@ class Trimmer:
                 trimmable.append(work)
             else:
                 work.trimming.succeed(self._interval_seconds)
-        if not trimmable:
-            return
-        try:
-            await check_sees_all_readers(self._source)  # permissions may have changed since the start
-            readers = await find_readers(self._source, self._own_group)
-        except QuorumlogError as error:
-            for work in trimmable:
-                work.trimming.fail(error)
-            return
-        await for_a_round(trimmable, partial(self._trim, readers))
+        await for_a_round(trimmable, self._trim)
 
-    async def _trim(self, readers: Readers, work: PartitionWork) -> None:
+    async def _trim(self, work: PartitionWork) -> None:
         assert work.archiver is not None, _OPEN_ONLY
         with work.trimming.attempt(self._interval_seconds):
             # With `--local 0`, compare no times: if our clock is behind the cluster's, that would hold records back.
             appended_before_ms = None if self._local_ms == 0 else wall_ms() - self._local_ms
             end = await work.archiver.trimmable_end(appended_before_ms)
-            hold = await readers.hold(work.log)  # the lowest offset that a queue or group still needs
-            if hold is not None and hold.offset < end:
-                end = hold.offset
-                self._tell_once(f"{work.log.topic}: archived records stay in the cluster, because {hold.reason}")
-            await work.archiver.trim(end)
-
-    def _tell_once(self, text: str) -> None:
-        if text not in self._told:
-            self._told.add(text)
-            self._note(text)
+            if (holder := await work.archiver.trim(end, self._own_group)) is not None:
+                self._tell_once(f"{work.log.topic}: archived records stay in the cluster, because {why_held(holder)}")
 
 
 class Expirer:
-    """Deletes the files whose records are all older than `keep_ms`. Each chain keeps its newest."""
+    """Deletes the files whose records are all older than `keep_ms`. Each chain keeps its newest.
 
-    def __init__(self, store: Store, keep_ms: int) -> None:
+    Files also stay while a consumer group has yet to read them, and the cluster no longer has their records.
+    """
+
+    def __init__(self, source: Source, store: Store, keep_ms: int, note: Callable[[str], None]) -> None:
+        self._source = source
+        self._tell_once = cache(note)
         self._store = store
         self._keep_ms = keep_ms
         self._interval_seconds = _interval_seconds(keep_ms, EXPIRY_SECONDS_MAX)
@@ -100,13 +83,22 @@ class Expirer:
         """Expire the chain that a partition extends."""
         assert work.archiver is not None, _OPEN_ONLY
         with work.expiring.attempt(self._interval_seconds):
-            await in_thread(partial(work.archiver.chain.expire, wall_ms() - self._keep_ms))
+            needed_from = await self._needed_from(work.log)
+            await in_thread(partial(work.archiver.chain.expire, wall_ms() - self._keep_ms, needed_from))
 
     async def expire_older_chains(self, topic: TopicWork) -> None:
         """Expire the chains from before a restore, a promotion or a recovery."""
         current = {(archiver.chain.id, archiver.log.partition) for archiver in topic.archivers()}
         with topic.expiring.attempt(self._interval_seconds):
-            await in_thread(partial(expire_other_chains, self._store, topic.name, current, wall_ms() - self._keep_ms))
+            needed_from = {one.log.partition: await self._needed_from(one.log) for one in topic.archivers()}
+            before_ms = wall_ms() - self._keep_ms
+            await in_thread(partial(expire_other_chains, self._store, topic.name, current, before_ms, needed_from))
+
+    async def _needed_from(self, log: Log) -> int | None:
+        if (reader := await reader_of_files(self._source, log)) is None:
+            return None
+        self._tell_once(f"{log.topic}: some records stay in the archive despite --keep, because {why_held(reader)}")
+        return reader.offset
 
 
 def _interval_seconds(period_ms: int, seconds_max: float) -> float:

@@ -1,6 +1,8 @@
 """Topics, schedules and delayed messages as JSON objects."""
 
-from quorumlog.descriptions import TopicDescription
+from dataclasses import asdict
+
+from quorumlog.descriptions import TopicDescription, TopicHolders
 from quorumlog.records import DelayedMessage, Schedule
 
 
@@ -45,3 +47,11 @@ def delayed_json(one: DelayedMessage) -> dict[str, object]:
     """Return a delayed message without its key, value and headers."""
     place = {"handle": one.handle, "topic": one.topic, "partition": one.partition}
     return place | {"due": one.due.isoformat(), "readable": one.readable}
+
+
+def holders_json(found: TopicHolders) -> dict[str, object]:
+    """Return the keys that a topic's description has for its holders."""
+    return {
+        "holders": [asdict(one) | {"partitions": list(one.partitions)} for one in found.holders],
+        "holders_unknown_in": list(found.unknown_partitions),
+    }

@@ -7,6 +7,7 @@ from typing import Final
 
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
+from quorumlog.proto.mirrors.configs import SOFT_DEFAULTS
 
 DELAY_MS_MIN: Final = 30_000
 """A shorter delay may be only a slow round, during which records were copied."""
@@ -22,7 +23,7 @@ class TombstoneWatch:
 
     def may_have_missed(self, topic: mp.MirroredTopic, report: MirrorReport, now_ms: int, *, fresh: bool) -> bool:
         """`topic` has the previous report. `fresh`: all source ends of the new one were just read."""
-        allowed_ms = max(int(topic.configs.get("delete.retention.ms", now_ms)), DELAY_MS_MIN)
+        allowed_ms = max(int({**SOFT_DEFAULTS, **topic.configs}["delete.retention.ms"]), DELAY_MS_MIN)
         late = now_ms - self.complete_ms > allowed_ms and _behind(topic.mirror.report, report.source_ends)
         if fresh and not _behind(report, self._goal):
             self.complete_ms = self._goal_ms if _behind(report, report.source_ends) else now_ms

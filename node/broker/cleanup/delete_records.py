@@ -9,6 +9,9 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
 from quorumlog.node.broker.fetch.partition_reader import epoch_end
 from quorumlog.node.broker.readers.deletions import DeletionReports
+from quorumlog.node.broker.readers.floor import Floor
+from quorumlog.node.broker.readers.holds import Deletion, Holds
+from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.mqtt_topics import refuse_direct_change
 from quorumlog.node.replica.replica import CommittedEntry
@@ -17,14 +20,18 @@ from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.findings.holds import reader_named
 from quorumlog.raft import EntryKind
 
 
 class DeleteRecordsHandler:
     """Runs on the partition's leader."""
 
-    def __init__(self, context: BrokerContext, deletions: DeletionReports) -> None:
+    def __init__(self, context: BrokerContext, floor: Floor, holds: Holds, deletions: DeletionReports) -> None:
         self._deletions = deletions
+        self._floor = floor
+        self._holds = holds
+        self._registry = context.registry
         self._router = context.router
         self._leaders = context.leaders
         self._drops = context.drops
@@ -52,9 +59,36 @@ class DeleteRecordsHandler:
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="set cleanup.policy=compact,delete first"))
         await leader.confirmed()  # only a confirmed leader knows the high watermark
         check(_refuse_replaced_log(found, leader, request.copied))
-        return pb.DeleteRecordsResponse(log_start_offset=await self._propose(found, leader, request))
+        offset = self._checked_offset(found, leader, request)
+        response = pb.DeleteRecordsResponse()
+        if (holder := await self._find_holder(leader, request, offset)) is not None:
+            name = holder.name if self._registry.may_see_reader(holder.kind, holder.name) else ""
+            if request.refuse_unread:
+                check(self._refuse_unsettled(found, leader, offset))  # `--unread-too` would not help
+                raise Refused(_unread(found, holder._replace(name=name), offset, leader.replica.log_start_offset))
+            response.held_by.CopyFrom(holder._replace(name=name).to_wire(request.partition))
+            offset = holder.offset
+        check(self._refuse_unsettled(found, leader, offset))
+        response.log_start_offset = await self._propose(leader, offset, validate_only=request.validate_only)
+        return response
 
-    async def _propose(self, found: Found, leader: LeaderTerm, request: pb.DeleteRecordsRequest) -> int:
+    async def _find_holder(self, leader: LeaderTerm, request: pb.DeleteRecordsRequest, offset: int) -> Reader | None:
+        """The lowest reader that needs some of the records, unless the request is an order, as Kafka's is."""
+        is_archiver = request.HasField("copied")
+        if offset <= leader.replica.log_start_offset or not (is_archiver or request.refuse_unread):
+            return None
+
+        def is_caller(reader: Reader) -> bool:
+            return reader.kind == pb.READER_ARCHIVE and reader.name == request.copied.group
+
+        await self._metadata.current()  # a queue may have been attached through another node just now
+        readers = await self._floor.readers(leader)
+        deletion = Deletion(pb.HELD_FROM_ARCHIVER, offset, ignores=is_caller)
+        if is_archiver and not request.validate_only:
+            self._holds.note(leader, deletion)
+        return next(filter(deletion.waits_for, readers), None)
+
+    def _checked_offset(self, found: Found, leader: LeaderTerm, request: pb.DeleteRecordsRequest) -> int:
         replica = leader.replica
         start = replica.log_start_offset
         end = replica.high_watermark
@@ -66,19 +100,28 @@ class DeleteRecordsHandler:
             )
             hint = f"give an offset from 0 to {end}"
             raise Refused(make_error(pb.OUT_OF_RANGE, message, hint=hint, log_start_offset=start, log_end_offset=end))
+        return offset
+
+    def _refuse_unsettled(self, found: Found, leader: LeaderTerm, offset: int) -> pb.Error | None:
+        replica = leader.replica
         assert replica.partition is not None
         if (unsettled := replica.partition.queues.clamp(offset)) < offset:
             message = f"a queue on topic {found.topic.name!r} has unsettled messages from offset {unsettled} on"
             hint = "process them first, or run quorumlog queue purge"
-            raise Refused(make_error(pb.INVALID_REQUEST, message, hint=hint))
+            return make_error(pb.INVALID_REQUEST, message, hint=hint)
         if (stable := replica.last_stable_offset) < offset:
             message = f"topic {found.topic.name!r} has an open transaction from offset {stable} on"
             hint = "wait until it has ended: quorumlog transaction list"
-            raise Refused(make_error(pb.INVALID_REQUEST, message, hint=hint))
+            return make_error(pb.INVALID_REQUEST, message, hint=hint)
         if replica.partition.offset_limit(offset) < offset:
             message = f"topic {found.topic.name!r} has new records, whose retained MQTT messages are not copied yet"
-            raise Refused(make_error(pb.NOT_YET_AVAILABLE, message, hint="retry in a few seconds"))
-        if offset <= start or request.validate_only:
+            return make_error(pb.NOT_YET_AVAILABLE, message, hint="retry in a few seconds")
+        return None
+
+    async def _propose(self, leader: LeaderTerm, offset: int, *, validate_only: bool) -> int:
+        replica = leader.replica
+        start = replica.log_start_offset
+        if offset <= start or validate_only:
             return max(offset, start)
         control = internal_pb2.ControlRecord(log_start=internal_pb2.LogStart(log_start_offset=offset))
         self._deletions.report(replica, offset)
@@ -87,6 +130,15 @@ class DeleteRecordsHandler:
             raise Refused(result)
         self._drops[Drop.RECORDS_DELETED] += offset - start
         return replica.log_start_offset
+
+
+def _unread(found: Found, reader: Reader, before_offset: int, start: int) -> pb.Error:
+    first = max(reader.offset, start)
+    message = (
+        f"{reader_named(reader.kind, reader.name)} has not read offsets {first} to {before_offset - 1} of topic "
+        f"{found.topic.name!r} partition {found.partition.partition}"
+    )
+    return make_error(pb.INVALID_REQUEST, message, hint="let it read them first, or delete them with --unread-too")
 
 
 def _refuse_replaced_log(found: Found, leader: LeaderTerm, copied: pb.CopiedLog) -> pb.Error | None:

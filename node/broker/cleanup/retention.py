@@ -222,6 +222,7 @@ class Retention(Service):
             self._markers_end[group_id] = replica.last_stable_offset
         position = _position(replica)
         began_ms = self._clock.earlier_wall_ms()
+        self._holds.review(leader)
         search = self._search_of(replica, rules)._replace(floor=self._floor_of(leader, rules, up_to_date))
         written = group_id in self._multi.active and self._checked_at.get(group_id) != position
         awaits_clock = rules.config.retention_ms is not None and self._oldest_ms(rules) is None
@@ -252,7 +253,6 @@ class Retention(Service):
             return None
         if up_to_date:
             return self._floor.permitted(leader)
-        self._holds.review(leader)
         hold = self._holds.by_leader.get(leader)
         return hold.overdue[0].offsets.start if hold is not None and hold.deletion.cause == rules.hold_cause else None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
@@ -25,6 +25,7 @@ WriteGuard = Callable[[Topic, LeaderTerm, int], WriteOutcome | None]
 BatchStore = Callable[[Found, Any, pb.RecordBatch, Done, Receipt | None], pb.Error | None]
 BeforeDeletion = Callable[[Sequence[pb.Queue]], Awaitable[pb.Error | None]]
 BeforeGrowth = Callable[[Topic, Sequence[pb.Queue]], Awaitable[pb.Error | None]]
+MakeRoom = Callable[[Sequence[pb.Queue]], Awaitable[bool]]
 
 
 class Registry:
@@ -54,3 +55,11 @@ class Registry:
         """Awaited with a topic's queues that are ordered by key, if it has any. An error refuses the partitions."""
         self.before_queue_deletion: BeforeDeletion = lambda _: Callback(lambda done: done(None))
         """A hook that the leader of `__cluster` awaits before any queue deletion. An error cancels the deletion."""
+        self.make_room_for_group: Callable[[], bool] = lambda: False
+        """At the limit on consumer groups: starts to delete a throw-away one. Returns whether there is one."""
+        self.make_room_for_queue: MakeRoom = lambda _: Callback(lambda done: done(False))
+        """At a limit on queues: deletes a throw-away share group that has one of these. Returns whether it did."""
+        self.may_see_reader: Callable[[pb.ReaderKind.ValueType, str], bool] = lambda _kind, _name: True
+        """Whether the user of the current request may learn a reader's name."""
+        self.audit: Callable[[str, Mapping[str, object]], None] = lambda _event, _details: None
+        """Writes what the cluster has done by itself to the audit log."""

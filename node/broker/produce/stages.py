@@ -163,6 +163,8 @@ class WriteStages:
         if (full := self._liveness.full_disks()) and (full := full.intersection(replica.members)):
             return _storage_full(found, min(full))
         self._reserve.reset_if_freed()
+        if replica.group_id in self._gate.held_partitions:
+            return self._gate.held_partitions[replica.group_id]()
         return None
 
     def _count_stored(self, found: Found, batch: client_pb2.RecordBatch, exempt: Exempt) -> client_pb2.Error | None:

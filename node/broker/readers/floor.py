@@ -21,13 +21,14 @@ from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.broker.readers.reader import LocalReaders, Reader
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.node.metadata.mqtt_topics import is_share_queue
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
+from quorumlog.proto.mqtt_shares import is_share_queue
 
 FRESH_SECONDS: Final = 3.0
 """For how long an answer permits deleting. A group that is reset backwards in that time may find its records gone."""
@@ -69,6 +70,7 @@ class Floor(Service):
         self._waiting: dict[LeaderTerm, list[Callable[[], None]]] = {}
         """The partitions for the next query, and who is told of its answer."""
         self._is_asking = False
+        self._passed_over: set[LeaderTerm] = set()
 
     def add(self, kind: pb.ReaderKind.ValueType, readers: LocalReaders) -> None:
         """Make every deleting path respect another kind of readers."""
@@ -81,26 +83,38 @@ class Floor(Service):
             raise Refused(leader.not_leader())
         if (error := self._obstacle(leader.replica, answers[leader])) is not None:
             raise Refused(error)
-        return self._sorted(leader.replica, answers[leader])
+        self._groups[leader] = answers[leader]
+        return self.known(leader)
 
     def known(self, leader: LeaderTerm) -> list[Reader]:
-        """The readers by the last answer, lowest first. Of consumer groups it has only the lowest of each standing."""
-        return self._sorted(leader.replica, self._groups.get(leader))
+        """The readers by the last answer, lowest first. Of groups it may have only the lowest of each standing."""
+        readers = self._all(leader, self._groups.get(leader))
+        return sorted(readers, key=lambda reader: (reader.offset, reader.standing, reader.name))
+
+    def is_complete(self, leader: LeaderTerm) -> bool:
+        """Whether all coordinators have answered the last query."""
+        return leader in self._groups and self._obstacle(leader.replica, self._groups[leader]) is None
+
+    def topics_awaiting_upgrade(self) -> list[str]:
+        """The topics that lose no record by default until the feature level is raised; see `CommitCalls`."""
+        if self._catalogue.feature_level >= FeatureLevel.READER_FLOOR:
+            return []
+        obstacles = {one.replica: self._obstacle(one.replica, groups) for one, groups in self._groups.items()}
+        waiting = (replica for replica, error in obstacles.items() if error and error.code == pb.UNSUPPORTED_VERSION)
+        return sorted({replica.descriptor.topic for replica in waiting})
+
+    def pass_over(self, leader: LeaderTerm) -> None:
+        """For the rest of the term, keep nothing for throw-away groups that have members."""
+        self._passed_over.add(leader)
 
     def is_current(self, leader: LeaderTerm, version: tuple[int, ...]) -> bool:
         """Whether there is a complete answer from the time of this `version`."""
-        groups = self._groups.get(leader)
-        return groups is not None and groups.version == version and self._obstacle(leader.replica, groups) is None
-
-    def obstacle(self, leader: LeaderTerm) -> pb.Error | None:
-        """Why the last answer permits no deletion, if it is incomplete."""
-        groups = self._groups.get(leader)
-        return None if groups is None else self._obstacle(leader.replica, groups)
+        return self.is_complete(leader) and self._groups[leader].version == version
 
     def estimate(self, leader: LeaderTerm, ignores: Callable[[Reader], bool] | None = None) -> int:
         """The most that `permitted` would be after `ask`."""
         groups = self._groups[leader] if self.is_current(leader, self.version()) else None
-        return _lowest(self._all(leader.replica, groups), ignores, leader.replica.high_watermark)
+        return _lowest(self._all(leader, groups), ignores, leader.replica.high_watermark)
 
     def permitted(self, leader: LeaderTerm, ignores: Callable[[Reader], bool] | None = None) -> int:
         """The offset below which records may be deleted now; 0 without a fresh answer."""
@@ -109,7 +123,7 @@ class Floor(Service):
             return 0
         if self._obstacle(leader.replica, groups) is not None:
             return 0
-        return _lowest(self._all(leader.replica, groups), ignores, groups.end_offset)
+        return _lowest(self._all(leader, groups), ignores, groups.end_offset)
 
     def ask(self, leader: LeaderTerm, done: Callable[[], None]) -> None:
         """Fetch the groups' positions, together with those in other partitions. `done` follows a failure too."""
@@ -118,6 +132,7 @@ class Floor(Service):
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._groups.pop(leader, None)
+        self._passed_over.discard(leader)
 
     def tick(self, now: float) -> None:
         """Send the next query."""
@@ -183,15 +198,14 @@ class Floor(Service):
         is_own_topic = any(queue.owns_topic for queue in self._catalogue.queues_of(replica.descriptor.topic_id))
         return None if is_own_topic else groups.error
 
-    def _sorted(self, replica: Replica, groups: _Groups | None) -> list[Reader]:
-        return sorted(self._all(replica, groups), key=lambda reader: (reader.offset, reader.standing, reader.name))
-
-    def _all(self, replica: Replica, groups: _Groups | None) -> Iterator[Reader]:
+    def _all(self, leader: LeaderTerm, groups: _Groups | None) -> Iterator[Reader]:
+        replica = leader.replica
         yield from self._queue_readers(replica, {} if groups is None else groups.share_standings)
         for kind in self.kinds.values():
             yield from kind.readers(replica)
-        if groups is not None:
-            yield from groups.readers
+        for reader in () if groups is None else groups.readers:
+            if not (reader.standing is Standing.THROW_AWAY and reader.is_connected and leader in self._passed_over):
+                yield reader
 
     def _queue_readers(self, replica: Replica, share_standings: Mapping[str, int]) -> Iterator[Reader]:
         assert replica.partition is not None

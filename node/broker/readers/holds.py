@@ -5,18 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.reader import Reader
+from quorumlog.node.groups.throw_away import Standing
+from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.replica.records import Extent, dirty_bytes, extent_of
 from quorumlog.node.replica.searches import Missed
 from quorumlog.node.storage.log.entry import decode_header
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.proto import client_pb2 as pb
+
+LAG_MS_MAX: Final = 15 * 60_000
+LAG_BYTES_MAX: Final = 64 << 20
+"""A queue's own topic has overdue records as soon as a running group lags at all. Up to here that is normal."""
 
 
 class Deletion(NamedTuple):
@@ -29,6 +35,10 @@ class Deletion(NamedTuple):
     ignores: Callable[[Reader], bool] | None = None
     """Selects readers that this path need not wait for."""
 
+    def waits_for(self, reader: Reader) -> bool:
+        """Whether the reader needs some of the records."""
+        return reader.offset < self.before_offset and not (self.ignores is not None and self.ignores(reader))
+
 
 class Overdue(NamedTuple):
     """The overdue records that one reader needs."""
@@ -39,6 +49,13 @@ class Overdue(NamedTuple):
     oldest_ms: int = 0
     """When the first of them was appended. This and the size are 0 until they are measured."""
 
+    def is_lasting(self, now_ms: int) -> bool:
+        """Whether this is measured, and more than the lag of a reader at work."""
+        if not self.oldest_ms:
+            return False
+        is_far_behind = now_ms - self.oldest_ms >= LAG_MS_MAX or self.size_bytes >= LAG_BYTES_MAX
+        return is_far_behind or not self.reader.is_connected
+
 
 @dataclass(slots=True)
 class Hold:
@@ -47,11 +64,15 @@ class Hold:
     leader: LeaderTerm
     deletion: Deletion
     overdue: list[Overdue]
-    """Lowest first, and never empty. It has at least the lowest reader of each standing."""
+    """For the lowest reader of each standing. Lowest first, and never empty."""
     measured: list[range] | None = None
     """The offsets for which the sizes in `overdue` were last measured."""
     is_measuring: bool = False
     is_asking: bool = False
+
+    def of(self, standing: Standing) -> Overdue | None:
+        """What the lowest reader of this standing holds."""
+        return next((one for one in self.overdue if one.reader.standing is standing), None)
 
 
 class Holds(Service):
@@ -101,6 +122,12 @@ class Holds(Service):
         """See `Service`."""
         self.by_leader.pop(leader, None)
 
+    def on_metadata(self, change: CatalogueChange) -> None:
+        """New configs may mean that the topic has left its archiver. If not, that asks again."""
+        topic_id = None if change.topic is None else change.topic.topic_id
+        for leader in [one for one in self.by_leader if one.replica.descriptor.topic_id == topic_id]:
+            self.end(leader, pb.HELD_FROM_ARCHIVER)
+
     def review(self, leader: LeaderTerm) -> None:
         """Look at a partition's readers again, and tell the deleting path if it can go on."""
         if (hold := self.by_leader.get(leader)) is None:
@@ -127,18 +154,17 @@ class Holds(Service):
 
     def _on_answered(self, hold: Hold) -> None:
         hold.is_asking = False
-        if self._floor.obstacle(hold.leader) is None:
+        if self._floor.is_complete(hold.leader):
             self.review(hold.leader)
 
     def _find_overdue(self, leader: LeaderTerm, deletion: Deletion) -> list[Overdue]:
         start = leader.replica.log_start_offset
         if deletion.before_offset <= start or not leader.active:
             return []
-        return [
-            Overdue(reader, range(max(start, reader.offset), deletion.before_offset))
-            for reader in self._floor.known(leader)
-            if reader.offset < deletion.before_offset and not (deletion.ignores and deletion.ignores(reader))
-        ]
+        lowest: dict[Standing, Reader] = {}
+        for reader in filter(deletion.waits_for, self._floor.known(leader)):
+            lowest.setdefault(reader.standing, reader)
+        return [Overdue(one, range(max(start, one.offset), deletion.before_offset)) for one in lowest.values()]
 
     def _measure(self, hold: Hold) -> None:
         ranges = list(dict.fromkeys(one.offsets for one in hold.overdue))

@@ -24,6 +24,15 @@ class Reader(NamedTuple):
     is_copy: bool = False
     """Whether a mirror has copied this position from another cluster."""
 
+    def to_wire(self, partition: int) -> pb.PartitionReader:
+        return pb.PartitionReader(
+            partition=partition,
+            kind=self.kind,
+            name=self.name,
+            offset=self.offset,
+            is_throw_away=self.standing is Standing.THROW_AWAY,
+        )
+
 
 class LocalReaders:
     """A kind of readers whose positions are in the partition itself. Add it with `Floor.add`."""

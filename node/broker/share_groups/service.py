@@ -161,7 +161,13 @@ class ShareGroupsHandler(Service):
         for number, found in (await self._positions.ask(topic, queries)).items():
             check(found.error)
             request.start_offsets[number] = found.offset
-        await self._change(request)
+        try:
+            await self._change(request)
+        except Refused as refused:
+            rivals = shares.rivals(self._catalogue, request, refused.error)
+            if not (rivals and await self._context.registry.make_room_for_queue(rivals)):
+                raise
+            await self._change(request)
 
     def _start_queries(self, reset: str, topic: Topic, partitions: Iterable[int]) -> dict[int, PositionQuery]:
         queries = {}
@@ -233,7 +239,7 @@ class ShareGroupsHandler(Service):
                 replaced = shares.queue_of(self._catalogue, group, topics[0].topic_id)
                 await self._start(group, topics[0], starts, replaced, user)
 
-        self._while_empty(at, group, reset, done)
+        self._while_empty(at, group, reset, done, is_reset=True)
 
     def commit_offsets(
         self, request: pb.CommitOffsetsRequest, user: str, reply: Callable[[pb.CommitOffsetsResponse], None]
@@ -286,9 +292,17 @@ class ShareGroupsHandler(Service):
                 request = pb.DeleteQueueRequest(name=queue.name, queue_id=queue.queue_id)
                 await self._change(request, done_before=pb.UNKNOWN_QUEUE)
 
-    def _while_empty(self, at: KafkaCoordinator, group: str, action: Callable[[], Awaitable[None]], done: Done) -> None:
+    def _while_empty(
+        self,
+        at: KafkaCoordinator,
+        group: str,
+        action: Callable[[], Awaitable[None]],
+        done: Done,
+        *,
+        is_reset: bool = False,
+    ) -> None:
         async def run() -> None:
-            check(await tasks.Callback(partial(at.ensure_empty_share_group, group)))
+            check(await tasks.Callback(partial(at.ensure_empty_share_group, group, is_reset=is_reset)))
             await self._context.metadata.current()
             await action()
 
@@ -318,7 +332,7 @@ class ShareGroupsHandler(Service):
         self._sweep_at = min(self._sweep_at, self._context.clock.now() + SWEEP_SOON_SECONDS)
 
     def tick(self, now: float) -> None:
-        """Delete expired groups, and create missing ones."""
+        """End temporary groups, and create missing ones."""
         for name in self._temporary.ended(now):
             self._end_temporary(name)
         if now < self._sweep_at:
@@ -326,10 +340,6 @@ class ShareGroupsHandler(Service):
         self._sweep_at = now + SWEEP_SECONDS
         self._refusals.clear()
         self.member_counts.sweep(now)
-        for group in [one for one in self._groups.led_groups() if one.share]:
-            if not isinstance(at := self._groups.coordinator_of(group.name), pb.Error) and at.has_expired(group):
-                log.info("deleting share group %r, which had no member for group_retention_seconds", group.name)
-                self.delete_group(pb.DeleteGroupRequest(group=group.name), lambda _: None)
         if self._missing_groups():
             self._run(self._create_missing_groups(), lambda _: None)
 

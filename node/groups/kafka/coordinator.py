@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from math import ceil
 from typing import Final
 
 from quorumlog.node.groups.commits import forget_command
-from quorumlog.node.groups.coordinator import HOUR_SECONDS
 from quorumlog.node.groups.group import CommittedOffset, Group, stored_offset
 from quorumlog.node.groups.kafka.embedded import CONSUMER
 from quorumlog.node.groups.kafka.errors import GroupError, group_error
@@ -27,6 +25,7 @@ from quorumlog.node.groups.kafka.mixed import MixedCoordinator, classic_error
 from quorumlog.node.groups.queries import describe_members
 from quorumlog.node.groups.state import Result, group_not_empty, kafka_error, wrong_type
 from quorumlog.node.groups.topics import TopicPartition
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import DeleteGroup, GroupCommand, KafkaCommit, TransactionControl
 
@@ -64,15 +63,13 @@ class KafkaCoordinator(MixedCoordinator):
         group = self.state.groups.get(name)
         return group_not_empty(group) if group is not None and group.share and group.size else None
 
-    def ensure_empty_share_group(self, name: str, done: Callable[[pb.Error | None], None]) -> None:
+    def ensure_empty_share_group(
+        self, name: str, done: Callable[[pb.Error | None], None], *, is_reset: bool = False
+    ) -> None:
         """Create it if need be. This goes through the log, so it also sees the joins that are under way."""
         command = GroupCommand(group=name, ensure_empty_share_group=True)
+        command.notes_use = is_reset and self._feature_level() >= FeatureLevel.READER_FLOOR
         self._propose_raw(command, lambda result: done(result if isinstance(result, pb.Error) else None))
-
-    def has_expired(self, group: Group) -> bool:
-        """Whether it has been empty for longer than groups are kept."""
-        kept_hours = ceil(self._settings.retention_seconds / HOUR_SECONDS)
-        return not group.size and group.last_active_hour < self.state.hours - kept_hours
 
     def delete(self, name: str, reply: Callable[[GroupError], None]) -> None:
         """DeleteGroups, for one group."""

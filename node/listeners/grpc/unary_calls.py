@@ -13,6 +13,7 @@ from quorumlog.node.api.mirror import MirrorApi
 from quorumlog.node.api.mqtt.admin import MqttAdminApi
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
+from quorumlog.node.api.readers import describe_readers
 from quorumlog.node.api.scheduling import SchedulingApi
 from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.api.transactions import TransactionsApi
@@ -41,6 +42,7 @@ def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
             "DeleteTopic": partial(api.delete_topic, forward=False),
             "AddPartitions": partial(api.add_partitions, forward=False),
             "DeleteRecords": api.delete_records,
+            "DescribeReaders": partial(describe_readers, api),
             "UpgradeCluster": api.upgrade_cluster,
             "DescribeQuotas": quotas.describe,
             "AlterQuotas": quotas.alter,

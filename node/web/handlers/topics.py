@@ -15,7 +15,7 @@ from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.node.web.errors import invalid
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.tools.diagnosis.view import TopicRow
-from quorumlog.tools.forms.descriptions import topic_json
+from quorumlog.tools.forms.descriptions import holders_json, topic_json
 
 _STATISTICS = ("size_bytes", "records_per_second", "leaderless", "under_replicated")
 
@@ -99,7 +99,7 @@ async def summary(account: Account, _: Arguments, name: str) -> Json:
 
 
 async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
-    """Return the groups and queues that read a topic."""
+    """Return the groups and queues that read a topic, and those for which it keeps overdue records."""
     client = account.client
     rows = []
     await account.cluster.topic(name, TIMEOUT)  # raises UnknownTopic
@@ -130,7 +130,8 @@ async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
         for one in await client.activity.queues(timeout=TIMEOUT)
         if one.topic == name
     ]
-    return {"consumers": arguments.page(rows, "name")}
+    held = await client.topics.holders(name, timeout=TIMEOUT)
+    return {"consumers": arguments.page(rows, "name"), **holders_json(held)}
 
 
 async def create(account: Account, arguments: Arguments) -> Json:

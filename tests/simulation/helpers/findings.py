@@ -10,7 +10,13 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.telemetry.metrics import Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.queues import survey_queues
-from quorumlog.node.telemetry.survey import survey_archives, survey_backup, survey_quotas, survey_replicas
+from quorumlog.node.telemetry.survey import (
+    survey_archives,
+    survey_backup,
+    survey_quotas,
+    survey_replicas,
+    survey_unread,
+)
 from quorumlog.tools.diagnosis.examine import Examination
 from quorumlog.tools.diagnosis.findings import diagnoses_of
 from quorumlog.tools.diagnosis.sample import sample_of
@@ -34,6 +40,7 @@ def reported(world, subject, metric):
     for node in world.nodes.values():
         examination.answers[str(node.node_id)] = node.broker.parts.reporting.status()
         survey_archives(node.broker, metrics)
+        survey_unread(node.broker, metrics)
         survey_backup(node.broker, metrics)
         survey_queues(node.broker, Names(limit=200), metrics)
         survey_quotas(node.broker, metrics)

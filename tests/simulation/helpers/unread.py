@@ -1,11 +1,47 @@
 """Readers that fall behind, and the days and disks that would cost them records."""
 
+from dataclasses import replace
+
+from quorumlog.chaos.sim.clients.members import SimMember
+from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.consumers import call
+from tests.simulation.consumers import call, store
 from tests.simulation.scenes import leader, replica_of
 
 DAY_SECONDS = 86_400
+HOUR_SECONDS = 0.25
+RETENTION_SECONDS = 4.0
+"""In a `quick_world`, the hours of groups and the retention of their offsets are this short."""
+
+
+def quick_world(seed, group_settings, **options):
+    """For the `make` of a scene."""
+    settings = replace(group_settings, hour_seconds=HOUR_SECONDS, retention_seconds=RETENTION_SECONDS)
+    return World(seed, group_settings=settings, groups_partitions=2, **options)
+
+
+def fill(world, count, partition=0, topic="t"):
+    for _ in range(count):
+        store(world, b"x" * 100, partition=partition, topic=topic)
+
+
+def visit(world, group, topic="t", seconds=2.0):
+    """A member joins, reads and commits all records, and leaves."""
+    member = SimMember(world, world.rng.randrange(1 << 20), group, [topic], [])
+    world.run(seconds)
+    member.leave()
+    world.run(0.3)
+
+
+def group_names(world):
+    return {group.name for broker in world.brokers().values() for group in broker.parts.groups.led_groups()}
+
+
+def set_space(node, *, is_low):
+    """Put a node's free space below or above the floor for copies. It is far from full."""
+    node.broker.gate.disk_free_bytes = 1 << 40
+    node.broker.gate.copy_floor_bytes = 1 << 41 if is_low else 0
 
 
 def pass_days(world, days, seconds=2.0):

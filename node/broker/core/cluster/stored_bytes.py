@@ -2,7 +2,7 @@
 
 Leaders measure their partitions in periodic rounds, and report to all other nodes. Sizes are kept by partition, so a
 leader change neither loses nor doubles one. Nothing is persisted: a restarted node knows all sizes after one round.
-Each node also reports what its transient queues have spilled to disk.
+Each node also reports what its transient queues have spilled to disk, and what a team's readers hold of others' topics.
 Without a limit on stored bytes, nothing is measured or sent.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from math import inf
@@ -22,7 +22,9 @@ from quorumlog.node.broker.core.peers.mailbox import Mailbox
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Supervisor
 from quorumlog.node.errors import EntryDamaged
+from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.node.metadata.teams import declared_as, teams_of
 from quorumlog.node.replica.records import Unneeded, extent_of, find_unneeded, kept_bytes
@@ -30,7 +32,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.replica.searches import LogSearches, Missed
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.peer_pb2 import Forwarded
+from quorumlog.proto.peer_pb2 import Forwarded, HeldBytes
 from quorumlog.proto.quotas import STORED_BYTES
 from quorumlog.raft.types import LogIndex
 
@@ -74,6 +76,10 @@ class StoredBytes(Service):
         self._spilled: dict[int, tuple[int, list[Team]]] = {}
         """By the id of a transient queue, until it is deleted."""
         self._spilled_totals: Counter[Team] = Counter()
+        self.held_by_readers: Callable[[], Iterable[tuple[int, str, int]]] = tuple
+        """For each held partition that is led here: its Raft group id, the holder's name, and the overdue bytes."""
+        self._held: dict[int, Counter[Team]] = {}
+        """By the id of the node that has reported it."""
         self._ceilings: dict[Team, int] = {}
         self._unreported: list[int] = []
         self._written: dict[int, None] = {}
@@ -81,6 +87,7 @@ class StoredBytes(Service):
         self._next_round = 0.0
         self._security_version = 0
         mailbox.receive_forwarded(self._on_report, "stored_bytes", "spilled_bytes")
+        mailbox.receive_forwarded(lambda sender, report: self._set_held(sender, report.held_bytes), "held_bytes")
 
     def refusal(self, group_id: int, *, frees_space: bool = False) -> pb.Error | None:
         """Return an error for a write to a partition that this node leads, if one of its teams is at its limit."""
@@ -94,6 +101,11 @@ class StoredBytes(Service):
             elif not frees_space or total >= self._ceilings.setdefault(team, OVERDRAFT_FACTOR * total):
                 return quotas.team_refusal(team, STORED_BYTES, total)
         return None
+
+    def is_at_limit(self, group_id: int) -> bool:
+        """Whether one of a partition's teams has reached its limit."""
+        limit_of = self._catalogue.quotas.team_limit
+        return any(self.totals[team] >= limit_of(team, STORED_BYTES) for team in self._teams_of(group_id))
 
     def add(self, group_id: int, size_bytes: int) -> None:
         """Add an accepted write to the partition's size. The next measurement replaces this estimate."""
@@ -131,6 +143,28 @@ class StoredBytes(Service):
         spilled = self._spilled.items()
         return {one: size for one, (size, teams) in spilled if teams and queues[one].node_id == self._node_id}
 
+    def _report_held(self) -> None:
+        """Count what readers hold here, and tell the other nodes. A node that is gone leads nothing."""
+        report = HeldBytes()
+        for group_id, reader, size_bytes in self.held_by_readers() if self.limited else ():
+            for team in self._catalogue.quotas.teams_of(reader, DEFAULT_VHOST):
+                if team.scope == "prefix" and team in self.limited and team not in self._teams_of(group_id):
+                    report.by_prefix[team.name] += size_bytes
+        self._set_held(self._node_id, report)
+        for node_id in self._held.keys() - {self._node_id}:
+            if not self._liveness.is_alive(node_id):
+                self._set_held(node_id, HeldBytes())
+        if self._catalogue.feature_level >= FeatureLevel.READER_FLOOR:
+            for node_id in self._catalogue.nodes:
+                if node_id != self._node_id and self._liveness.is_alive(node_id):
+                    self._mailbox.forward(node_id, Forwarded(held_bytes=report))
+
+    def _set_held(self, node_id: int, report: HeldBytes) -> None:
+        self.totals.subtract(self._held.pop(node_id, {}))
+        if report.by_prefix:
+            self._held[node_id] = Counter({Team("prefix", name): size for name, size in report.by_prefix.items()})
+            self.totals.update(self._held[node_id])
+
     def on_metadata(self, change: CatalogueChange) -> None:
         """Update the teams' totals after limits or ACLs have changed, or topics were deleted."""
         changed = [group.group_id for group in change.removed if group.group_id in self._sizes]
@@ -158,6 +192,7 @@ class StoredBytes(Service):
             self._round = sorted(self._serving) if self.limited else []
             self._next_round = now + ROUND_SECONDS
             report.spilled_bytes.update(self._recount_spilled())
+            self._report_held()
         for group_id in [*islice(self._written, GROUPS_PER_TICK_MAX), *self._round[:GROUPS_PER_TICK_MAX]]:
             self._written.pop(group_id, None)
             if group_id in self._serving and self._teams_of(group_id):

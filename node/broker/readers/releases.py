@@ -1,0 +1,63 @@
+"""Tells of the throw-away readers that the cluster has ended, in the log, the audit log, `doctor` and two counters."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from quorumlog.common.text import first_few
+from quorumlog.node.broker.core.context import BrokerContext
+from quorumlog.node.broker.core.service import Service
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings import finding
+from quorumlog.proto.findings.holds import KIND_NAMES, reader_named
+
+FOR_SPACE: Final = "space is short"
+FOR_LIMIT: Final = "a limit is reached"
+SHOWN_SECONDS: Final = 24 * 3600.0
+SHOWN_MAX: Final = 1000
+
+log = logging.getLogger(__name__)
+
+
+class _Release(NamedTuple):
+    at: float
+    reader: str
+    records: int
+
+
+class Releases(Service):
+    """The releases that this node has made since it started."""
+
+    def __init__(self, context: BrokerContext) -> None:
+        self.readers = 0
+        self.records = 0
+        """How many unread records those readers had."""
+        self._context = context
+        self._latest: deque[_Release] = deque(maxlen=SHOWN_MAX)
+
+    def report(self, kind: pb.ReaderKind.ValueType, name: str, records: int, reason: str) -> None:
+        """Call this once the reader is gone. `reason` completes "because", as FOR_SPACE does."""
+        reader = reader_named(kind, name)
+        self.readers += 1
+        self.records += records
+        self._latest.append(_Release(self._context.clock.now(), reader, records))
+        log.warning("gave up the throw-away %s with %d unread records, because %s", reader, records, reason)
+        details = {"kind": KIND_NAMES[kind], "name": name, "records": records, "reason": reason}
+        self._context.registry.audit("reader_released", details)
+
+    def findings(self) -> Iterator[pb.Finding]:
+        """The releases of the last day."""
+        since = self._context.clock.now() - SHOWN_SECONDS
+        if recent := [one for one in reversed(self._latest) if one.at >= since]:
+            readers = first_few([f"{one.reader} ({one.records:,} unread records)" for one in recent])
+            yield finding(
+                pb.WARNING,
+                "READERS_RELEASED",
+                self._context.node_id,
+                f"space was short or a limit was reached, so it gave up throw-away readers: {readers}",
+                "none, unless one of them returns; this warning ends after a day. "
+                "A program that takes a new group name at each start should delete its group when it ends",
+            )

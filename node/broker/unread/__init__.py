@@ -1,0 +1,1 @@
+"""What follows from keeping unread records: when groups end, what a filling disk does, and who is told."""

@@ -1,0 +1,55 @@
+"""The words for a reader that holds records, and for ending that. Errors, findings and commands share them."""
+
+import shlex
+from typing import Final
+
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.mqtt_readers import end_command
+
+KIND_NAMES: Final = {
+    pb.READER_GROUP: "group",
+    pb.READER_SHARE_GROUP: "share group",
+    pb.READER_QUEUE: "queue",
+    pb.READER_ARCHIVE: "archive",
+    pb.READER_MQTT_SESSION: "MQTT session",
+    pb.READER_MQTT_SHARE: "shared subscription",
+}
+CAUSE_NAMES: Final = {
+    pb.HELD_FROM_AGE: "age",
+    pb.HELD_FROM_QUEUE: "queue",
+    pb.HELD_FROM_ARCHIVER: "archiver",
+    pb.HELD_FROM_MIRROR: "mirror",
+}
+DELETERS: Final = {
+    pb.HELD_FROM_AGE: "that are older than seven days",
+    pb.HELD_FROM_QUEUE: "that its queue has settled",
+    pb.HELD_FROM_ARCHIVER: "that are archived",
+    pb.HELD_FROM_MIRROR: "that the mirror's source has deleted",
+}
+"""By cause: completes "records ..."."""
+
+
+def reader_named(kind: pb.ReaderKind.ValueType, name: str) -> str:
+    """Such as "group 'billing'". The name is empty for a user who may not see it."""
+    return f"{KIND_NAMES[kind]} {name!r}" if name else f"some {KIND_NAMES[kind]}, which this user may not describe,"
+
+
+def release_command(kind: pb.ReaderKind.ValueType, name: str) -> str:
+    """The command that gives up what a reader has not read; empty without a name."""
+    if not name:
+        return ""
+    if kind == pb.READER_MQTT_SESSION:
+        return end_command(name)
+    verbs = {pb.READER_QUEUE: "queue delete", pb.READER_MQTT_SHARE: "queue purge"}.get(kind, "group delete")
+    return f"quorumlog {verbs} {'-- ' if name.startswith('-') else ''}{shlex.quote(name)}"
+
+
+def ways_out(kind: pb.ReaderKind.ValueType, name: str, cause: pb.HoldCause.ValueType, topic: str) -> str:
+    """What ends a hold."""
+    command = release_command(kind, name) or "ask an administrator to remove it"
+    ways = f"let it read on; or give up its backlog: {command}"
+    if cause == pb.HELD_FROM_AGE:
+        return f"{ways}; or set a retention, which no reader holds: quorumlog topic alter {topic} -c retention.ms=7d"
+    if cause == pb.HELD_FROM_MIRROR:
+        return ways
+    return f"{ways}; or move it forward with quorumlog group reset. No retention applies to this topic"
