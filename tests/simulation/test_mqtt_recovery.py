@@ -178,7 +178,7 @@ def test_pings_are_answered_while_a_subscription_waits_for_the_log(monkeypatch):
     device = fleet.client(0).connect()
     reach = Hub.reach
 
-    async def reach_late(hub, offset):
+    async def reach_late(hub, offset, connection=0):
         await hub.context.tasks.sleep(30)
         await reach(hub, offset)
 
