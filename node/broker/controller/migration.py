@@ -37,6 +37,7 @@ class Migration(Service):
     def __init__(self, context: BrokerContext, upgrades: ClusterUpgrade) -> None:
         self._node_id = context.node_id
         self._catalogue = context.catalogue
+        self._changes = context.changes
         self._cluster = context.cluster
         self._leaders = context.leaders
         self._upgrades = upgrades
@@ -59,7 +60,7 @@ class Migration(Service):
 
         self._is_proposing = True
         command = RaiseFeatureLevel(level=catalogue.level_required, catalogue_version=catalogue.catalogue_version)
-        self._cluster.propose(ClusterCommand(raise_feature_level=command), on_outcome)
+        self._changes.take_command(ClusterCommand(raise_feature_level=command), on_outcome)
 
     def _leave_to(self, older: list[int]) -> None:
         """Let a node of the previous release lead, which keeps its cluster working, and takes `cluster upgrade`.

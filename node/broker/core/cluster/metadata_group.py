@@ -142,7 +142,7 @@ class MetadataGroup:
     # ---------------------------------------------------------------------------------------------------- as leader
 
     def propose(self, command: internal_pb2.ClusterCommand, reply: Reply) -> None:
-        """Append a command to `__cluster`. Only `MetadataChanges` and `Migration` may call this.
+        """Append a command to `__cluster`. Only `MetadataChanges` may call this.
 
         `reply` gets the result of applying the command, or an error if it is not known to be committed.
         """
