@@ -6357,7 +6357,7 @@ class QueueStats(_message.Message):
     own_name: _builtins.str
     """of an AMQP queue: NAME, or /VHOST/NAME"""
     topic: _builtins.str
-    """this and `group` only if it has missed records"""
+    """this and `group` only if it has missed records, other than by compaction"""
     group: _builtins.str
     has_missed_recently: _builtins.bool
     """within the last day, under this leader"""

@@ -16,11 +16,12 @@ def missed_findings(found: Examination) -> Iterator[Diagnosis]:
             topics = sorted({one.partition.topic for one in group.missed if one.records})
             is_recent = any(one.is_recent for one in group.missed)
             yield _finding(f"group {name}", records, topics, is_recent=is_recent)
-    for name, stats in sorted(stats_by_queue(found.answers.values()).items()):
-        if records := sum(one.totals.get("missed", 0) for one in stats):
+    for name, partitions in sorted(stats_by_queue(found.answers.values()).items()):
+        if stats := [one for one in partitions if one.topic]:
             subject = f"group {stats[0].group}" if stats[0].group else f"queue {name}"
+            records = sum(one.totals["missed"] for one in stats)
             is_recent = any(one.has_missed_recently for one in stats)
-            yield _finding(subject, records, [stats[0].topic or "TOPIC"], is_recent=is_recent)
+            yield _finding(subject, records, [stats[0].topic], is_recent=is_recent)
 
 
 def _finding(subject: str, records: int, topics: list[str], *, is_recent: bool) -> Diagnosis:

@@ -162,11 +162,16 @@ class QueuesHandler(Service):
                 stats.new_dead = dispatcher.mover.count_recent()
                 lost_at = self._lost_at.get((dispatcher.queue.queue_id, partition), -inf)
                 stats.state_lost = self._clock.now() < lost_at + LOSS_REPORTED_SECONDS
-                if "missed" in stats.totals:
+                if "missed" in stats.totals and not self._is_only_compacted(dispatcher.queue):
                     stats.topic = dispatcher.queue.topic
                     stats.group = dispatcher.queue.group
                     stats.has_missed_recently = self._clock.now() < dispatcher.missed_at + RECENT_SECONDS
                 yield led.log.replica, stats
+
+    def _is_only_compacted(self, queue: pb.Queue) -> bool:
+        """Whether what the queue has missed are replaced values, which is no loss."""
+        topic = self._catalogue.topic_by_id(queue.topic_id)
+        return topic is not None and topic.configs.get("cleanup.policy") == "compact"
 
     def describe(self, status: pb.StatusResponse) -> None:
         """Add the counts, and the findings that follow from them."""
