@@ -202,7 +202,7 @@ class Components:
             )
         )
         shares = SharedSubscriptions(context, self.queue_admin, self.subscriptions)
-        retaining = Retaining(self.floor, self.holds, self.compactor)
+        retaining = Retaining(self.floor, self.holds, self.releases, self.compactor)
         self.mqtt = add(
             MqttService(
                 context,

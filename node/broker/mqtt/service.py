@@ -43,6 +43,7 @@ from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Holds
+from quorumlog.node.broker.readers.releases import Releases
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, is_marked, new_topic, refuse_use
 from quorumlog.node.mirror.mqtt import has_lost_its_mark
@@ -68,6 +69,7 @@ class Retaining(NamedTuple):
 
     floor: Floor
     holds: Holds
+    releases: Releases
     compactor: Compactor
 
 
@@ -92,7 +94,7 @@ class MqttService(Service):
         self._overdue: OverdueCompaction | None = None
         """It too exists while `keeper` does."""
         self._retaining = retaining
-        readers = SessionReaders(lambda: self._review)
+        readers = SessionReaders(lambda: self._review, retaining.releases)
         retaining.floor.add(pb.READER_MQTT_SESSION, readers)
         self.shares = shares
         self._context = context

@@ -13,6 +13,7 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP, Keeper
 from quorumlog.node.broker.mqtt.session_review import Behind, SessionReview
 from quorumlog.node.broker.readers.reader import LocalReaders, Reader
+from quorumlog.node.broker.readers.releases import FOR_LIMIT, FOR_SPACE, Releases
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.mqtt.usage import client_id_of, user_of
 from quorumlog.node.replica.replica import Replica
@@ -25,8 +26,9 @@ from quorumlog.proto.mqtt_readers import UNEXAMINED, reader_name
 class SessionReaders(LocalReaders):
     """Answers from the last survey of the sessions. `review` returns that of the running keeper, if there is one."""
 
-    def __init__(self, review: Callable[[], SessionReview | None]) -> None:
+    def __init__(self, review: Callable[[], SessionReview | None], releases: Releases) -> None:
         self._review = review
+        self._releases = releases
         self._chosen: set[str] = set()
         """The names of the sessions that a filling disk has chosen, until they are released together."""
 
@@ -56,7 +58,7 @@ class SessionReaders(LocalReaders):
             await pause()
             names, self._chosen = self._chosen, set()
             chosen = [one for one in review.survey.behind if _name_of(one) in names]
-            await self._release(review.keeper, chosen)
+            await self._release(review.keeper, chosen, FOR_SPACE)
 
         self._chosen.add(reader.name)
         review.keeper.part.run(review.keeper.context.tasks.spawn, release_chosen())
@@ -73,10 +75,10 @@ class SessionReaders(LocalReaders):
             if _is_still_away(keeper, oldest := throw_aways.pop()):
                 chosen.append(oldest)
         if chosen:
-            keeper.context.tasks.spawn(self._release(keeper, chosen))
+            keeper.context.tasks.spawn(self._release(keeper, chosen, FOR_LIMIT))
         return bool(chosen)
 
-    async def _release(self, keeper: Keeper, chosen: list[Behind]) -> None:
+    async def _release(self, keeper: Keeper, chosen: list[Behind], reason: str) -> None:
         """End those of these sessions whose clients have not returned, and report what each has lost."""
         sessions = keeper.state.by_key
         lost = {one: keeper.matcher.count_owed(sessions[one.key]) for one in chosen if _is_still_away(keeper, one)}
@@ -84,6 +86,9 @@ class SessionReaders(LocalReaders):
             return
         with suppress(Refused):  # the next review finds them again
             await keeper.end_sessions([mq.Ending(key=one.key, left_ms=one.left_ms) for one in lost])
+            for one, records in lost.items():
+                if (session := keeper.state.by_key.get(one.key)) is None or not session.was_resumed:
+                    self._releases.report(pb.READER_MQTT_SESSION, _name_of(one), records, reason)
 
 
 def _is_still_away(keeper: Keeper, behind: Behind) -> bool:
