@@ -56,6 +56,24 @@ def watch(address, topic):
     return device
 
 
+@pytest.mark.parametrize("version", ["mqttv311", "mqttv50"])
+def test_a_bridge_that_returns_does_not_get_its_own_will(centre, tmp_path, version):
+    site = f"back-{version}"
+    settings = f"topic {site}/# both 1\nremote_clientid {site}\nbridge_protocol_version {version}\n"
+    settings += f"notification_topic {site}/online\n"
+    with watch(centre, f"{site}/#") as office:
+        office.send(f"{site}/config", b"config", retain=True)
+        with edge_broker(tmp_path, centre, settings) as edge, watch(edge, f"{site}/config") as machine:
+            machine.payloads(1)  # the bridge has subscribed
+        until(lambda: office.got[-1].payload == b"0", "its will")
+        office.send(f"{site}/last", b"last", retain=True)
+        with edge_broker(tmp_path, centre, settings) as edge:
+            with watch(edge, f"{site}/last") as machine:
+                machine.payloads(1)  # the will would have come before it
+            with watch(edge, f"{site}/online") as machine:
+                assert machine.payloads(1) == [b"1"]
+
+
 @pytest.mark.parametrize("version", ["", "mqttv50", "mqttv31"])  # "" leaves mosquitto's default
 def test_a_bridge_carries_both_directions_without_an_echo_and_keeps_retain_flags(centre, tmp_path, version):
     site = f"site-{version}"

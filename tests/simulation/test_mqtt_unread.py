@@ -5,13 +5,14 @@ from random import Random
 import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
+from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.mqtt import usage
 from quorumlog.node.mqtt.expiry import ExpiryLimits
 from quorumlog.node.mqtt.packets import NO_LOCAL, PUBACK
 from quorumlog.node.mqtt.session import NEVER
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days
+from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_space
 from tests.simulation.scenes import fetch, fetched, restart
 
 pytestmark = pytest.mark.slow
@@ -29,9 +30,9 @@ def holders(fleet):
     return [one.reader.name for hold in holds for one in hold.overdue]
 
 
-def old_device(fleet, name, node=0):
+def old_device(fleet, name):
     """Connect with MQTT 3.1.1, which has no expiry."""
-    return fleet.client(node, version=4).connect(name, clean=False)
+    return fleet.client(0, version=4).connect(name, clean=False)
 
 
 def replace_keeper(fleet):
@@ -121,8 +122,28 @@ def test_at_the_limit_the_oldest_throw_away_session_gives_way(fleet, monkeypatch
     assert old_device(fleet, "service").take_payloads() == [b"x"]
 
 
+def test_on_a_filling_disk_a_throw_away_session_goes_and_a_known_one_stops_writes_until_it_has_read(fleet):
+    for name in RANDOM_ID, "service", "service":
+        old_device(fleet, name).subscribe("other").disconnect()
+    for _ in range(3):
+        fleet.produce(*noise(500))
+    fleet.world.run(6)
+    pass_days(fleet.world, 8, seconds=15)
+    assert keys(fleet) == [RANDOM_ID, "service"]
+    for node in fleet.nodes:
+        set_space(node, is_low=True)
+    fleet.world.run(10)
+    assert keys(fleet) == ["service"]
+    assert fleet.keeper.broker.parts.releases.records == 1500
+    assert "READERS_RELEASED" in fleet.findings()
+    sender = fleet.client(1).connect()
+    assert sender.publish("a", b"x") == Reason.QUOTA_EXCEEDED
+    assert len(old_device(fleet, "service").take_payloads(15)) == 1500
+    assert sender.publish("a", b"x") == Reason.SUCCESS
+
+
 def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
-    old_device(fleet, "valve").subscribe("valves/#").disconnect()
+    fleet.client(0).resume("valve", **MONTH).subscribe("valves/#").disconnect()
     stuck = fleet.client(1, acks=False).resume("stuck").subscribe("other")
     fleet.produce(pb.Record(key=b"valves/7", value=b"close"))
     for turn in range(6):
@@ -135,11 +156,16 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     size_bytes = fleet.replica.log.size_bytes
     pass_days(fleet.world, 8, seconds=30)
     assert stored_offsets(fleet) == [0, 1, *range(2500, 3001)]  # the last record of a pass stays
+    (hold,) = fleet.keeper.broker.parts.holds.by_leader.values()
+    session, group = hold.overdue
+    assert (session.reader.name, session.reader.unread_max) == ("ANONYMOUS/valve", 1)
+    assert session.size_bytes < 10_000
+    assert hold.of(Standing.KEPT) == group  # it is the one to blame if a disk fills
     commit(fleet.world, "billing", 3001, topic="mqtt")
     fleet.world.run(60)
     assert stored_offsets(fleet) == [0, 1, 3000]
     assert fleet.replica.log.size_bytes < size_bytes / 3
-    assert old_device(fleet, "valve", node=2).take_payloads() == [b"close"]
+    assert fleet.client(2).resume("valve").take_payloads() == [b"close"]
     assert len(fleet.client(2).resume("stuck").take_payloads()) == 1
 
 

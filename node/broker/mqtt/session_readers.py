@@ -43,8 +43,8 @@ class SessionReaders(LocalReaders):
         if review is not None and review.keeper.leader.replica is replica:
             examined_end = review.survey.matched
             for one in review.survey.behind:
-                is_online = not one.left_ms
-                yield Reader(pb.READER_MQTT_SESSION, _name_of(one), one.offset, one.standing, is_online)
+                reader = Reader(pb.READER_MQTT_SESSION, _name_of(one), one.offset, one.standing)
+                yield reader._replace(is_connected=not one.left_ms, unread_max=one.unread_max)
         may_be_owed_more = bool(state.index) or not state.by_key.is_decoded or bool(state.range_count)
         if may_be_owed_more and examined_end < replica.high_watermark:
             yield Reader(pb.READER_MQTT_SESSION, UNEXAMINED, examined_end, Standing.UNPROVEN, is_connected=True)

@@ -39,6 +39,8 @@ class Behind(NamedTuple):
     standing: Standing
     left_ms: int
     """When it went offline; 0 if it is online."""
+    unread_max: int | None = None
+    """At most how many messages it is owed. They are counted only for those that a survey lists."""
 
 
 class Survey(NamedTuple):
@@ -112,9 +114,13 @@ class SessionReview:
             await pause()
         self._expiry_offsets = expiry_offsets
         throw_aways.sort(key=lambda one: one.left_ms, reverse=True)
-        self.survey = Survey(matched, [one for found in behind.values() for one in found], throw_aways)
+        self.survey = Survey(matched, [self._counted(one) for found in behind.values() for one in found], throw_aways)
         self._review_at = clock.now() + max(PAUSE_SECONDS_MIN, len(keys) / SESSIONS_PER_SECOND)
         self._on_surveyed()
+
+    def _counted(self, behind: Behind) -> Behind:
+        session = self.keeper.state.by_key.get(behind.key)
+        return behind if session is None else behind._replace(unread_max=self.keeper.matcher.count_owed(session))
 
     async def _end(self, endings: list[mq.Ending]) -> None:
         try:

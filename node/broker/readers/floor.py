@@ -216,9 +216,11 @@ class Floor(Service):
             if queue.group_type == SHARE:
                 standing = Standing(share_standings.get(queue.group, Standing.KEPT))
                 yield Reader(pb.READER_SHARE_GROUP, queue.group, offset, standing, is_connected)
+            elif is_share_queue(queue):
+                unread = None if state is None else len(state.open) + sum(one.count for one in state.backlogs.values())
+                yield Reader(pb.READER_MQTT_SHARE, queue.name, offset, Standing.KEPT, is_connected, unread_max=unread)
             else:
-                kind = pb.READER_MQTT_SHARE if is_share_queue(queue) else pb.READER_QUEUE
-                yield Reader(kind, queue.name, offset, Standing.KEPT, is_connected)
+                yield Reader(pb.READER_QUEUE, queue.name, offset, Standing.KEPT, is_connected)
 
 
 def _lowest(readers: Iterable[Reader], ignores: Callable[[Reader], bool] | None, end_offset: int) -> int:

@@ -64,15 +64,20 @@ class Hold:
     leader: LeaderTerm
     deletion: Deletion
     overdue: list[Overdue]
-    """For the lowest reader of each standing. Lowest first, and never empty."""
+    """For the lowest reader of each standing, and if that needs only some records, also for the lowest that needs all.
+    Lowest first, and never empty.
+    """
     measured: list[range] | None = None
     """The offsets for which the sizes in `overdue` were last measured."""
+    measured_passes: int = 0
+    """How often the partition had been compacted by then."""
     is_measuring: bool = False
     is_asking: bool = False
 
     def of(self, standing: Standing) -> Overdue | None:
-        """What the lowest reader of this standing holds."""
-        return next((one for one in self.overdue if one.reader.standing is standing), None)
+        """What the reader of this standing holds that holds most."""
+        alike = [one for one in self.overdue if one.reader.standing is standing]
+        return max(alike, key=lambda one: one.size_bytes, default=None)
 
 
 class Holds(Service):
@@ -161,17 +166,27 @@ class Holds(Service):
         start = leader.replica.log_start_offset
         if deletion.before_offset <= start or not leader.active:
             return []
-        lowest: dict[Standing, Reader] = {}
+        lowest: dict[Standing, Overdue] = {}
+        found: list[Overdue] = []
         for reader in filter(deletion.waits_for, self._floor.known(leader)):
-            lowest.setdefault(reader.standing, reader)
-        return [Overdue(one, range(max(start, one.offset), deletion.before_offset)) for one in lowest.values()]
+            lower = lowest.get(reader.standing)
+            if lower is not None and (reader.needs_only_some or not lower.reader.needs_only_some):
+                continue
+            overdue = Overdue(reader, range(max(start, reader.offset), deletion.before_offset))
+            if lower is not None:  # from here on, ending the lower one would free nothing
+                found[found.index(lower)] = lower._replace(offsets=range(lower.offsets.start, overdue.offsets.start))
+            lowest[reader.standing] = overdue
+            found.append(overdue)
+        return [one for one in found if one.offsets]
 
     def _measure(self, hold: Hold) -> None:
         ranges = list(dict.fromkeys(one.offsets for one in hold.overdue))
         is_complete = all(one.oldest_ms for one in hold.overdue)
-        if hold.is_measuring or (ranges == hold.measured and is_complete):
-            return
         replica = hold.leader.replica
+        assert replica.partition is not None
+        passes = replica.partition.compaction.passes
+        if hold.is_measuring or (ranges == hold.measured and passes == hold.measured_passes and is_complete):
+            return
         extent = extent_of(replica)
 
         def search(log: LogView) -> dict[int, _Size]:
@@ -185,6 +200,7 @@ class Holds(Service):
             if isinstance(sizes, Missed):
                 return
             hold.measured = ranges
+            hold.measured_passes = passes
             for position, one in enumerate(hold.overdue):
                 if (size := sizes.get(one.offsets.start)) is not None:
                     hold.overdue[position] = one._replace(size_bytes=size.size_bytes, oldest_ms=size.oldest_ms)

@@ -23,6 +23,13 @@ class Reader(NamedTuple):
     """Whether it may be reading just now, so that a short lag is normal."""
     is_copy: bool = False
     """Whether a mirror has copied this position from another cluster."""
+    unread_max: int | None = None
+    """At most how many records it needs, if it needs only some of those from `offset` on."""
+
+    @property
+    def needs_only_some(self) -> bool:
+        """Whether its overdue records are copied forward, so that it does not hold those in between."""
+        return self.kind in (pb.READER_MQTT_SESSION, pb.READER_MQTT_SHARE)
 
     def to_wire(self, partition: int) -> pb.PartitionReader:
         return pb.PartitionReader(

@@ -103,7 +103,7 @@ class FillingDisk(Service):
             overdue = hold.of(Standing.KEPT)
             if overdue is None or not overdue.is_lasting(now_ms):
                 continue
-            if overdue.reader.kind == pb.READER_MQTT_SESSION and overdue.size_bytes < SESSION_BYTES_MIN:
+            if overdue.reader.needs_only_some and overdue.size_bytes < SESSION_BYTES_MIN:
                 continue
             topic = hold.leader.replica.descriptor.topic
             sizes[topic] += overdue.size_bytes

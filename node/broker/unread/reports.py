@@ -110,7 +110,7 @@ class HoldReports(Service):
         return pb.Hold(
             reader=overdue.reader.to_wire(hold.leader.replica.descriptor.partition),
             cause=hold.deletion.cause,
-            records=len(overdue.offsets),
+            records=min(len(overdue.offsets), overdue.reader.unread_max or len(overdue.offsets)),
             size_bytes=overdue.size_bytes,
             oldest_ms=overdue.oldest_ms,
             stops_writes=self._stops_writes(hold, overdue),
