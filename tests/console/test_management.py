@@ -192,6 +192,7 @@ def test_kept_letters_of_a_quorum_queue_show_only_in_our_own_tools(http, cluster
         assert [one.letters_of for one in client.activity.queues(letters)] == ["poisoned"]
         assert [one["name"] for one in http("GET /api/queues")] == listed
         assert http("GET /api/overview")["object_totals"]["queues"] == len(listed)
+        assert letters not in str([http(f"GET /api/{path}") for path in ("bindings", "definitions")])
         http(f"GET /api/queues/%2F/{letters}", status=404)
         assert client.queues.redrive("poisoned") == 1
         assert next(channel.consume("poisoned", auto_ack=True))[2] == b"poison"

@@ -167,19 +167,35 @@ def test_each_letter_is_kept_once_whenever_a_node_crashes(seed):
     assert sorted(kept + waiting.bodies(0)) == bodies
 
 
-def test_a_groups_letters_need_the_permissions_of_its_own_queue():
-    def acl(user, kind, name, **more):
-        return pb.Acl(principal=user, operation="read", resource_type=kind, name=name, **more)
+def acl(user, kind, name, **more):
+    return pb.Acl(principal=user, operation="read", resource_type=kind, name=name, **more)
+
+
+def readers_of_letters(world, acls):
+    """Turn permissions on with these ACLs, and return those of their users who may peek at the letters."""
 
     def may_peek(user):
-        access = admin.node.api.access
         context = RequestContext("test", user)
         steps = access.queue_steps(context, "peek_queue", letters_queue(world))
         return all(access.allows(context, *step) for step in steps)
 
-    world, admin, a, _ = started(3, configs=TWO_ATTEMPTS)
-    exhaust_first_record(a)
     assert letters(world)
-    acls = [acl("member", "topic", "t"), acl("member", "group", GROUP), acl("reader", "topic", "t")]
-    change_security(world, {"acls": [*acls, acl("namesake", "topic", GROUP, prefixed=True)]})
-    assert list(filter(may_peek, ("member", "reader", "namesake"))) == ["member"]
+    change_security(world, {"acls": acls})
+    access = leader(world).api.access
+    return set(filter(may_peek, (one.principal for one in acls)))
+
+
+def test_a_groups_letters_need_the_permissions_of_its_own_queue():
+    world, _, a, _ = started(3, configs=TWO_ATTEMPTS)
+    exhaust_first_record(a)
+    member = [acl("member", "topic", "t"), acl("member", "group", GROUP)]
+    others = [acl("reader", "topic", "t"), acl("namesake", "topic", GROUP, prefixed=True)]
+    assert readers_of_letters(world, member + others) == {"member"}
+
+
+def test_a_quorum_queues_letters_need_the_permissions_of_that_queue():
+    world, client, _ = with_queue(arguments=ONE_ATTEMPT)
+    client.consume()
+    fail(client, b"poison")
+    acls = [acl("worker", "topic", "t"), acl("namesake", "topic", "t-", prefixed=True)]
+    assert readers_of_letters(world, acls) == {"worker"}
