@@ -88,6 +88,18 @@ def test_a_deletion_below_the_feature_level_is_counted_after_the_upgrade():
         assert (log_start(world), missed(world, "away")) == (4, count)
 
 
+def test_a_new_leader_reports_what_the_last_one_could_not():
+    world, _ = with_topic(configs=ONE_DAY)
+    store(world, *[b"x"] * 5)
+    commit(world, "away", 1)
+    (crashing := leader(world)).broker.catalogue.feature_level = FeatureLevel.MISSED_RECORDS - 1  # so its report waits
+    pass_days(world, 2)
+    assert log_start(world) == 5
+    restart(world, crashing)
+    world.run(8)
+    assert missed(world, "away") == 4
+
+
 def test_a_transactions_marker_is_no_missed_record():
     world, _ = with_topic(configs=ONE_DAY)
     compaction.append_transaction_control(world, "BEGIN", 7)

@@ -84,6 +84,12 @@ class _Rules(NamedTuple):
     """See `Topic`."""
 
     @property
+    def may_pass_readers(self) -> bool:
+        """Whether the user has set a limit, which deletes unread records too."""
+        config = self.config
+        return config.retention_bytes is not None or (config.retention_ms is not None and not config.keeps_unread)
+
+    @property
     def hold_cause(self) -> pb.HoldCause.ValueType | None:
         """What readers can hold back; None if nothing."""
         if any(queue.owns_topic for queue in self.queues):
@@ -218,6 +224,8 @@ class Retention(Service):
             return
         if (rules := self._rules_of(replica)) is None:
             return
+        if group_id not in self._checked_at and replica.log_start_offset and rules.may_pass_readers:
+            self._deletions.report(replica, replica.log_start_offset)  # the last leader may not have lived to do so
         if replica.readable_end <= replica.log_start_offset:
             self._markers_end[group_id] = replica.last_stable_offset
         position = _position(replica)
@@ -351,8 +359,8 @@ class Retention(Service):
             self._expired[replica.group_id] = None
         elif expired or frees_space:
             self._paused_until[replica.group_id] = now + TRIM_PAUSE_CHECKS * self._check_seconds
-            may_pass_readers = rules.hold_cause is None or expiry.ordered > replica.log_start_offset
-            if may_pass_readers and start > max(replica.log_start_offset, self._markers_end.get(replica.group_id, 0)):
+            is_ordered = rules.hold_cause is None or expiry.ordered > replica.log_start_offset
+            if is_ordered and start > max(replica.log_start_offset, self._markers_end.get(replica.group_id, 0)):
                 self._deletions.report(replica, start)
             self._trim(leader, start, droppable)
         else:
