@@ -69,7 +69,7 @@ def queue(parser: argparse.ArgumentParser) -> None:
         "--start", type=position, default="start", metavar="start|end|@TIME", help="with --topic (default start)"
     )
     create.add_argument(
-        "--follow-retention", action="store_true", help="with --topic: do not keep unsettled records from being deleted"
+        "--follow-retention", action="store_true", help="with --topic: let a set retention delete unsettled records"
     )
     create.add_argument("-p", "--partitions", type=positive, help="of its own topic (default 1)")
     create.add_argument("-r", "--replicas", type=positive, help="of its own topic (default 3)")

@@ -135,8 +135,8 @@ class Queues:
             topic: attach the queue to this existing topic.
             tags: with `topic`: take only records that were sent with one of these tags.
             start: with `topic`: "earliest", "latest", or a time.
-            follow_retention: with `topic`: let retention, compaction and `delete_records` remove unsettled messages,
-                which `describe` counts as `missed`. Otherwise the queue holds them back.
+            follow_retention: with `topic`: let a set retention, compaction and `delete_records` remove unsettled
+                messages, which `describe` counts as `missed`. Otherwise the queue holds them back.
             partitions: of its own topic; None: 1, which serves any number of workers.
             replicas: of its own topic.
             configs: of its own topic, such as `max.message.bytes`.

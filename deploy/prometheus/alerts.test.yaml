@@ -566,6 +566,25 @@ tests:
               summary: quorumlog knows of no verified backup
               runbook: deploy/runbooks/QuorumlogNoBackup.md
 
+  - name: one group holds partitions on two nodes, and one has only paused
+    interval: 1m
+    input_series:
+      - series: quorumlog_unread_held_bytes{job="quorumlog",instance="node-1",messaging_destination_name="orders",reader="group billing"}
+        values: "1024x20"
+      - series: quorumlog_unread_held_bytes{job="quorumlog",instance="node-2",messaging_destination_name="orders",reader="group billing"}
+        values: "2048x20"
+      - series: quorumlog_unread_held_bytes{job="quorumlog",instance="node-2",messaging_destination_name="jobs",reader="group audit"}
+        values: "500x5 stale"
+    alert_rule_test:
+      - { alertname: QuorumlogUnreadHeld, eval_time: 14m, exp_alerts: [] }
+      - alertname: QuorumlogUnreadHeld
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: quorumlog, messaging_destination_name: orders, reader: group billing }
+            exp_annotations:
+              summary: topic orders keeps 3kiB of overdue records for group billing
+              runbook: deploy/runbooks/QuorumlogUnreadHeld.md
+
   - name: one archiver is dead, also after its group has moved to another node, and one was only restarted
     interval: 1m
     input_series:

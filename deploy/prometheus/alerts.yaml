@@ -156,6 +156,14 @@ groups:
           summary: "records were deleted before group {{ $labels.messaging_consumer_group_name }} had read them"
           runbook: deploy/runbooks/QuorumlogRecordsMissed.md
 
+      - alert: QuorumlogUnreadHeld
+        expr: sum by (job, messaging_destination_name, reader) (quorumlog_unread_held_bytes{job=~"quorumlog.*"}) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "topic {{ $labels.messaging_destination_name }} keeps {{ $value | humanize1024 }}B of overdue records for {{ $labels.reader }}"
+          runbook: deploy/runbooks/QuorumlogUnreadHeld.md
+
       - alert: QuorumlogQueueBacklog
         expr: max by (job, queue) (quorumlog_queue_oldest_age_seconds{job=~"quorumlog.*",role="work"}) > 900
         for: 10m

@@ -71,7 +71,7 @@ from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.broker.readers.deletions import DeletionReports
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Holds
-from quorumlog.node.broker.readers.releases import Releases
+from quorumlog.node.broker.readers.releases import ReleaseReports
 from quorumlog.node.broker.repair.entry_repair import EntryRepair
 from quorumlog.node.broker.repair.quarantine import Quarantine
 from quorumlog.node.broker.repair.quarantine_restore import QuarantineRestore
@@ -147,7 +147,7 @@ class Components:
         group_settings = options.group_settings or GroupSettings(retention_seconds=config.group_retention_seconds)
         commits = CommitCalls(context, group_settings)
         self.floor = add(Floor(context, commits))
-        self.releases = add(Releases(context))
+        self.releases = add(ReleaseReports(context))
         self.holds = add(Holds(context, self.floor))
         deletions = DeletionReports(context)
         self.retention = add(Retention(context, self.snapshots, self.floor, self.holds, deletions))

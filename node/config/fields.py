@@ -302,8 +302,8 @@ class NodeFields:
         between=(1, 1 << 30),
     )
     group_retention_seconds: float = _setting(
-        "A consumer group and its offsets are deleted after this long without members or commits. Use the same value "
-        "on all nodes.",
+        "A consumer group and its offsets are deleted after this long without members or commits, unless it has a "
+        "backlog. Use the same value on all nodes.",
         604_800.0,
         unit="seconds",
         between=(3600, 10**9),

@@ -169,7 +169,7 @@ _ROWS: Final = (
     _Config(
         "retention.ms",
         str(DEFAULT_RETENTION_MS),
-        "Minimum time that records are kept, in milliseconds; -1: forever.",
+        "Minimum time that records are kept, in milliseconds; -1: forever. The default also waits for readers.",
         minimum=0,
         limitless=True,
     ),
@@ -191,7 +191,12 @@ _COMPACTION_ROWS: Final = (
         "Empty: all records stay.",
         choices=("delete", "compact", "compact,delete", "delete,compact", ""),
     ),
-    _Config("delete.retention.ms", "86400000", "How long a tombstone stays after it was first compacted.", minimum=0),
+    _Config(
+        "delete.retention.ms",
+        "86400000",
+        "How long a tombstone stays after it was first compacted. The default also waits for readers.",
+        minimum=0,
+    ),
     _Config("max.compaction.lag.ms", _NEVER, "A record of this age starts a compaction, whatever the dirty ratio."),
     _Config(
         "min.cleanable.dirty.ratio",

@@ -124,7 +124,7 @@ def _makers_refusal(catalogue: CatalogueState, queue: pb.Queue) -> pb.Error | No
     targets = [topic_need(catalogue, "write", name) for name in queue_names(catalogue, dead)]
     needs = list[Need]()
     ends = [source]
-    # A `follows_retention` queue does not delay the deletion of records, so any reader of the topic may attach one.
+    # A `follows_retention` queue yields to a retention that the topic's owner sets, so any reader may attach one.
     # Its dead letters must therefore stop when the user who set their target may no longer read the topic.
     if queue.policy.follows_retention:
         needs = [topic_need(catalogue, "read", queue.topic)]

@@ -103,9 +103,9 @@ class ModelLog:
     def check_unchanged(self, _):
         pass
 
-    def trim(self, _, before_offset, archived_end):
+    def trim(self, _, before_offset, archived_end, own_group):
         self.start = max(self.start, before_offset)
-        return self.start
+        return pb.DeleteRecordsResponse(log_start_offset=self.start)
 
 
 class Process:
@@ -154,7 +154,7 @@ class Process:
                 await archiver.write_file(size_bytes=self.rng.randint(1, 900), large_file_lock=asyncio.Lock())
                 if self.rng.random() < 0.6:
                     cutoff_ms = self.rng.choice([None, self.world.now_ms - 30])
-                    await archiver.trim(await archiver.trimmable_end(cutoff_ms))
+                    await archiver.trim(await archiver.trimmable_end(cutoff_ms), "own")
                 if self.rng.random() < 0.5:
                     archiver.chain.expire(self.world.now_ms - KEEP_MS)
 

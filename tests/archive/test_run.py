@@ -90,7 +90,7 @@ def test_local_and_keep_count_from_the_append(client, archive):
     assert archive.values("aged") == list(range(3, 10))
 
 
-def test_a_trim_spares_what_queues_timers_and_running_groups_need(client, archive):
+def test_a_trim_spares_what_queues_timers_and_groups_need(client, archive):
     client.topics.create("needed")
     client.queues.create("needed-jobs", topic="needed")
     with client.producer() as producer:
@@ -104,9 +104,22 @@ def test_a_trim_spares_what_queues_timers_and_running_groups_need(client, archiv
         assert "needed-readers" in archive.run("needed", "--local", "0s")
         assert "needed-readers" in archive.status()["chains"][0]["partitions"][0]["held_by"]
         assert client.offsets("needed", at="earliest") == {0: 4}
+    assert "needed-readers" in archive.run("needed", "--local", "0s")  # it has no members now
+    client.groups.delete("needed-readers")
     archive.run("needed", "--local", "0s")
     assert client.offsets("needed", at="earliest")[0] >= 10
     until(lambda: client.offsets("needed") == {0: 11}, "the timer has fired")
+
+
+def test_keep_spares_the_files_that_a_group_has_yet_to_read(client, archive):
+    client.topics.create("spared")
+    for number in range(4):
+        send(client, "spared", [number])
+        archive.run("spared", "--local", "0s")
+    with client.consumer("spared", group="late", archive=archive.folder, start="earliest", commit="manual") as consumer:
+        consumer.commit(list(islice(consumer, 2))[-1])
+    assert "'late'" in archive.run("spared", "--keep", "1s")
+    until(lambda: archive.run("spared", "--keep", "1s") and archive.values("spared") == [2, 3], "the rest expires")
 
 
 def test_a_service_follows_added_partitions_outlasts_its_store_and_stores_the_rest_on_sigterm(client, archive):

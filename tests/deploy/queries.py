@@ -28,7 +28,7 @@ class Query(NamedTuple):
     @property
     def is_common(self) -> bool:
         """Whether traffic.py gives it series. test_queries.py checks the names in the others too."""
-        rare = "archive|audit|mirror|bridge|half|backup_age|oidc|group_missed|mqtt_subscriber_lag"
+        rare = "archive|audit|mirror|bridge|half|backup_age|oidc|group_missed|unread_held|mqtt_subscriber_lag"
         return not re.search(f'quorumlog_({rare})|route="exchange"', self.expression)
 
     @property

@@ -74,7 +74,9 @@ def test_a_held_message_is_shown_and_is_missed_if_its_record_is_deleted(make_clu
             assert (consumer.held, [job.offset for job in consumer.jobs]) == (1, [0])
             page = until(lambda: console_page(f"/queues/{consumer.queue}?tab=consumers"), "the console")
             assert f'<td class="number">{consumer.prefetch}</td><td class="number">1</td>' in page
-            assert main(["topic", "delete-records", "trimmed", "--before", "1", "-b", cluster.bootstrap]) == 0
+            command = ["topic", "delete-records", "trimmed", "--before", "1", "-b", cluster.bootstrap]
+            assert main(command) == 1
+            assert main([*command, "--unread-too"]) == 0
         until(lambda: client.queues.describe(consumer.queue).missed == 1)
         assert client.queues.describe(consumer.queue).ready == 0
 

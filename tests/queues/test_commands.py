@@ -71,7 +71,7 @@ def test_a_following_queue_with_new_tags_and_leases_of_other_lengths(run, client
             producer.send("events", tag, tag=tag)
     run("queue alter recent --tag b")
     until(lambda: client.queues.describe("recent").ready == 3)  # the leader has the new tag
-    run("topic delete-records events --before 1")
+    run("topic delete-records events --before 1 --unread-too")
     assert run("work recent -n 1 --lease 1h -- cat") == "b"
     with client.worker("recent", lease="2m") as worker:
         job = worker.get(timeout=30)

@@ -2,22 +2,20 @@
 
 import shlex
 import textwrap
-from pathlib import Path
 
 import pytest
 
 from quorumlog.cli.main import main
 from tests.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import until
-from tests.integration.programs import Program
 from tests.kafka.cluster import fresh
 from tests.security.site import PASSWORD, acl_of
 
 pytestmark = pytest.mark.slow
 
 SECTION = (ROOT / "docs/messaging/archive.md").read_text().partition("\n## Permissions\n")[2].partition("\n## ")[0]
-# The section's five `quorumlog acl add` commands, in their order.
-COPY, TRIM, SEE_READERS, READ, RESTORE = [
+# The section's four `quorumlog acl add` commands, in their order.
+COPY, TRIM, READ, RESTORE = [
     line for fence in FENCE.finditer(SECTION) for line in textwrap.dedent(fence["code"]).splitlines()
 ]
 
@@ -67,7 +65,7 @@ def values(site, topic):
 def test_the_permissions_of_the_guide_are_enough(site, topic, run_as, user_with, capfd):
     assert run_as(user_with(COPY), "archive run lake logs --until-idle") == 0
     assert run_as(user_with(COPY), "archive status lake") == 0
-    assert run_as(user_with(COPY, TRIM, SEE_READERS), "archive run lake logs --local 0s --until-idle") == 0
+    assert run_as(user_with(COPY, TRIM), "archive run lake logs --local 0s --until-idle") == 0
     assert values(site, topic) == []
 
     reader = user_with(READ)
@@ -90,14 +88,12 @@ def test_the_permissions_of_the_guide_are_enough(site, topic, run_as, user_with,
         ("read group quorumlog-archive-*", "--operation read --group quorumlog-archive-"),
         ("alter-configs topic {topic}", "--operation alter-configs --topic {topic}"),
         ("delete topic {topic}", "--operation delete --topic {topic}"),
-        ("describe topic *", "--operation describe --topic '*'"),
-        ("describe group *", "--operation describe --group '*'"),
     ],
 )
 def test_without_one_permission_nothing_is_trimmed_and_the_fix_is_named(
     site, topic, run_as, user_with, missing, advice, capfd
 ):
-    user = user_with(COPY, TRIM, SEE_READERS)
+    user = user_with(COPY, TRIM)
     site.native.acls.remove([acl_of(user, missing.format(topic=topic))])
     capfd.readouterr()
     assert run_as(user, "archive run lake logs --local 0s --until-idle") == 1
@@ -105,35 +101,19 @@ def test_without_one_permission_nothing_is_trimmed_and_the_fix_is_named(
     assert values(site, topic) == [b"kept"]
 
 
-def test_a_service_that_can_no_longer_see_all_groups_stops_trimming(site, topic, user_with):
-    user = user_with(COPY, TRIM, SEE_READERS)
-    options = "--local", "0s", "--file-age", "0.2s", "--user", user, "--password-file", "password"
-    with Program(site.bootstrap).running("archive", "run", "lake", topic, *options) as process:
-        until(lambda: values(site, topic) == [], "it has trimmed")
-        site.native.acls.remove([acl_of(user, "describe group *")])
-        with site.native.producer() as producer:
-            producer.send(topic, b"unread")
-        until(lambda: len(list(Path("lake").rglob("*.parquet"))) == 2, "it is stored")
-        process.terminate()
-        assert "is not trimmed" in process.stderr.read()
-    assert values(site, topic) == [b"unread"]
-
-
-@pytest.mark.parametrize("deny", ["!describe group {topic}-readers", "!all group {topic}*", "!all topic {topic}-jobs"])
-def test_a_deny_that_could_hide_a_reader_stops_trimming_and_is_not_named(site, topic, run_as, user_with, deny, capfd):
-    user = user_with(COPY, TRIM, SEE_READERS)
-    hiding = acl_of(user, deny.format(topic=topic))
-    site.native.acls.add([hiding, acl_of(user, "!read topic salaries"), acl_of(user, "!read group payroll")])
-    command = "archive run lake logs --local 0s --until-idle"
+def test_a_reader_that_a_user_may_not_see_is_spared_and_not_named(site, topic, run_as, user_with, capfd):
+    group = fresh("payroll")
+    assert run_as("admin", f"group reset {group} -t logs --to start") == 0
+    user = user_with(COPY, TRIM)
     capfd.readouterr()
-    assert run_as(user, command) == 1
-    told = capfd.readouterr().err
-    assert "quorumlog acl list" in told
-    assert hiding.name not in told
-    assert "without --local" in told  # a way out that weakens no ACL
+    assert run_as(user, "archive run lake logs --local 0s --until-idle") == 0
+    assert run_as(user, "archive status lake") == 0
+    assert run_as(user, "topic delete-records logs --before end") == 1
+    until(lambda: site.native.topics.holders(topic).holders, "the hold is measured")
+    assert run_as(user, "topic describe logs") == 0
+    told = "".join(capfd.readouterr())
+    assert "group (hidden)" in told
+    assert group not in told
     assert values(site, topic) == [b"kept"]
-    assert "retention.ms" not in site.native.topics.describe(topic).configs
-
-    site.native.acls.remove([hiding])  # the other two hide nothing
-    assert run_as(user, command) == 0
-    assert values(site, topic) == []
+    assert run_as("admin", "topic describe logs") == 0
+    assert f"quorumlog group delete {group}" in capfd.readouterr().out

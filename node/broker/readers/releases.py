@@ -28,7 +28,7 @@ class _Release(NamedTuple):
     records: int
 
 
-class Releases(Service):
+class ReleaseReports(Service):
     """The releases that this node has made since it started."""
 
     def __init__(self, context: BrokerContext) -> None:

@@ -16,7 +16,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import PositionQuery
 
 
-class Backlogs:
+class GroupBacklogs:
     """For one sweep over many groups. It remembers the logs' bounds, which can only make a backlog seem smaller."""
 
     def __init__(self, catalogue: Catalogue, positions: PositionCalls, share_groups: ShareGroupsHandler) -> None:

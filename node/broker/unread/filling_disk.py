@@ -17,7 +17,7 @@ from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Hold, Holds, Overdue
 from quorumlog.node.broker.readers.reader import Reader
-from quorumlog.node.broker.readers.releases import FOR_SPACE, Releases
+from quorumlog.node.broker.readers.releases import FOR_SPACE, ReleaseReports
 from quorumlog.node.broker.unread.group_expiry import GroupExpiry
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.util.tasks import Refused
@@ -37,7 +37,7 @@ class FillingDisk(Service):
     """Acts on the holds in the partitions that this node leads, for the disks of all their replicas."""
 
     def __init__(
-        self, context: BrokerContext, floor: Floor, holds: Holds, groups: GroupExpiry, releases: Releases
+        self, context: BrokerContext, floor: Floor, holds: Holds, groups: GroupExpiry, releases: ReleaseReports
     ) -> None:
         self._context = context
         self._floor = floor

@@ -14,10 +14,10 @@ from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.readers.commits import CommitCalls, groups_of
-from quorumlog.node.broker.readers.releases import FOR_LIMIT, Releases
+from quorumlog.node.broker.readers.releases import FOR_LIMIT, ReleaseReports
 from quorumlog.node.broker.share_groups.positions import PositionCalls
 from quorumlog.node.broker.share_groups.service import ShareGroupsHandler
-from quorumlog.node.broker.unread.backlogs import Backlogs
+from quorumlog.node.broker.unread.backlogs import GroupBacklogs
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.settings import GroupSettings
@@ -50,13 +50,13 @@ class GroupExpiry(Service):
         share_groups: ShareGroupsHandler,
         positions: PositionCalls,
         commits: CommitCalls,
-        releases: Releases,
+        releases: ReleaseReports,
     ) -> None:
         self._context = context
         self._retention_hours = settings.retention_hours
         self._groups = groups
         self._share_groups = share_groups
-        self._new_backlogs = partial(Backlogs, context.catalogue, positions, share_groups)
+        self._new_backlogs = partial(GroupBacklogs, context.catalogue, positions, share_groups)
         self._commits = commits
         self._releases = releases
         self._swept_hours: dict[LeaderTerm, int] = {}
@@ -119,7 +119,7 @@ class GroupExpiry(Service):
             if group.has_expired(state.hours, self._retention_hours) and not (is_archive_group(name) and group.offsets):
                 yield name
 
-    async def _expire(self, name: str, backlogs: Backlogs) -> None:
+    async def _expire(self, name: str, backlogs: GroupBacklogs) -> None:
         group = self._unused(name)
         if await backlogs.records_of(group) == 0:
             await self._delete(name)

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from quorumlog.node.api.activity.operations import ActivityApi
+from quorumlog.node.api.activity.readers import describe_readers
 from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.backup import BackupApi
 from quorumlog.node.api.client_api import ClientApi
@@ -13,7 +14,6 @@ from quorumlog.node.api.mirror import MirrorApi
 from quorumlog.node.api.mqtt.admin import MqttAdminApi
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.quotas import QuotasApi
-from quorumlog.node.api.readers import describe_readers
 from quorumlog.node.api.scheduling import SchedulingApi
 from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.api.transactions import TransactionsApi

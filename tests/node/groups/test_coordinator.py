@@ -968,12 +968,16 @@ def test_a_group_is_deleted_once_it_is_empty(world: World) -> None:
     assert shares(again) == [6]
 
 
+def expired(world: World) -> list[str]:
+    return [name for name, group in world.state.groups.items() if group.has_expired(world.state.hours, 7 * 24)]
+
+
 def pass_hours(world: World, hours: float) -> None:
     world.pass_time(hours * 3600, tick_seconds=600)
 
 
 @pytest.mark.parametrize("from_snapshot", [False, True])
-def test_a_group_that_has_had_neither_members_nor_commits_for_a_week_is_forgotten(from_snapshot: bool) -> None:
+def test_a_group_that_has_had_neither_members_nor_commits_for_a_week_has_expired(from_snapshot: bool) -> None:
     world = World()
     world.directory.create("orders", 6)
     (member,) = members(world, 1)
@@ -983,10 +987,10 @@ def test_a_group_that_has_had_neither_members_nor_commits_for_a_week_is_forgotte
     pass_hours(world, 3 * 24)
     world.elect(from_snapshot=from_snapshot)
     pass_hours(world, 4 * 24 - 1)
-    assert [row.offset for row in fetch(world, group="billing").offsets] == [30]
+    assert expired(world) == []
     pass_hours(world, 3)
-    assert describe(world, "billing").error.code == pb.UNKNOWN_GROUP
-    assert fetch(world, group="billing").offsets == []
+    assert expired(world) == ["billing"]
+    assert [row.offset for row in fetch(world, group="billing").offsets] == [30]  # it may have a backlog
 
 
 def test_a_group_with_members_keeps_what_was_committed_however_long_ago_and_its_time_begins_when_they_leave(
@@ -998,15 +1002,13 @@ def test_a_group_with_members_keeps_what_was_committed_however_long_ago_and_its_
     commit_to_empty = pb.CommitOffsetsRequest(group="mailing", offsets=commit_request(world, 1).offsets)
     commit_without_membership(world, commit_to_empty)
     pass_hours(world, 8 * 24)
-    assert list(world.state.groups) == ["billing"]
+    assert expired(world) == ["mailing"]
     member.leave()
     pass_hours(world, 7 * 24)
-    assert [row.offset for row in fetch(world, group="billing").offsets] == [3]
+    assert expired(world) == ["mailing"]
 
 
-def test_nothing_is_written_for_the_time_of_groups_that_have_members(world: World) -> None:
-    FakeMember(world).join(timeout_seconds=1800)
-    world.pass_time(ROUND)
+def test_no_time_is_written_where_there_is_no_group(world: World) -> None:
     written = len(world.log)
     pass_hours(world, 24)
     assert len(world.log) == written

@@ -1,5 +1,7 @@
 """The configs of a topic: what they mean, and that a wrong one is told with its name and its fix."""
 
+from dataclasses import replace
+
 import pytest
 
 from quorumlog.node.metadata.configs import (
@@ -83,7 +85,7 @@ def test_altering_checks_the_configs_as_a_whole() -> None:
 
 def test_every_config_can_be_set_to_its_default_and_reset() -> None:
     defaults = good(validate_configs({name: row.default for name, row in CONFIGS.items()}))
-    assert effective(defaults) == effective({})
+    assert effective(defaults) == replace(effective({}), keeps_unread=False)
     assert altered(defaults, {}, CONFIGS) == {}
 
 
