@@ -155,6 +155,10 @@ class GroupsHandler(Service):
             )
             if kind in _CHANGE_MEMBERS or (kind in _COMMITS and is_from_outside):
                 command.notes_use = True
+        elif kind == "delete_group":  # a node of release 0.7 would stop at these fields
+            command.delete_group.ClearField("last_active_hour")
+        else:
+            command.notes_use = False
         payload = command.SerializeToString()
         if len(payload) > MESSAGE_BYTES_MAX:
             # It would not fit a peer frame, and so would block all later commits of this log.

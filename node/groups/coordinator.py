@@ -22,7 +22,6 @@ from quorumlog.node.groups.state import GroupsState, Result, unknown_member
 from quorumlog.node.groups.targets import TargetSchedule, make_target, needs_target, unheard_of
 from quorumlog.node.groups.topics import TopicDirectory, resolve
 from quorumlog.node.groups.unary import Propose, UnaryCalls, not_coordinator
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -523,9 +522,8 @@ class GroupCoordinator(UnaryCalls):
 
     def delete_unused(self, group: Group, done: Callable[[pb.Error | None], None]) -> None:
         """Delete an empty group, unless a commit that is under way comes first."""
-        command = internal_pb2.GroupCommand(group=group.name, delete_group=internal_pb2.DeleteGroup())
-        if self._feature_level() >= FeatureLevel.READER_FLOOR:
-            command.delete_group.last_active_hour = group.last_active_hour
+        delete = internal_pb2.DeleteGroup(last_active_hour=group.last_active_hour)
+        command = internal_pb2.GroupCommand(group=group.name, delete_group=delete)
         self._propose_raw(command, lambda result: done(result if isinstance(result, pb.Error) else None))
 
     def _forget_deleted(self, group: Group) -> None:

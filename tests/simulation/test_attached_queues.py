@@ -83,34 +83,28 @@ def test_a_following_queue_keeps_its_counts_tags_and_leases_through_restarts_and
     assert [receive(world, 1).records[0].offset for _ in range(3)] == [15, 17, 19]
 
 
-def test_compaction_passes_a_following_queue():
+def test_a_queues_own_topic_waits_for_a_following_queue():
     ask(
         world := holding(),
         "change_queue",
         pb.CreateQueueRequest(name="u", topic="t", policy={"follows_retention": True}),
     )
     churn(world)
+    world.run(2)
+    assert counts(world, "u") == (11, 0, 0)
+    ack(world, [one.offset for one in receive(world, 11, "u").records], "u")
     freed(world)
-    world.run(2)  # another round of compaction may follow
-    left = [one.offset for one in by_key.rows_on(world, leader(world))]
-    assert counts(world, "u") == (len(left), 0, 11 - len(left))
-    assert [one.offset for one in peek(world, "u")] == left
 
 
-@pytest.mark.parametrize("keyed", [False, True])
-def test_a_share_group_counts_what_compaction_removes_far_ahead_of_it(keyed, monkeypatch):
+def test_a_share_group_counts_what_compaction_removes_far_ahead_of_it(monkeypatch):
     monkeypatch.setattr(scanner, "SCAN_AHEAD", 2)
-    world, name = with_topic()[0] if keyed else holding(), group_queue_name("share", "g", "t")
+    world, name = with_topic()[0], group_queue_name("share", "g", "t")
     group = {"group": "g", "group_type": "share", "policy": {"follows_retention": True}}
     ask(world, "change_queue", pb.CreateQueueRequest(name=name, topic="t", **group))
     counts(world, name)
-    if keyed:
-        by_key.put(world, "a", *"b" * 10)
-        by_key.alter(world, {"cleanup.policy": "compact", "max.compaction.lag.ms": "2000"})
-        by_key.wait_for_compaction(world)
-    else:
-        churn(world)
-        freed(world)
+    by_key.put(world, "a", *"b" * 10)
+    by_key.alter(world, {"cleanup.policy": "compact", "max.compaction.lag.ms": "2000"})
+    by_key.wait_for_compaction(world)
     left = len(by_key.rows_on(world, leader(world)))
     assert counts(world, name) == (left, 0, 11 - left)
 

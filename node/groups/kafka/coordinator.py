@@ -25,7 +25,6 @@ from quorumlog.node.groups.kafka.mixed import MixedCoordinator, classic_error
 from quorumlog.node.groups.queries import describe_members
 from quorumlog.node.groups.state import Result, group_not_empty, kafka_error, wrong_type
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import DeleteGroup, GroupCommand, KafkaCommit, TransactionControl
 
@@ -67,8 +66,7 @@ class KafkaCoordinator(MixedCoordinator):
         self, name: str, done: Callable[[pb.Error | None], None], *, is_reset: bool = False
     ) -> None:
         """Create it if need be. This goes through the log, so it also sees the joins that are under way."""
-        command = GroupCommand(group=name, ensure_empty_share_group=True)
-        command.notes_use = is_reset and self._feature_level() >= FeatureLevel.READER_FLOOR
+        command = GroupCommand(group=name, ensure_empty_share_group=True, notes_use=is_reset)
         self._propose_raw(command, lambda result: done(result if isinstance(result, pb.Error) else None))
 
     def delete(self, name: str, reply: Callable[[GroupError], None]) -> None:
