@@ -17,7 +17,7 @@ from quorumlog.raft import EntryKind
 from quorumlog.tools.backup.replay import Replay
 from tests.simulation.helpers import backup
 from tests.simulation.helpers import compaction as by_key
-from tests.simulation.helpers.held_messages import ask, churn, copies, freed, holding, peek, put, receive, record  # noqa: F401
+from tests.simulation.helpers.held_messages import ack, ask, churn, copies, freed, holding, peek, put, receive, record  # noqa: F401
 from tests.simulation.helpers.queues import SOURCE, Worker, call, small, with_queue, work  # noqa: F401
 from tests.simulation.scenes import answer, founded, leader, restart, with_topic
 

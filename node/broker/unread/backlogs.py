@@ -26,8 +26,8 @@ class GroupBacklogs:
         self._offsets: dict[bytes, list[range]] = {}
         """By topic id and partition: the offsets that a reader can get."""
 
-    async def records_of(self, group: Group) -> int:
-        """The group's backlog, with what a set retention has deleted of it. Only a fresh count is ever 0.
+    async def records_of(self, group: Group, *, with_deleted: bool) -> int:
+        """The group's backlog, if asked with what a set retention has deleted of it. Only a fresh count is ever 0.
 
         The cluster metadata must be current. Raises Refused.
         """
@@ -35,11 +35,11 @@ class GroupBacklogs:
             return await self._unsettled(group.name)
         topic_ids = sorted({partition.topic_id for partition in group.offsets})
         is_remembered = any(topic_id in self._offsets for topic_id in topic_ids)
-        records = await self._lag(group, topic_ids)
+        records = await self._lag(group, topic_ids, with_deleted)
         if records == 0 and is_remembered:
             for topic_id in topic_ids:
                 self._offsets.pop(topic_id, None)
-            records = await self._lag(group, topic_ids)
+            records = await self._lag(group, topic_ids, with_deleted)
         return records
 
     async def _unsettled(self, name: str) -> int:
@@ -50,7 +50,7 @@ class GroupBacklogs:
                 records += found.unsettled
         return records
 
-    async def _lag(self, group: Group, topic_ids: list[bytes]) -> int:
+    async def _lag(self, group: Group, topic_ids: list[bytes], with_deleted: bool) -> int:
         records = 0
         for topic in filter(None, map(self._catalogue.topic_by_id, topic_ids)):
             if topic.topic_id not in self._offsets:
@@ -58,7 +58,7 @@ class GroupBacklogs:
             for number, offsets in enumerate(self._offsets[topic.topic_id]):
                 committed = group.offsets.get(TopicPartition(topic.topic_id, number))
                 position = offsets.start if committed is None or committed.offset < 0 else committed.offset
-                records += max(0, offsets.stop - position)
+                records += max(0, offsets.stop - (position if with_deleted else max(position, offsets.start)))
         return records
 
     async def _ask(self, topic: Topic) -> list[range]:

@@ -121,7 +121,8 @@ class GroupExpiry(Service):
 
     async def _expire(self, name: str, backlogs: GroupBacklogs) -> None:
         group = self._unused(name)
-        if await backlogs.records_of(group) == 0:
+        # A service that retention has overtaken must learn of that when it returns.
+        if await backlogs.records_of(group, with_deleted=not self._is_throw_away(group)) == 0:
             await self._delete(name)
             log.info("deleted group %r, which had no backlog, and no member for group_retention_seconds", name)
 
@@ -134,6 +135,12 @@ class GroupExpiry(Service):
         if group is None or not group.has_expired(coordinator.state.hours, self._retention_hours):
             raise Refused(make_error(pb.GROUP_NOT_EMPTY, f"group {name!r} is in use, or was deleted"))
         return group
+
+    def _is_throw_away(self, group: Group) -> bool:
+        """For a group that `_unused` has just returned."""
+        coordinator = self._groups.coordinator_of(group.name)
+        assert not isinstance(coordinator, pb.Error)
+        return standing_of(group, coordinator.state.hours, self._retention_hours) is Standing.THROW_AWAY
 
     async def _delete(self, name: str) -> None:
         group = self._unused(name)  # again, after the waits
@@ -167,11 +174,9 @@ class GroupExpiry(Service):
     async def _serve(self, request: ReleaseGroup) -> ReleaseGroupAnswer:
         await self._context.metadata.current()
         group = self._unused(request.group)
-        coordinator = self._groups.coordinator_of(request.group)
-        assert not isinstance(coordinator, pb.Error)
-        if standing_of(group, coordinator.state.hours, self._retention_hours) is not Standing.THROW_AWAY:
+        if not self._is_throw_away(group):
             raise Refused(make_error(pb.GROUP_NOT_EMPTY, f"group {group.name!r} is no throw-away group"))
-        records = await self._new_backlogs().records_of(group)
+        records = await self._new_backlogs().records_of(group, with_deleted=False)
         await self._delete(group.name)
         self._releases.report(
             pb.READER_SHARE_GROUP if group.share else pb.READER_GROUP, group.name, records, request.reason
