@@ -2,7 +2,9 @@
 
 import pytest
 
+from quorumlog.cli.main import main
 from quorumlog.sql import first_time
+from tests.harness.waiting import until
 from tests.sql.helpers import records
 
 VALUES = [b"debit", b"credit", b"credit"]
@@ -38,3 +40,20 @@ def test_each_forwarded_message_has_its_own_id_and_the_same_on_a_retry(db, clien
                     read()
                 read()
     assert [first_time(db, one, name="ledger") for one in records(client, topic)] == [True] * 3 + [False] * 3
+
+
+def test_every_way_to_send_gives_a_new_id_and_an_import_keeps_it(cluster, client, topic, tmp_path):
+    old = b"a" * 32
+    client.amqp.declare_queue(queue := f"{topic}.amqp")
+    client.amqp.publish("", queue, b"published", properties={"headers": {"ql-id": old}})
+    with client.producer() as producer, producer.prepare(topic, "half", checker="c", headers={"ql-id": old}):
+        pass
+    client.schedules.put("yearly", topic, "run", cron="@yearly", headers={"ql-id": "mine"})
+    client.schedules.run("yearly", topic)
+    (tmp_path / "lines").write_text("copy\n")
+    assert (
+        main(["produce", topic, str(tmp_path / "lines"), "-H", f"ql-id={old.decode()}", "-b", cluster.bootstrap]) == 0
+    )
+    until(lambda: len(records(client, topic)) == 3)
+    ids = {one.value: dict(one.headers).get("ql-id") for one in (*records(client, topic), *client.queues.peek(queue))}
+    assert (ids[b"run"], ids[b"copy"], len(set(ids.values()))) == (None, old, 4)

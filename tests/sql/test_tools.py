@@ -77,7 +77,7 @@ def test_the_documented_privileges_are_enough(url, db, client, topic):
         send(own, "missing", "refused")
         send(own, topic, "sent")
     with pytest.raises(Exception, match="denied"):
-        run(application)
+        run(application, keep_sent=None)
     with pytest.raises(Exception, match="quorumlog_sent"):
         run(user_with(url, needed))
     sql.create_tables(db)
