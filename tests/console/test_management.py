@@ -150,7 +150,7 @@ def test_limits_are_imported_and_exported(http):
     http("POST /api/definitions/copy", http("GET /api/definitions/capped"), 204)
     assert http("GET /api/vhost-limits/copy") == [{"vhost": "copy", "value": {"max-queues": 4}}]
     report = http("POST /api/definitions", {"parameters": [parameter | {"value": {"max-queues": -1, "other": 9}}]})
-    assert (report["imported"]["limits"], len(report["skipped"])) == (1, 1)
+    assert (report["imported"]["limits"], len(report["partial"])) == (1, 1)
     assert http("GET /api/vhost-limits/capped") == []
 
 

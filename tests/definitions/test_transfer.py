@@ -115,3 +115,14 @@ def test_definitions_move_in_and_on(tmp_path, monkeypatch, capsys):
         assert "line 1" in http("POST /api/definitions", "{", 400)["reason"]
         check_topics_stay_closed(site)
         check_single_changes(site, http)
+
+
+@pytest.mark.quorumlog(nodes=1)
+def test_no_lower_policy_takes_the_place_of_one_that_the_node_refuses(quorumlog_client, tmp_path):
+    policies = [
+        {"vhost": "/", "name": "cap", "pattern": "", "definition": {"max-length": 5}},
+        {"vhost": "/", "name": "keep", "pattern": "a{2000}|orders", "priority": 1, "definition": {"max-length": 99}},
+    ]
+    (file := tmp_path / "definitions.json").write_text(json.dumps({"policies": policies}))
+    assert main(["amqp", "import", str(file)]) == 1
+    assert not quorumlog_client.amqp.describe().policies
