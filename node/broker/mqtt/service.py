@@ -43,7 +43,7 @@ from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import InternalProducer
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Holds
-from quorumlog.node.broker.readers.releases import Releases
+from quorumlog.node.broker.readers.releases import ReleaseReports
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS, is_marked, new_topic, refuse_use
 from quorumlog.node.mirror.mqtt import has_lost_its_mark
@@ -69,7 +69,7 @@ class Retaining(NamedTuple):
 
     floor: Floor
     holds: Holds
-    releases: Releases
+    releases: ReleaseReports
     compactor: Compactor
 
 

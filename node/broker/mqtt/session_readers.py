@@ -13,7 +13,7 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP, Keeper
 from quorumlog.node.broker.mqtt.session_review import Behind, SessionReview
 from quorumlog.node.broker.readers.reader import LocalReaders, Reader
-from quorumlog.node.broker.readers.releases import FOR_LIMIT, FOR_SPACE, Releases
+from quorumlog.node.broker.readers.releases import FOR_LIMIT, FOR_SPACE, ReleaseReports
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.mqtt.usage import client_id_of, user_of
 from quorumlog.node.replica.replica import Replica
@@ -26,7 +26,7 @@ from quorumlog.proto.mqtt_readers import UNEXAMINED, reader_name
 class SessionReaders(LocalReaders):
     """Answers from the last survey of the sessions. `review` returns that of the running keeper, if there is one."""
 
-    def __init__(self, review: Callable[[], SessionReview | None], releases: Releases) -> None:
+    def __init__(self, review: Callable[[], SessionReview | None], releases: ReleaseReports) -> None:
         self._review = review
         self._releases = releases
         self._chosen: set[str] = set()
