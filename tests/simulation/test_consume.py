@@ -212,6 +212,15 @@ def test_a_new_group_starts_where_it_asks_and_reads_added_partitions_from_their_
     assert reader.error().code == pb.UNKNOWN_TOPIC
 
 
+def test_partitions_are_refused_while_a_group_has_a_backlog():
+    world = with_topic()
+    reader = Reader(world, world.nodes[1]).opened()
+    store(world, b"unsettled")
+    reader.wait(1)
+    growth = pb.AddPartitionsRequest(name="t", total=2)
+    assert call(world, lambda api: api.add_partitions, growth).error.code == pb.INVALID_REQUEST
+
+
 def test_a_stream_outlives_its_leader_and_ends_when_its_own_node_is_cut_off():
     world = with_topic()
     store(world, b"1", b"2", b"3", key=b"k")

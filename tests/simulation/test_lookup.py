@@ -346,6 +346,7 @@ def test_the_newest_record_of_any_partition_counts(seed):
     assert [read(partition)[1] for partition in range(count)] == [False, True, True]
 
     for key in KEYS:
+        write(key, partition_for_key(key.encode(), count), None)  # or the next tombstone would stay to hide its value
         write(key, 0, None)
     alter(world, {"delete.retention.ms": "1"})
     put(world, "z")

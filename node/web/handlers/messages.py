@@ -22,7 +22,6 @@ from quorumlog.tools.forms.records import InputRecord, exported_record
 
 RECORD_FIELDS: Final = "value value_base64 key key_base64 headers partition timestamp_ms"
 LIMIT_MAX: Final = 1000
-LOOKUP_PARTITIONS_MAX: Final = 64
 RESPONSE_BYTES: Final = 4 << 20
 PREFETCH_BYTES: Final = 16 << 20
 TURN_SECONDS: Final = 0.02
@@ -78,12 +77,9 @@ async def latest(account: Account, arguments: Arguments, name: str) -> Json:
     view = View(account.registry_url, arguments)
     count = len((await account.cluster.topic(name, TIMEOUT)).leaders)
     only = arguments.number("partition", 0, count - 1)
-    # Producers differ in where they put a key.
-    partitions = range(count) if only is None and count <= LOOKUP_PARTITIONS_MAX else [only]
-    lookups = (account.client.lookup(name, [key], partition=one, timeout=TIMEOUT) for one in partitions)
-    records = [record for (record,) in await asyncio.gather(*lookups) if record is not None]
+    found = await account.client.lookup(name, [key], partition=only, timeout=TIMEOUT)
+    records = [record for record in found if record is not None]
     await view.prepare(records)
-    records.sort(key=lambda record: -record.timestamp)
     return {"records": [view.record_json(record) for record in records if view.filter.matches(record)]}
 
 
