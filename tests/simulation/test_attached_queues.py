@@ -92,7 +92,9 @@ def test_a_queues_own_topic_waits_for_a_following_queue():
     churn(world)
     world.run(2)
     assert counts(world, "u") == (11, 0, 0)
-    ack(world, [one.offset for one in receive(world, 11, "u").records], "u")
+    for _ in range(11):
+        ack(world, [one.offset for one in receive(world, 1, "u").records], "u")
+    assert counts(world, "u") == (0, 0, 0)
     freed(world)
 
 

@@ -22,7 +22,7 @@ from quorumlog.proto.kafka_records import encode_record
 from quorumlog.proto.mirrors import health
 from quorumlog.proto.mirrors.problems import add_problem, problems_of
 from quorumlog.tools.backup.replay import Replay
-from tests.simulation.helpers import backup
+from tests.simulation.helpers import backup, unread
 from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets_on_all_replicas, rows_on
 from tests.simulation.helpers.mirror import call, change
 from tests.simulation.helpers.topics import controller
@@ -221,6 +221,22 @@ def test_a_mirror_run_with_endless_retention_still_follows_the_log_start():
     append(world, sparse(0, [0, 1, 2]), end_offset=3)
     append(world, end_offset=3, log_start_offset=2)
     assert replica_of(leader(world)).log_start_offset == 2
+
+
+def test_a_copy_follows_the_log_start_only_as_far_as_its_own_groups_have_read():
+    world = mirrored(report={"details": {}})
+    append(world, sparse(0, [0, 1, 2, 3]), end_offset=4)
+    unread.commit(world, "analytics", 1)
+    copied = pb.CommitOffsetsRequest(group="billing")
+    copied.offsets.add(partition={"topic_id": replica_of(leader(world)).descriptor.topic_id}, offset=0)
+    replies = [call(node, "offsets", copied) for node in world.nodes.values()]
+    assert any(not answer(world, one).error.code for one in replies)
+    append(world, end_offset=4, log_start_offset=3)
+    world.run(1)
+    assert log_start(world) == 1
+    unread.commit(world, "analytics", 4)
+    world.run(2)
+    assert log_start(world) == 3
 
 
 def test_records_count_their_age_from_the_promotion():
