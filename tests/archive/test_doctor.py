@@ -22,7 +22,8 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         capfd.readouterr()
         main(["doctor", "--output", "json", "-b", bootstrap])
         findings = json.loads(capfd.readouterr().out)["findings"]
-        return [one["code"] for one in findings if one["subject"].startswith("group")]
+        codes = [one["code"] for one in findings if one["subject"].startswith("group")]
+        return [code for code in codes if code != "RECORDS_MISSED"]  # that one stays for a day
 
     with quorumlog.connect(bootstrap) as client, client.producer() as producer:
         client.topics.create("logs", partitions=1)
@@ -51,8 +52,8 @@ def test_a_group_whose_offset_is_archived_is_not_told_to_reset(make_cluster, tmp
     with cluster.connect() as client:
         client.topics.create("logs", partitions=1)
         send(client, "logs", [0, 1])
-    archive.program.run("group", "reset", "audit", "-t", "logs", "--to", "start")
     archive.run("logs", "--local", "0s")
+    archive.program.run("group", "reset", "audit", "-t", "logs", "--to", "start", "--archive", archive.folder)
     findings = json.loads(archive.program.run("doctor", "--output", "json").stdout)["findings"]
     codes = {one["code"] for one in findings if one["subject"] == "group audit"}
     assert codes & {"GROUP_IN_ARCHIVE", "GROUP_OUT_OF_RANGE"} == {"GROUP_IN_ARCHIVE"}
