@@ -244,7 +244,7 @@ class Closed(Fatal):
 
 
 class ForkedProcess(Fatal):
-    """A forked child used a consumer, future or asyncio client of its parent."""
+    """A forked child used a consumer, future or asyncio client of its parent, or S3 after its parent had."""
 
 
 class OffsetOutOfRange(Fatal):

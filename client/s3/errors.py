@@ -8,3 +8,5 @@ class StoreError(Fatal):
 
     transient = False
     """Whether the request may succeed later, although the retries so far have failed."""
+    needs_new_keys = False
+    """Whether the store does not accept the credentials. Only a new process gets others from its environment."""

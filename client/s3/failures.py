@@ -17,12 +17,16 @@ _TRANSIENT_CODES = re.compile(
     # The request was damaged or delayed on its way.
     r"|BadDigest|IncompleteBody|XAmzContent\w+Mismatch|RequestTimeTooSkewed|RequestExpired"
 )
+_REFUSED_KEYS = {"ExpiredToken", "InvalidToken", "TokenRefreshRequired", "InvalidAccessKeyId", "SignatureDoesNotMatch"}
+_EXPIRED = "the credentials have expired", "renew them, then run the command again"
 _WRONG_REGION = "the bucket is in another region", "set AWS_REGION to the bucket's region"
 _CAUSES = {
     "NoSuchBucket": ("the bucket does not exist", "create it, or check its name and AWS_ENDPOINT_URL"),
     "InvalidAccessKeyId": ("the access key is unknown", "check AWS_ACCESS_KEY_ID and AWS_ENDPOINT_URL"),
     "SignatureDoesNotMatch": ("the secret key is wrong", "check AWS_SECRET_ACCESS_KEY"),
-    "ExpiredToken": ("the credentials have expired", "renew them, then run the command again"),
+    "ExpiredToken": _EXPIRED,
+    "TokenRefreshRequired": _EXPIRED,
+    "InvalidToken": ("the session token is not valid", "check AWS_SESSION_TOKEN"),
     "AccessDenied": (
         "access is denied",
         "check the bucket's name; allow s3:ListBucket, s3:GetObject and, to write, s3:PutObject and s3:DeleteObject",
@@ -42,6 +46,12 @@ def is_transient(text: str) -> bool:
     if status := _STATUS.search(text):
         return status[1] in ("408", "429") or (status[1].startswith("5") and status[1] != "501")
     return bool(_BROKEN_EXCHANGE.search(text)) and "InvalidCertificate" not in text
+
+
+def needs_new_keys(text: str) -> bool:
+    """Whether the credentials have expired, were withdrawn, or are wrong."""
+    code = _CODE.search(text)
+    return code is not None and code[1] in _REFUSED_KEYS
 
 
 def explain(text: str) -> tuple[str, str]:

@@ -9,6 +9,7 @@ from quorumlog.s3.errors import StoreError
 _URL = re.compile(r"(?i:s3)://([A-Za-z0-9][A-Za-z0-9._-]{0,254})(?:/([^?#\\]*))?")
 _ENDPOINT = re.compile(r"https?://(?:[\w.-]+|\[[0-9a-fA-F:]+\])(?::([0-9]{1,5}))?(?:/[\w./-]*)?", re.ASCII)
 _ENDPOINTS = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+"""The first one that is set counts."""
 _KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _SECRETS = (*_KEYS, "AWS_SESSION_TOKEN", "AWS_TOKEN", "AWS_SSE_CUSTOMER_KEY_BASE64")
 _CREDENTIALS = (
@@ -35,6 +36,11 @@ def parse_url(text: str) -> BucketUrl | None:
         return None
     parts = [part for part in (match[2] or "").split("/") if part]
     return None if {".", ".."} & set(parts) else BucketUrl(match[1], "/".join(parts))
+
+
+def endpoint_of(environment: Mapping[str, str]) -> str | None:
+    """The store's address; None for AWS."""
+    return next((environment[name] for name in _ENDPOINTS if name in environment), None)
 
 
 def allows_http(environment: Mapping[str, str]) -> bool:

@@ -1,12 +1,15 @@
 """Each kind of request meets each kind of fault, at a scripted server: a real store cannot be made to fail so."""
 
+import multiprocessing
 import threading
+import time
 from base64 import b64encode
 from hashlib import sha256
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
+from quorumlog import ForkedProcess
 from quorumlog.s3 import objects
 from quorumlog.s3.errors import StoreError
 from quorumlog.s3.settings import BucketUrl
@@ -38,6 +41,8 @@ class Handler(BaseHTTPRequestHandler):
         fault = self.server.faults.pop(0) if self.server.faults else ""
         if self.command == "PUT" and self.headers["x-amz-checksum-sha256"] != b64encode(sha256(sent).digest()).decode():
             fault = "400 InvalidRequest"  # as with Object Lock
+        if fault == "slow":
+            time.sleep(0.6)
         if fault[:1].isdigit():
             status, body = int(fault[:3]), f"<Error><Key>d/f</Key><Code>{fault[4:]}</Code><Message/></Error>".encode()
             body = b"<DeleteResult>%s</DeleteResult>" % body if status == 200 else body
@@ -111,3 +116,49 @@ def test_the_lock_is_checked_before_each_attempt_to_delete(server, store):
     server.faults, checks = ["200 InternalError", "closed"], []
     store.delete(["d/f"], lambda: checks.append(len(server.faults)))
     assert checks == [2, 1, 0]
+
+
+@pytest.mark.slow
+def test_a_large_upload_may_take_longer_than_the_timeout(server):
+    store = objects.Objects(BucketUrl("backups", ""), 0.2)
+    data = bytes(10 * objects.BYTES_PER_SECOND_MIN)
+    server.faults = ["slow"] * 6
+    store.put("d/f", data)
+    assert store.put_if("d/f", data, None)
+    assert len(server.faults) == 4
+    with pytest.raises(StoreError, match="in time"):  # it must end before the lock does
+        store.put_if("d/f", data, None, guard=lambda: None)
+
+
+@pytest.mark.parametrize(("fault", "needs_new_keys"), [("400 ExpiredToken", True), ("403 AccessDenied", False)])
+def test_refused_keys_are_told_from_other_refusals(server, store, fault, needs_new_keys):
+    for request, _ in REQUESTS:
+        server.faults = [fault]
+        with pytest.raises(StoreError) as refused:
+            request(store)
+        assert refused.value.needs_new_keys == needs_new_keys
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_gets_an_error_and_does_not_hang(server, store):
+    def in_child():
+        for one in (store, objects.Objects(BucketUrl("backups", ""), 30)):
+            with pytest.raises(ForkedProcess):
+                one.top()
+
+    server.faults = []
+    store.top()
+    child = multiprocessing.get_context("fork").Process(target=in_child)
+    child.start()
+    child.join(30)
+    child.kill()
+    assert child.exitcode == 0
+
+
+def test_the_endpoint_for_s3_is_given_to_obstore(server, monkeypatch):
+    """Nothing is sent."""
+    given = []
+    monkeypatch.setattr(objects, "S3Store", lambda *_, config, **__: given.append(config["endpoint"]))
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", endpoint := f"http://127.0.0.1:{server.server_port}/s3")
+    objects.Objects(BucketUrl("backups", ""), 30)
+    assert set(given) == {endpoint}
