@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from posixpath import basename
 
-from quorumlog.archive.store import Page, Tail
+from quorumlog.archive.store import KEYS_REFUSED, Page, Tail
 from quorumlog.errors import ArchiveError, ArchiveUnavailable
 from quorumlog.s3 import objects
 from quorumlog.s3.errors import StoreError
@@ -23,11 +23,14 @@ class BucketStore:
         with _as_archive_errors():
             return sorted(map(basename, self._objects.folders(folder)))
 
+    def names(self, folder: str, after: str = "") -> list[str]:
+        with _as_archive_errors():
+            return _names(folder, self._objects.paths(folder, f"{folder}/{after}" if after else None), after)
+
     def page(self, folder: str, after: str = "") -> Page:
         with _as_archive_errors():
             paths = self._objects.page(folder, f"{folder}/{after}" if after else None)
-        names = [basename(path) for path in paths if path != folder]  # consoles mark a folder with an empty object
-        return Page(names, is_last=len(paths) < objects.PAGE_OBJECTS)
+        return Page(_names(folder, paths, after), is_last=len(paths) < objects.PAGE_OBJECTS)
 
     def read(self, path: str, start: int, end: int) -> bytes | None:
         with _as_archive_errors():
@@ -52,10 +55,17 @@ class BucketStore:
         """Do nothing: an object is durable once it is listed."""
 
 
+def _names(folder: str, paths: list[str], after: str) -> list[str]:
+    names = (basename(path) for path in paths if path != folder)  # consoles mark a folder with an empty object
+    return sorted(name for name in names if name > after)
+
+
 @contextmanager
 def _as_archive_errors() -> Iterator[None]:
     try:
         yield
     except StoreError as error:
+        if error.needs_new_keys:
+            raise ArchiveError(error.message, hint=error.hint, code=KEYS_REFUSED) from None
         kind = ArchiveUnavailable if error.transient else ArchiveError
         raise kind(error.message, hint=error.hint) from None

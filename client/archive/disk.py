@@ -45,11 +45,14 @@ class DiskStore:
             return sorted(entry.name for entry in entries if entry.is_dir())
         return []
 
+    def names(self, folder: str, after: str = "") -> list[str]:
+        with self._explained("list", folder), suppress(FileNotFoundError):
+            return sorted([name for name in os.listdir(self._root / folder) if name > after])
+        return []
+
     def page(self, folder: str, after: str = "") -> Page:
         """A folder cannot be listed from a name, so the first page has everything."""
-        with self._explained("list", folder), suppress(FileNotFoundError):
-            return Page(sorted([name for name in os.listdir(self._root / folder) if name > after]), is_last=True)
-        return Page([], is_last=True)
+        return Page(self.names(folder, after), is_last=True)
 
     def read(self, path: str, start: int, end: int) -> bytes | None:
         with self._explained("read", path), suppress(FileNotFoundError), (self._root / path).open("rb") as file:

@@ -112,7 +112,7 @@ class History:
             needed = range(max(span.start, offsets.start), min(span.end, offsets.stop))
             if not needed:
                 continue
-            file = span.chain.locate(needed.start)
+            file = span.chain.locate_near_last(needed.start)
             while file is not None:
                 footer = file.footer
                 # The offsets between a file's name and its start were gone when it was written. A restore or a

@@ -6,6 +6,9 @@ from typing import NamedTuple, Protocol
 
 from quorumlog.errors import ArchiveError
 
+KEYS_REFUSED = "ARCHIVE_KEYS_REFUSED"
+"""The code of an ArchiveError for credentials that have expired, were withdrawn, or are wrong."""
+
 _PROBE = ".~probe"
 """The file that `check_conditional_writes` leaves in the root, where it marks an archive. No topic has this name."""
 
@@ -15,6 +18,7 @@ class Page(NamedTuple):
 
     names: list[str]
     is_last: bool
+    """Whether there are no others. If there are, they may sort anywhere, though in most stores they follow."""
 
 
 class Tail(NamedTuple):
@@ -38,8 +42,11 @@ class Store(Protocol):
     def folders(self, folder: str) -> list[str]:
         """Return the sorted names of the folders directly in `folder`, which is "" for the root."""
 
+    def names(self, folder: str, after: str = "") -> list[str]:
+        """Return the sorted names of all files that sort after `after`. The folder has no subfolders, or is missing."""
+
     def page(self, folder: str, after: str = "") -> Page:
-        """List the first files whose names sort after `after`. The folder has no subfolders, and may be missing."""
+        """Return as many of `names` as one request gives."""
 
     def read(self, path: str, start: int, end: int) -> bytes | None:
         """Return the bytes from `start` up to `end`, or fewer if the file is shorter. None if it is missing."""
@@ -55,16 +62,6 @@ class Store(Protocol):
 
     def sync(self, folder: str) -> None:
         """Make the files that a folder lists durable, even if their writer was killed before it had done so."""
-
-
-def all_names(store: Store, folder: str, after: str = "") -> list[str]:
-    """List all files of a folder whose names sort after `after`."""
-    page = store.page(folder, after)
-    names = list(page.names)
-    while not page.is_last:
-        page = store.page(folder, names[-1])
-        names += page.names
-    return names
 
 
 def is_archive(store: Store) -> bool:

@@ -43,9 +43,12 @@ class MemoryStore:
         self.files = {}
         self.honours_conditions = honours_conditions
 
-    def page(self, folder, after=""):
+    def names(self, folder, after=""):
         all_names = (path.removeprefix(f"{folder}/") for path in self.files)
-        names = sorted(name for name in all_names if name > after)
+        return sorted(name for name in all_names if name > after)
+
+    def page(self, folder, after=""):
+        names = self.names(folder, after)
         return Page(names[:PAGE_NAMES], is_last=len(names) < PAGE_NAMES)
 
     def read(self, path, start, end):

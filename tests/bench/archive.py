@@ -13,7 +13,6 @@ from tempfile import TemporaryDirectory
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.location import open_store
 from quorumlog.archive.names import ChainId
-from quorumlog.archive.store import all_names
 from tests.archive.files import write_chain
 from tests.harness.cluster import Cluster
 
@@ -100,7 +99,7 @@ def start(cluster, client, folder, options):
         figures[topic] = {
             "start_cpu_seconds": min(archive(cluster, folder, topic)["cpu_seconds"] for _ in range(3)),
             "find_end_ms": best_ms(Chain(store, chain, partition=0).newest),
-            "listing_ms": best_ms(all_names, store, f"{chain.folder}/0"),
+            "listing_ms": best_ms(store.names, f"{chain.folder}/0"),
         }
     return figures
 

@@ -18,7 +18,6 @@ from quorumlog.archive.chain import Chain
 from quorumlog.archive.history import History
 from quorumlog.archive.lives import Stage
 from quorumlog.archive.location import open_store
-from quorumlog.archive.store import all_names
 from tests.archive.files import CHAIN, next_file
 from tests.bench.archive import archive, best_ms, fill, log_lines
 from tests.bench.lookup import cpu_seconds
@@ -88,7 +87,7 @@ def seek_among(store, files):
     target = previous.end * 2 // 3
     assert history.search(target, previous.end).offset == history.read(target, previous.end).rows.offsets[0] == target
     return {
-        "listing_ms": best_ms(all_names, store, f"{chain.id.folder}/0"),
+        "listing_ms": best_ms(store.names, f"{chain.id.folder}/0"),
         "by_offset_ms": best_ms(history.read, target, previous.end),
         "by_time_ms": best_ms(history.search, target, previous.end),
     }
