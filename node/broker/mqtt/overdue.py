@@ -38,7 +38,7 @@ SESSIONS_PER_SLICE: Final = 256
 """How many sessions are examined before yielding to the event loop."""
 
 
-class _Attempt(NamedTuple):
+class _Forecast(NamedTuple):
     """What a pass was expected to do."""
 
     freed_bytes: int
@@ -57,8 +57,8 @@ class OverdueCompaction:
         self._leader = keeper.leader
         self._check_at = 0.0
         """When the next check may begin, in seconds of the monotonic clock; infinite while one runs."""
-        self._declined: _Attempt | None = None
-        """The last attempt, if it found too much to copy. The next waits until the gain doubles or the copy halves."""
+        self._declined: _Forecast | None = None
+        """Set if the last pass found too much to copy. The next waits until the gain doubles or the copy halves."""
 
     def tick(self, now: float) -> None:
         hold = self._holds.by_leader.get(self._leader)
@@ -98,8 +98,8 @@ class OverdueCompaction:
         is_unchanged = (replica.log_start_offset, partition.compaction.passes) == (start, extent.compaction.passes)
         shares = [(state, queue) for state, queue in self._shares() if state.floor() < end]
         waiting_count = sum(backlog.count for state, _ in shares for backlog in state.backlogs.values())
-        attempt = _Attempt(gains.freed_bytes[end], owed.count_max + waiting_count)
-        if not (self._keeper.is_active and is_unchanged and self._is_promising(attempt)):
+        forecast = _Forecast(gains.freed_bytes[end], owed.count_max + waiting_count)
+        if not (self._keeper.is_active and is_unchanged and self._is_promising(forecast)):
             return
         segments = list(partition.compaction.segments_from(start))
         dirty = replica.log.plan_read(extent.dirty_offset, 0, READ_BYTES)
@@ -111,7 +111,7 @@ class OverdueCompaction:
             queues=[],
             other_readers=[owed, *(Unsettled(state, queue.policy) for state, queue in shares)],
             aborted=partition.transactions.aborted,
-            copy_bytes_max=attempt.freed_bytes // THRESHOLDS.ratio,
+            copy_bytes_max=forecast.freed_bytes // THRESHOLDS.ratio,
             limits=OPEN_LIMITS,
         )
 
@@ -119,7 +119,7 @@ class OverdueCompaction:
             return self._configs() == configs and self._floor.estimate(self._leader, self._is_copied_for) >= end
 
         def on_declined() -> None:
-            self._declined = attempt
+            self._declined = forecast
 
         self._declined = None
         self._compactor.copy_forward(self._leader, plan, CopyOrder(is_still_right, on_declined))
@@ -128,10 +128,10 @@ class OverdueCompaction:
         topic = self._keeper.context.catalogue.topic_by_id(self._leader.replica.descriptor.topic_id)
         return {} if topic is None else dict(topic.configs)
 
-    def _is_promising(self, attempt: _Attempt) -> bool:
+    def _is_promising(self, forecast: _Forecast) -> bool:
         if (old := self._declined) is None:
             return True
-        return attempt.freed_bytes >= 2 * old.freed_bytes or 2 * attempt.owed_count < old.owed_count
+        return forecast.freed_bytes >= 2 * old.freed_bytes or 2 * forecast.owed_count < old.owed_count
 
     def _shares(self) -> list[tuple[QueueState, pb.Queue]]:
         """The queues of shared subscriptions whose messages a pass can tell."""
