@@ -12,8 +12,8 @@ from quorumlog.node.mqtt.packets import NO_LOCAL, PUBACK
 from quorumlog.node.mqtt.session import NEVER
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_space
-from tests.simulation.scenes import fetch, fetched, restart
+from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_space, stored_offsets
+from tests.simulation.scenes import restart
 
 pytestmark = pytest.mark.slow
 
@@ -42,16 +42,6 @@ def replace_keeper(fleet):
 
 def noise(count):
     return [pb.Record(key=b"other", value=bytes(1000))] * count
-
-
-def stored_offsets(fleet):
-    """The offsets of the records that the topic `mqtt` still has."""
-    offsets = []
-    offset = fleet.replica.log_start_offset
-    while records := fetched(fleet.world, fetch(fleet.keeper, offset, topic="mqtt")).rows.records:
-        offsets += [one.offset for one in records]
-        offset = offsets[-1] + 1
-    return offsets
 
 
 @pytest.mark.main_path
@@ -155,7 +145,7 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     fleet.world.run(6)
     size_bytes = fleet.replica.log.size_bytes
     pass_days(fleet.world, 8, seconds=30)
-    assert stored_offsets(fleet) == [0, 1, *range(2500, 3001)]  # the last record of a pass stays
+    assert stored_offsets(fleet.world, "mqtt") == [0, 1, *range(2500, 3001)]  # the last record of a pass stays
     (hold,) = fleet.keeper.broker.parts.holds.by_leader.values()
     session, group = hold.overdue
     assert (session.reader.name, session.reader.unread_max) == ("ANONYMOUS/valve", 1)
@@ -163,7 +153,7 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     assert hold.of(Standing.KEPT) == group  # it is the one to blame if a disk fills
     commit(fleet.world, "billing", 3001, topic="mqtt")
     fleet.world.run(60)
-    assert stored_offsets(fleet) == [0, 1, 3000]
+    assert stored_offsets(fleet.world, "mqtt") == [0, 1, 3000]
     assert fleet.replica.log.size_bytes < size_bytes / 3
     assert fleet.client(2).resume("valve").take_payloads() == [b"close"]
     assert len(fleet.client(2).resume("stuck").take_payloads()) == 1

@@ -7,7 +7,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.consumers import call, store
-from tests.simulation.scenes import leader, replica_of
+from tests.simulation.scenes import fetch, fetched, leader, replica_of
 
 DAY_SECONDS = 86_400
 HOUR_SECONDS = 0.25
@@ -53,6 +53,23 @@ def pass_days(world, days, seconds=2.0):
 
 def log_start(world, partition=0, topic="t"):
     return replica_of(leader(world, partition, topic), partition, topic).log_start_offset
+
+
+def stored_offsets(world, topic):
+    """The offsets of the records that partition 0 still has."""
+    node = leader(world, topic=topic)
+    offsets = []
+    offset = 0
+    while True:
+        offset = max(offset, replica_of(node, topic=topic).log_start_offset)
+        part = fetched(world, fetch(node, offset, topic=topic))
+        if part.error.code == pb.OUT_OF_RANGE:  # a trim came between
+            continue
+        assert not part.error.code, part.error
+        if not part.rows.records:
+            return offsets
+        offsets += [one.offset for one in part.rows.records]
+        offset = offsets[-1] + 1
 
 
 def at_coordinator(world, group, method, request):
