@@ -30,12 +30,13 @@ from quorumlog.records import AnyK, AnyV, Typed
 from quorumlog.util.clock import monotonic, monotonic_function
 from quorumlog.util.durations import Duration, Timeout, limit
 from quorumlog.util.process import PROCESS, check_process
-from quorumlog.util.signals import stopping_on_signal
+from quorumlog.util.signals import is_exiting, stopping_on_signal
 from quorumlog.util.timeouts import within
 
 CONNECT_SECONDS_MIN = 0.5
 """Lets a lazy client connect even if it only calls `get(timeout=0)`."""
 NEW_PARTITIONS_SECONDS = 10.0
+LAST_ACKS_SECONDS = 10.0
 
 
 class Worker(Typed[AnyV, AnyK]):
@@ -237,6 +238,8 @@ class Worker(Typed[AnyV, AnyK]):
             await self._open_for(handling.concurrency)
             with stopping_on_signal(self.stop, enabled=stop_on_signal):
                 await JobTasks(self, self.stop, handling, self._report_failure).run()
+                if is_exiting():  # a consumer's `run` raises SystemExit as soon as this has returned
+                    await self._wait_for_acks(Deadline(LAST_ACKS_SECONDS))
 
     @contextmanager
     def _reporting_failure(self) -> Iterator[None]:
@@ -373,6 +376,13 @@ class Worker(Typed[AnyV, AnyK]):
     async def _wait_for_sends(self, deadline: Deadline) -> None:
         while any(stream.session.finishing for stream in self._streams) and not deadline.passed:  # noqa: ASYNC110
             await asyncio.sleep(SENDS_POLL_SECONDS)  # they end in the threads of any clients
+
+    async def _wait_for_acks(self, deadline: Deadline) -> None:
+        await self._wait_for_sends(deadline)
+        for stream in self._streams:
+            stream.session.on_wait()
+        while any(stream.session.pending for stream in self._streams) and not deadline.passed:  # noqa: ASYNC110
+            await asyncio.sleep(SENDS_POLL_SECONDS)
 
     async def __aenter__(self) -> Self:
         await self._open_when_reachable(Deadline(None))
