@@ -16,6 +16,7 @@ from quorumlog.node.broker.leadership import slowness
 from quorumlog.node.broker.queues import cache
 from quorumlog.node.broker.unread.group_expiry import GroupExpiry
 from quorumlog.node.groups.settings import GroupSettings
+from quorumlog.node.groups.state import GroupChange, GroupsState
 from quorumlog.node.metadata import queues, quotas
 from quorumlog.node.replica import producers, snapshots
 from quorumlog.node.scheduling import requests as timer_requests
@@ -158,6 +159,7 @@ def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
     close = ConsumeStream.close
     monkeypatch.setattr(ConsumeStream, "close", close_and_keep)
     monkeypatch.setattr(GroupExpiry, "_expired_in", lambda *_: ())
+    monkeypatch.setattr(GroupsState, "_delete_group", lambda _, command: GroupChange(command.group))
     cluster = VisitedCluster()
     cluster.run_rounds(1)  # the warm-up
     leaks = {"objects of ConsumeStream", "items in ClientApi.closed_streams", "objects of Group", "bytes in STATE"}

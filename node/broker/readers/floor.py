@@ -232,9 +232,9 @@ def _place_of(replica: Replica) -> TopicPartition:
 
 
 def _group_reader(replica: Replica, row: GroupReader) -> Reader:
-    offset = row.offset
-    if row.leader_epoch > 0:
-        # After an unsafe recovery, other records may have the offsets that the group has read.
-        offset = min(offset, epoch_end(replica, row.leader_epoch)[1])
     kind = pb.READER_ARCHIVE if is_archive_group(row.group) else pb.READER_GROUP
+    offset = row.offset
+    if row.leader_epoch > 0 and (shared_end := epoch_end(replica, row.leader_epoch)[1]) < offset:
+        # An unsafe recovery has replaced records that the group has read. To go on, an archiver compares earlier ones.
+        offset = 0 if kind == pb.READER_ARCHIVE else shared_end
     return Reader(kind, row.group, offset, Standing(row.standing), row.has_members, row.is_copy)
