@@ -99,7 +99,7 @@ def test_a_relay_names_a_read_only_database_and_waits(url, server, client, topic
     with open_url(url) as db:
         create_tables(db)
         wanted = send_all(db, topic, 2)
-    login = user_with(url, {"outbox": "all", "relay": "all", "format": "select"})
+    login = user_with(url, {"outbox": "all", "relay": "all", "sent": "all", "format": "select"})
     server.fail_over()
     with relaying(client, lambda: open_url(login), topic):
         until(lambda: "read-only" in caplog.text)
@@ -147,7 +147,7 @@ def test_a_relay_never_waits_for_an_open_transaction(url, db, connect, client, t
 @on_postgresql
 def test_a_relay_that_cannot_work_yields_to_a_standby(url, db, connect, client, topic, caplog, monkeypatch):
     monkeypatch.setattr(f"{RELAY}.YIELD_SECONDS", 3600)
-    login = user_with(url, {"outbox": "all", "relay": "all", "format": "select"})
+    login = user_with(url, {"outbox": "all", "relay": "all", "sent": "all", "format": "select"})
     caplog.set_level("INFO", "quorumlog")
     with relaying(client, lambda: open_url(login), topic):
         until(lambda: "is active" in caplog.text)
@@ -165,7 +165,7 @@ def test_a_locked_out_relay_exports_no_gauges(url, db, client, topic, monkeypatc
     meters = MeterProvider([reader := InMemoryMetricReader()])
     monkeypatch.setattr(metrics, "get_meter_provider", lambda: meters)
     monkeypatch.setattr(f"{RELAY}.DEADLINE_SECONDS", 1)
-    login = user_with(url, {"outbox": "all", "relay": "all", "format": "select"})
+    login = user_with(url, {"outbox": "all", "relay": "all", "sent": "all", "format": "select"})
     role, db.autocommit = sqlalchemy.make_url(login).username, True
     with relaying(client, lambda: open_url(login), topic):
         until(lambda: gauges_of(reader, topic))

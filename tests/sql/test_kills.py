@@ -65,7 +65,7 @@ def test_each_committed_order_is_booked_once_and_only_with_the_inbox(url, seed, 
         for table, columns in tables.items():
             db.execute(f"create table {table} ({columns})")
         db.execute("insert into customers values (0, ''), (1, '')")
-    own = [f"quorumlog_{one}" for one in ("format", "outbox", "inbox", "relay")]
+    own = [f"quorumlog_{one}" for one in ("format", "outbox", "inbox", "relay", "sent")]
     login = user_with(url, dict.fromkeys([*tables, *own], "all"), prefix="")
 
     def ids(table):
