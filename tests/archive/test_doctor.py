@@ -22,8 +22,7 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         capfd.readouterr()
         main(["doctor", "--output", "json", "-b", bootstrap])
         findings = json.loads(capfd.readouterr().out)["findings"]
-        codes = [one["code"] for one in findings if one["subject"].startswith("group")]
-        return [code for code in codes if code != "RECORDS_MISSED"]  # that one stays for a day
+        return [one["code"] for one in findings if one["subject"].startswith("group")]
 
     with quorumlog.connect(bootstrap) as client, client.producer() as producer:
         client.topics.create("logs", partitions=1)
