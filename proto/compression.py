@@ -60,6 +60,14 @@ def deflate(codec: int, data: bytes, *, fast: bool = False) -> bytes:
     raise _unknown(codec)
 
 
+def deflate_within_ratio(data: bytes) -> tuple[pb.Compression.ValueType, bytes]:
+    """Return a codec and `data` compressed with it, but never so well that a node takes it for a decompression bomb."""
+    packed = deflate(pb.ZSTD, data)
+    if len(packed) * INFLATED_RATIO_MAX < len(data):
+        return pb.LZ4, deflate(pb.LZ4, data)  # its ratio always stays below 256
+    return pb.ZSTD, packed
+
+
 def _deflate_lz4(data: bytes) -> bytes:
     """Write the frame that Kafka writes, which cramjam cannot. The batch's CRC covers it.
 

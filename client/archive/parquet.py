@@ -23,6 +23,11 @@ from quorumlog.util.arrow import record_schema
 TRAILER_BYTES = 8
 """A file ends with the size of its metadata, and the magic."""
 
+TIMESTAMP_MS_MAX = 253_402_214_400_000
+"""9999-12-31T00:00Z, the latest time in the column `timestamp`. One far beyond it makes DuckDB fail on the column."""
+TIMESTAMP_HEADER = "ql-timestamp-ms"
+"""The last header of each row that has TIMESTAMP_MS_MAX. It holds the record's own timestamp, in decimal digits."""
+
 _MAGIC = b"PAR1"
 _FOOTER_KEY = b"quorumlog.archive"
 _CHECKSUMS_KEY = b"quorumlog.checksums"
@@ -58,6 +63,7 @@ class Encoder:
 
     def add_row_group(self, rows: Rows) -> None:
         count = len(rows.offsets)
+        rows = rows._replace(columns=_with_capped_timestamps(rows.columns))
         columns = [
             pa.repeat(pa.scalar(self._tp.topic, pa.string()), count),
             pa.repeat(pa.scalar(self._tp.partition, pa.int32()), count),
@@ -130,7 +136,32 @@ def decode_row_group(metadata: bytes, number: int, extent: Extent, data: bytes, 
         timestamps_ms=table["timestamp"].cast(pa.int64()).to_pylist(),
         headers=_decode_headers(table["headers"].combine_chunks()),
     )
-    return Rows(table["offset"].to_pylist(), table["leader_epoch"].to_pylist(), columns)
+    return Rows(table["offset"].to_pylist(), table["leader_epoch"].to_pylist(), _with_own_timestamps(columns))
+
+
+def _with_capped_timestamps(columns: RecordColumns) -> RecordColumns:
+    if max(columns.timestamps_ms) < TIMESTAMP_MS_MAX:
+        return columns
+    headers = [
+        pairs if own_ms < TIMESTAMP_MS_MAX else (*pairs, (TIMESTAMP_HEADER, b"%d" % own_ms))
+        for own_ms, pairs in zip(columns.timestamps_ms, columns.headers, strict=True)
+    ]
+    capped_ms = [min(own_ms, TIMESTAMP_MS_MAX) for own_ms in columns.timestamps_ms]
+    return columns._replace(timestamps_ms=capped_ms, headers=headers)
+
+
+def _with_own_timestamps(columns: RecordColumns) -> RecordColumns:
+    """The reverse of `_with_capped_timestamps`. Files of release 0.7 have no such headers."""
+    if TIMESTAMP_MS_MAX not in columns.timestamps_ms:
+        return columns
+    timestamps_ms = list(columns.timestamps_ms)
+    headers = list(columns.headers)
+    for index, pairs in enumerate(columns.headers):
+        name, digits = pairs[-1] if pairs else ("", None)
+        if timestamps_ms[index] == TIMESTAMP_MS_MAX and name == TIMESTAMP_HEADER and digits and digits.isdigit():
+            timestamps_ms[index] = int(digits)
+            headers[index] = pairs[:-1]
+    return columns._replace(timestamps_ms=timestamps_ms, headers=headers)
 
 
 def _parse(metadata: bytes) -> Any:

@@ -5,6 +5,7 @@ import random
 import subprocess
 import sys
 
+import duckdb
 import pyarrow.parquet as pq
 import pytest
 
@@ -13,6 +14,7 @@ from quorumlog.archive import footer, reading, writing
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.links import Link, read_link, write_link
 from quorumlog.archive.location import open_store
+from quorumlog.archive.parquet import TIMESTAMP_HEADER, TIMESTAMP_MS_MAX
 from quorumlog.archive.writing import FileBuilder
 from quorumlog.proto.batch import CONTROL
 from quorumlog.util.arrow import record_schema
@@ -60,6 +62,25 @@ def test_every_field_comes_back_unchanged(tmp_path):
         "partition": 3,
         "value": b"first",
     }
+
+
+@pytest.mark.slow
+def test_distant_timestamps_come_back_and_break_no_query_by_time(tmp_path):
+    now_ms = 1_700_000_000_000
+    timestamps = [now_ms, now_ms * 10**6, TIMESTAMP_MS_MAX, TIMESTAMP_MS_MAX - 1, 2**63 - 1]
+    headers = [(), (("a", b"1"),), (), (), ()]
+    builder = FileBuilder(CHAIN, partition=0, previous=None)
+    builder.add(batch(0, [b""] * 5, timestamps=timestamps, headers=dict(enumerate(headers))))
+    chain = Chain(open_store(tmp_path), CHAIN, 0)
+    chain.append(builder.build())
+    (rows,) = read_all(chain.newest())
+    assert (rows.columns.timestamps_ms, rows.columns.headers) == (timestamps, headers)
+    query = f"""
+        select "offset", headers[-1].name from '{tmp_path}/logs/*/*/*.parquet'
+        where timestamp > '2024-01-01' and year(timestamp) > 2024 order by 1
+    """
+    expected = [(1, TIMESTAMP_HEADER), (2, TIMESTAMP_HEADER), (3, None), (4, TIMESTAMP_HEADER)]
+    assert duckdb.execute(query).fetchall() == expected
 
 
 def test_a_large_file_is_read_by_row_groups(tmp_path, monkeypatch):

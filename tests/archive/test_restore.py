@@ -10,10 +10,16 @@ from functools import partial
 import pytest
 
 from quorumlog.archive import writing
+from quorumlog.archive.chain import Chain
+from quorumlog.archive.location import open_store
 from quorumlog.cli.main import main
 from quorumlog.errors import TimedOut
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.batch import encode_columns, header_for, seal
+from quorumlog.proto.compression import deflate
 from quorumlog.tools.archiver import restore_target
 from tests.archive.archived_topic import ArchivedTopic
+from tests.archive.files import CHAIN
 from tests.harness.cluster import Cluster
 
 pytestmark = pytest.mark.slow
@@ -73,6 +79,18 @@ def test_records_come_back_as_they_were_although_their_topic_is_gone(client, new
     assert restore(topic, target=topic.name) == 0
     assert contents(client, topic.name) == expected
     assert client.topics.describe(topic.name).configs["retention.ms"] == "-1"
+
+
+def test_a_record_that_fits_a_topic_only_when_compressed_comes_back(client, new_topic, restore, tmp_path):
+    topic = new_topic()
+    client.topics.delete(topic.name)
+    value = bytes(17 << 20)  # zstd would shrink it more than a node allows
+    builder = writing.FileBuilder(CHAIN._replace(topic=topic.name), partition=0, previous=None)
+    header = header_for(1, first_timestamp_ms=1, compression=pb.LZ4)
+    builder.add(seal(header, deflate(pb.LZ4, encode_columns([value]))))
+    Chain(open_store(tmp_path), CHAIN._replace(topic=topic.name), 0).append(builder.build())
+    assert restore(topic) == 0
+    assert [restored == value for _, _, _, restored, _ in contents(client, f"{topic.name}.copy")] == [True]
 
 
 def test_a_range_is_chosen_by_each_timestamp_or_by_offset(client, new_topic, restore, capsys):

@@ -8,11 +8,11 @@ from quorumlog.aio.producing.conditional import BATCH_BYTES_MAX
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.archive.rows import slice_columns
 from quorumlog.core.consumer.chunk import read_batch
-from quorumlog.core.producer.encoding import compress
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, OffsetConflict, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL, RecordColumns, encode_columns, header_for, seal
+from quorumlog.proto.compression import deflate_within_ratio
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.tools.archiver.source import Log, Source
 
@@ -74,12 +74,20 @@ def encode_batches(columns: RecordColumns) -> list[pb.RecordBatch]:
         values, keys, timestamps_ms, headers = slice_columns(columns, part)
         sparse_headers = {index: pairs for index, pairs in enumerate(headers) if pairs}
         payload = encode_columns(values, keys, sparse_headers, timestamps_ms)
-        codec, payload = compress(payload, pb.ZSTD if len(payload) > PLAIN_BYTES_MAX else pb.NONE)
+        codec, payload = _compressed_if_large(payload)
         header = header_for(
             len(values), first_timestamp_ms=timestamps_ms[0], max_timestamp_ms=max(timestamps_ms), compression=codec
         )
         batches.append(seal(header, payload))
     return batches
+
+
+def _compressed_if_large(payload: bytes) -> tuple[int, bytes]:
+    if len(payload) > PLAIN_BYTES_MAX:
+        codec, packed = deflate_within_ratio(payload)
+        if len(packed) < len(payload):
+            return codec, packed
+    return pb.NONE, payload
 
 
 def _batch_slices(columns: RecordColumns) -> Iterator[slice]:

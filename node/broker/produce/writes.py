@@ -19,7 +19,7 @@ from quorumlog.node.queues.moves import MoveId, describe
 from quorumlog.node.queues.replicated.move_receipts import MoveReceipts
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchHeader, header_for, header_of, seal
-from quorumlog.proto.compression import INFLATED_RATIO_MAX, deflate
+from quorumlog.proto.compression import deflate_within_ratio
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import Receipt
 from quorumlog.proto.invalid import BatchInvalid
@@ -154,12 +154,7 @@ def _compress_if_too_large(payload: bytes, size_bytes_max: int) -> tuple[pb.Comp
     """
     if len(payload) <= size_bytes_max:
         return pb.NONE, payload
-    codec = pb.ZSTD
-    packed = deflate(pb.ZSTD, payload)
-    # Readers refuse a higher ratio as a decompression bomb. LZ4's ratio always stays below 256.
-    if len(packed) * INFLATED_RATIO_MAX < len(payload):
-        codec = pb.LZ4
-        packed = deflate(pb.LZ4, payload)
+    codec, packed = deflate_within_ratio(payload)
     if len(packed) > size_bytes_max:
         raise BatchInvalid(pb.RECORD_TOO_LARGE, f"a record of {len(payload)} bytes is too large for any topic")
     return codec, packed
