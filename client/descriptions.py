@@ -38,6 +38,8 @@ class TopicDescription:
     config_entries: tuple[ConfigEntry, ...] = ()
     created_at_ms: int = field(default=0, compare=False)
     """When it was created or restored, in Unix milliseconds. A full restore keeps the id."""
+    mirrored: bool = False
+    """Whether a mirror copies it from another cluster, and it is not promoted yet."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from quorumlog.archive.store import Store
 
+_REGISTER = ".~topics"
 _CHAIN_FOLDER = re.compile(r"((?:[0-9a-f]{2})+)-(0|[1-9][0-9]{0,18})")
 _FILE = re.compile(r"[0-9]{20}\.parquet")
 _EXPIRY_MARK = re.compile(r"\.expired-([0-9]{20})")
@@ -52,6 +53,16 @@ def list_chains(store: Store, topic: str) -> list[ChainId]:
     """Return the ids of all folders that a topic has in the archive, oldest first."""
     parsed = [parse_chain_id(topic, name) for name in store.folders(topic)]
     return sorted(filter(None, parsed), key=lambda chain: chain.created_ms)
+
+
+def register_topic(store: Store, topic: str) -> None:
+    """Record that a topic is archived here. One without records has no folder that would show it."""
+    store.put_if_absent(f"{_REGISTER}/{topic}", b"")
+
+
+def knows_topic(store: Store, topic: str) -> bool:
+    """Whether a topic of this name was ever archived here."""
+    return topic in store.names(_REGISTER) or bool(list_chains(store, topic))
 
 
 def list_partitions(store: Store, chain: ChainId) -> list[int]:

@@ -215,4 +215,5 @@ def describe(topic: pb.TopicMetadata, entries: tuple[pb.ConfigEntry, ...] = ()) 
         configs=dict(topic.configs),
         config_entries=tuple(ConfigEntry(entry.name, entry.value, entry.is_default, entry.help) for entry in entries),
         created_at_ms=topic.created_at_ms,
+        mirrored=topic.mirrored,
     )

@@ -13,7 +13,8 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from quorumlog.aio.queueing.queue_calls import list_queues
-from quorumlog.archive.store import Store, check_conditional_writes
+from quorumlog.archive.names import knows_topic, register_topic
+from quorumlog.archive.store import KEYS_REFUSED, Store, check_conditional_writes
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import QuorumlogError, WrongCluster
 from quorumlog.proto.findings.archives import FINISHED, RUNNING
@@ -27,6 +28,8 @@ from quorumlog.tools.archiver.progress import ArchiveGroup
 from quorumlog.tools.archiver.source import Log, Source
 from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, chain_id_of, check_not_compacted, decided_lives
 from quorumlog.tools.archiver.upkeep import Expirer, Trimmer
+from quorumlog.tools.backup.remote import for_each
+from quorumlog.util.clock import monotonic
 from quorumlog.util.threads import in_thread
 from quorumlog.util.timeouts import within
 
@@ -78,18 +81,27 @@ class ArchiveRun:
         """The topics of which the user was last told that they fall behind."""
 
     async def check(self) -> None:
-        """Raise QuorumlogError if a topic can never be archived, a permission is missing, or the store is unfit."""
-        for topic in (await self._source.topics(self._options.topics)).values():
-            if isinstance(topic, QuorumlogError):
-                raise topic
-            await self._check_archivable(topic)
+        """Raise QuorumlogError if a new topic cannot be archived, a permission is missing, or the store is unfit.
+
+        A topic that the archive knows is no typing mistake. Its trouble is left to the rounds, so others go on.
+        """
+        for name, topic in (await self._source.topics(self._options.topics)).items():
+            try:
+                if isinstance(topic, QuorumlogError):
+                    raise topic
+                await self._check_archivable(topic)
+            except QuorumlogError:
+                if not await in_thread(partial(knows_topic, self._store, name)):
+                    raise
         await check_may_report(self._source, self._group.name)
         await in_thread(partial(check_conditional_writes, self._store))
+        await for_each(self._options.topics, lambda name: in_thread(partial(register_topic, self._store, name)))
 
     async def run(self, terminated: asyncio.Event) -> list[Failure]:
         """Archive until all partitions have stopped, and return what has failed.
 
         With `until_idle`, or once `terminated` is set, store the records that wait, however few, and return.
+        Raises QuorumlogError for what only a new process can cure: another cluster, or keys that the store refuses.
         """
         while True:
             is_finishing = self._options.until_idle or terminated.is_set()
@@ -99,9 +111,17 @@ class ArchiveRun:
                 if self._options.until_idle and self._describing.error is None:
                     await self._commit(FINISHED)
                 return self._failures()
+            self._check_keys()
             self._failure_log.update(self._failures())
             if not has_grown:
                 await self._pause(terminated, is_finishing)
+
+    def _check_keys(self) -> None:
+        """Raise once the store has refused the keys for the request timeout. A role's keys are renewed sooner."""
+        for _, duty in self._duties():
+            has_lasted = monotonic() - duty.failing_since >= self._source.timeout
+            if duty.error is not None and duty.error.code == KEYS_REFUSED and has_lasted:
+                raise duty.error
 
     async def _pause(self, terminated: asyncio.Event, is_finishing: bool) -> None:
         await asyncio.sleep(PAUSE_SECONDS_MIN)
@@ -115,7 +135,11 @@ class ArchiveRun:
         """Yield each duty, with what its failure means for the user."""
         yield "nothing is archived", self._describing
         yield f"the progress is not committed to group {self._group.name}", self._committing
+        # A deleted topic leaves nothing to archive. But if all are missing, this may be the wrong cluster.
+        has_any_topic = not all(topic.is_deleted for topic in self._topics)
         for topic in self._topics:
+            if not (topic.is_deleted and has_any_topic):
+                yield f"{topic.name} is not archived", topic.checking
             yield from topic.duties()
 
     def _failures(self) -> list[Failure]:
@@ -133,7 +157,7 @@ class ArchiveRun:
         is_copying = any(not work.is_finished and work.copying.error is None for work in self._partitions())
         if is_copying:
             return False
-        upkeep = [work.trimming for work in self._open_partitions() if self._trimmer]
+        upkeep = [work.trimming for work in self._trimmable_partitions() if self._trimmer]
         upkeep += [work.expiring for work in self._open_partitions() if self._expirer]
         return not any(duty.is_requested for duty in upkeep)  # a requested duty still waits for an attempt
 
@@ -143,6 +167,10 @@ class ArchiveRun:
     def _open_partitions(self) -> list[PartitionWork]:
         """The partitions for which the end of the chain has been found."""
         return [work for work in self._partitions() if work.archiver is not None]
+
+    def _trimmable_partitions(self) -> list[PartitionWork]:
+        mirrored = {topic.name for topic in self._topics if topic.description and topic.description.mirrored}
+        return [work for work in self._open_partitions() if work.log.topic not in mirrored]
 
     async def _round(self, is_finishing: bool) -> bool:
         """Return whether a chain has grown, so that more may be waiting."""
@@ -177,9 +205,12 @@ class ArchiveRun:
         with self._describing.attempt():
             described = await self._source.topics(self._options.topics)
             for topic in self._topics:
+                was_deleted = topic.is_deleted
                 if topic.checking.is_due:
                     with topic.checking.attempt():
                         await self._follow(topic, described[topic.name])
+                if topic.is_deleted and not was_deleted:
+                    self._note(f"warning: topic {topic.name!r} no longer exists, so nothing more of it is archived")
                 if topic.checking.error is not None:
                     topic.refuse(described[topic.name])  # nothing of it is archived until a check succeeds
         if isinstance(self._describing.error, WrongCluster):  # another cluster answers at the address: end the run
@@ -194,9 +225,10 @@ class ArchiveRun:
         if described is known:
             return
         check_not_compacted(described)
-        if known is None or chain_id_of(known) != chain_id_of(described):  # it is new, or needs another chain
+        is_promoted = known is not None and known.mirrored and not described.mirrored
+        if known is None or is_promoted or chain_id_of(known) != chain_id_of(described):  # the last needs another chain
             await self._prepare_new_topic(described)
-        elif self._trimmer and _has_retention(described) and not _has_retention(known):
+        elif self._trimmer and not described.mirrored and _has_retention(described) and not _has_retention(known):
             self._note(
                 f"warning: topic {topic.name!r} has a retention again, which may delete records before they are "
                 "archived; restart the archiver to turn it off"
@@ -214,7 +246,10 @@ class ArchiveRun:
         """Check a topic that is new to this run, and turn its retention off if the archiver is to trim it."""
         await self._check_archivable(topic)
         await decided_lives(self._store, chain_id_of(topic))  # raises if the operator must act first
-        if self._trimmer and _has_retention(topic):
+        if self._trimmer and topic.mirrored:
+            # A promotion would find records missing. With a retention of its own, it would not follow the source's.
+            self._note(f"{topic.name} is a mirror's copy, so --local waits for its promotion")
+        elif self._trimmer and _has_retention(topic):
             await self._source.turn_retention_off(topic)
             self._note(
                 f"{topic.name}: set retention.ms and retention.bytes to -1; now only the archiver deletes records"
@@ -231,11 +266,11 @@ class ArchiveRun:
 
     async def _tidy_up(self) -> None:
         if self._trimmer is not None:
-            await self._trimmer.trim([work for work in self._open_partitions() if work.trimming.is_due])
+            await self._trimmer.trim([work for work in self._trimmable_partitions() if work.trimming.is_due])
         if self._expirer is not None:
             await for_a_round([work for work in self._open_partitions() if work.expiring.is_due], self._expirer.expire)
             for topic in self._topics:
-                if topic.description is not None and topic.expiring.is_due:
+                if (topic.description is not None or topic.is_deleted) and topic.expiring.is_due:
                     await self._expirer.expire_older_chains(topic)
 
 

@@ -64,7 +64,9 @@ class Source:
     async def topics(self, names: Collection[str]) -> dict[str, TopicDescription | QuorumlogError]:
         """Describe topics as they are now. That takes one small call, unless the cluster's metadata has changed."""
         version = (await self.cluster.ask_anyone(ask_nodes, self.timeout)).catalogue_version
-        if version > self._metadata_version or not self._topics.keys() >= set(names):
+        # A promotion does not raise the version.
+        has_mirrored = any(isinstance(topic, TopicDescription) and topic.mirrored for topic in self._topics.values())
+        if version > self._metadata_version or has_mirrored or not self._topics.keys() >= set(names):
             failed = await self.cluster.refresh(names, self.timeout)
             for name in names:
                 self._topics[name] = failed.get(name) or self.cluster.cache.topics[name].description

@@ -14,7 +14,7 @@ from quorumlog.archive.lives import Lives, read_lives
 from quorumlog.archive.names import ChainId, list_chains, list_partitions
 from quorumlog.archive.store import Store
 from quorumlog.descriptions import TopicDescription
-from quorumlog.errors import QuorumlogError
+from quorumlog.errors import ArchiveDamaged, QuorumlogError, UnknownTopic
 from quorumlog.proto.findings.archives import BEHIND, FAILING, FINISHED, REPORT_SECONDS
 from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.backlog import FileLimits
@@ -90,7 +90,7 @@ class TopicWork:
     checking: Duty = field(default_factory=Duty)
     """Makes sure that the topic exists, and may be archived."""
     expiring: Duty = field(default_factory=Duty)
-    """Deletes old files of the chains from before a restore, a promotion or a recovery."""
+    """Deletes old files of the chains from before a restore, a promotion or a recovery, and of a deleted topic."""
 
     def accept(self, description: TopicDescription) -> None:
         """Archive the topic as it is described. Known partitions keep their state."""
@@ -124,8 +124,7 @@ class TopicWork:
             yield log, Commit(state, end)
 
     def duties(self) -> Iterator[tuple[str, Duty]]:
-        """Yield each duty, with what its failure means."""
-        yield f"{self.name} is not archived", self.checking
+        """Yield each duty but `checking`, with what its failure means."""
         yield f"older chains of {self.name} do not expire", self.expiring
         for work in self.partitions.values():
             yield f"{work.log} is not archived", work.copying
@@ -135,6 +134,11 @@ class TopicWork:
     def archivers(self) -> list[PartitionArchiver]:
         """The archivers of the partitions for which the end of the chain has been found."""
         return [work.archiver for work in self.partitions.values() if work.archiver is not None]
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether the cluster has no topic of this name."""
+        return isinstance(self.checking.error, UnknownTopic)
 
     @property
     def is_behind(self) -> bool:
@@ -186,9 +190,15 @@ def expire_other_chains(
 ) -> None:
     """Expire the files of all chains of a topic, except those of the `current` chains and partitions.
 
-    `needed_from` has the offset for `Chain.expire`, by partition.
+    `needed_from` has the offset for `Chain.expire`, by partition. Damage is raised once the other chains have expired.
     """
+    damage = []
     for chain_id in list_chains(store, topic):
         for partition in list_partitions(store, chain_id):
             if (chain_id, partition) not in current:
-                Chain(store, chain_id, partition).expire(appended_before_ms, needed_from.get(partition))
+                try:
+                    Chain(store, chain_id, partition).expire(appended_before_ms, needed_from.get(partition))
+                except ArchiveDamaged as error:
+                    damage.append(error)
+    if damage:
+        raise damage[0]

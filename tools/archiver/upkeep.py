@@ -87,10 +87,10 @@ class Expirer:
             await in_thread(partial(work.archiver.chain.expire, wall_ms() - self._keep_ms, needed_from))
 
     async def expire_older_chains(self, topic: TopicWork) -> None:
-        """Expire the chains from before a restore, a promotion or a recovery."""
+        """Expire the chains from before a restore, a promotion or a recovery, and all chains of a deleted topic."""
         current = {(archiver.chain.id, archiver.log.partition) for archiver in topic.archivers()}
         with topic.expiring.attempt(self._interval_seconds):
-            needed_from = {one.log.partition: await self._needed_from(one.log) for one in topic.archivers()}
+            needed_from = {log.partition: await self._needed_from(log) for log in topic.partitions}
             before_ms = wall_ms() - self._keep_ms
             await in_thread(partial(expire_other_chains, self._store, topic.name, current, before_ms, needed_from))
 

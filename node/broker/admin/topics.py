@@ -98,7 +98,11 @@ class AdminHandler:
     def topic_metadata(self, topic: Topic) -> pb.TopicMetadata:
         """A topic with the leaders this node knows of."""
         metadata = pb.TopicMetadata(
-            name=topic.name, topic_id=topic.topic_id, configs=dict(topic.configs), created_at_ms=topic.created_at_ms
+            name=topic.name,
+            topic_id=topic.topic_id,
+            configs=dict(topic.configs),
+            created_at_ms=topic.created_at_ms,
+            mirrored=topic.mirrored,
         )
         for partition in topic.partitions:
             metadata.partitions.add(
