@@ -5,7 +5,6 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.holders import find_holders
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
@@ -14,14 +13,17 @@ from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_sta
 from quorumlog.core.existing import compare_topic, configs_to_raise, log_raised, without_units
 from quorumlog.core.metadata import describe
 from quorumlog.core.refusals import needing
-from quorumlog.descriptions import TopicDescription, TopicHolders
+from quorumlog.descriptions import TopicDescription, TopicHolder, TopicHolders
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TopicExists, UnknownPartition, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings.holds import CAUSE_NAMES, KIND_NAMES, release_command
 from quorumlog.proto.names import NameInvalid, check_topic_name
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.durations import Timeout, limit
 
 DEFAULT_TIMEOUT = 30.0
+NODE_SECONDS_MAX = 2.0
+"""For a node's holders, which it has in memory. Operators ask during outages too, and must not wait for a dead node."""
 
 _log = logging.getLogger("quorumlog")
 
@@ -167,7 +169,7 @@ class Topics:
         Raises:
             UnknownTopic: the topic does not exist.
         """
-        return await find_holders(self._cluster, name, Deadline(limit("timeout", timeout)))
+        return await _find_holders(self._cluster, name, Deadline(limit("timeout", timeout)))
 
     async def alter(
         self,
@@ -346,3 +348,40 @@ def _check_name(name: str) -> None:
         check_topic_name(text("topic", name, "pass the name as a str"))
     except NameInvalid as error:
         raise InvalidRequest(error.message, hint=error.hint, code="INVALID_NAME") from error
+
+
+async def _find_holders(cluster: Cluster, name: str, deadline: Deadline) -> TopicHolders:
+    topic = await cluster.topic(name, deadline.left())
+    request = pb.DescribeReadersRequest(topic=name)
+
+    async def ask(address: str) -> pb.DescribeReadersResponse | None:
+        seconds = min(NODE_SECONDS_MAX, deadline.left() or NODE_SECONDS_MAX)
+        try:
+            return await cluster.ask(address, lambda node, t: node.admin.DescribeReaders(request, timeout=t), seconds)
+        except QuorumlogError:
+            return None
+
+    addresses = sorted({leader[0] for leader in topic.leaders if leader})
+    answers = dict(zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True))
+    unknown = [number for number, leader in enumerate(topic.leaders) if not leader or answers[leader[0]] is None]
+    by_reader: dict[tuple[int, str], list[pb.Hold]] = {}
+    for answer in filter(None, answers.values()):
+        for hold in answer.holds:
+            by_reader.setdefault((hold.reader.kind, hold.reader.name), []).append(hold)
+    holders = sorted(map(_holder, by_reader.values()), key=lambda one: one.size_bytes, reverse=True)
+    return TopicHolders(tuple(holders), tuple(unknown))
+
+
+def _holder(holds: list[pb.Hold]) -> TopicHolder:
+    reader = holds[0].reader
+    return TopicHolder(
+        kind=KIND_NAMES[reader.kind],
+        name=reader.name,
+        cause=CAUSE_NAMES[holds[0].cause],
+        partitions=tuple(sorted({hold.reader.partition for hold in holds})),
+        records=sum(hold.records for hold in holds),
+        size_bytes=sum(hold.size_bytes for hold in holds),
+        oldest_ms=min(hold.oldest_ms for hold in holds),
+        stops_writes=any(hold.stops_writes for hold in holds),
+        release_command=release_command(reader.kind, reader.name),
+    )

@@ -582,7 +582,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: quorumlog, messaging_destination_name: orders, reader: group billing }
             exp_annotations:
-              summary: topic orders keeps 3kiB of overdue records for group billing
+              summary: topic orders keeps overdue records for group billing
               runbook: deploy/runbooks/QuorumlogUnreadHeld.md
 
   - name: one archiver is dead, also after its group has moved to another node, and one was only restarted

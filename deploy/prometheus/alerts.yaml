@@ -161,7 +161,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "topic {{ $labels.messaging_destination_name }} keeps {{ $value | humanize1024 }}B of overdue records for {{ $labels.reader }}"
+          summary: "topic {{ $labels.messaging_destination_name }} keeps overdue records for {{ $labels.reader }}"
           runbook: deploy/runbooks/QuorumlogUnreadHeld.md
 
       - alert: QuorumlogQueueBacklog
