@@ -1,5 +1,6 @@
 """Long chains, in stores that list in any order."""
 
+import asyncio
 import random
 from collections import Counter
 from types import SimpleNamespace
@@ -12,8 +13,11 @@ from quorumlog.archive.chain import Chain
 from quorumlog.archive.history import History
 from quorumlog.archive.lives import Stage
 from quorumlog.archive.names import expiry_mark_name, file_name
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.s3 import objects
 from quorumlog.s3.settings import BucketUrl
+from quorumlog.tools.archiver.partition import PartitionArchiver
+from quorumlog.tools.archiver.source import Log, Source
 from tests.archive.files import CHAIN
 
 ORDERS = {
@@ -60,6 +64,7 @@ def numbered_file(number):
     footer = SimpleNamespace(
         chain=CHAIN.name, partition=0, name_offset=start, start=start, end=start + 10, append_time_ms=number
     )
+    footer.leader_epoch = 1
     file = SimpleNamespace(footer=footer)
     file.data = file
     return file
@@ -112,3 +117,41 @@ def test_the_work_for_a_new_file_does_not_grow_with_the_chain(long_chain, expire
     work = work_for_a_file(20_000)
     assert work == work_for_a_file(2_000)
     assert work["requests"] < 20 > work["names"]
+
+
+class HeldLog(Source):
+    """A log with one reader, which stops each trim at its offset."""
+
+    def __init__(self):
+        self.start = 0
+        self.reader_offset = 0
+        self.last_wanted = None
+
+    async def offsets(self, log):
+        return range(self.start, 10**6)
+
+    async def trim(self, log, before_offset, archived_end, own_group, *, validate_only=False):
+        self.last_wanted = before_offset
+        if not validate_only:
+            self.start = min(before_offset, self.reader_offset)
+        held_by = pb.PartitionReader(offset=self.reader_offset) if self.reader_offset < before_offset else None
+        return pb.DeleteRecordsResponse(log_start_offset=self.start, held_by=held_by)
+
+
+def test_the_files_of_records_that_a_reader_holds_are_not_checked_again_and_again(long_chain):
+    bucket, store, _ = long_chain(100)
+    log = HeldLog()
+    archiver = PartitionArchiver(log, store, Log(CHAIN.topic, 0, CHAIN.topic_id, CHAIN.created_ms), [Stage(CHAIN, 0)])
+
+    async def trim_behind_the_reader():
+        await archiver.find_end()
+        await archiver.trim(1000, "own")
+        for log.reader_offset in (0, 25, 25, 40):
+            bucket.work.clear()
+            assert (await archiver.trim(1000, "own")).offset == log.start == log.reader_offset
+            assert log.last_wanted == 1000
+            assert bucket.work["requests"] < 10
+        log.reader_offset = 1000
+        assert (await archiver.trim(1000, "own"), log.start) == (None, 1000)
+
+    asyncio.run(trim_behind_the_reader())

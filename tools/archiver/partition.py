@@ -62,6 +62,8 @@ class PartitionArchiver:
         """Estimates the size and age of the records after `position`, from batches that are fetched as samples."""
         self.log_start = 0
         """The first offset that the cluster had when last seen."""
+        self._is_held = False
+        """Whether a reader has stopped the latest trim short."""
         self.log_end: int | None = None
         """Where the log's committed records ended when last seen, before any open transaction. None until then."""
 
@@ -204,6 +206,20 @@ class PartitionArchiver:
 
     async def trim(self, before_offset: int, own_group: str) -> pb.PartitionReader | None:
         """Delete records from the cluster, up to at most `trimmable_end`. Returns the reader for which some stay."""
+        holder = None
+        if self._is_held and before_offset > self.log_start:
+            # Ask first. Otherwise each attempt would check all the files of the records that stay.
+            holder = await self._source.holder(self.log, before_offset, self.position, own_group)
+        if holder is None:
+            holder = await self._check_and_trim(before_offset, own_group)
+        elif holder.offset > self.log_start:
+            await self._check_and_trim(holder.offset, own_group)
+            # The leader reports as held what the latest request has asked for.
+            holder = await self._source.holder(self.log, before_offset, self.position, own_group)
+        self._is_held = holder is not None
+        return holder
+
+    async def _check_and_trim(self, before_offset: int, own_group: str) -> pb.PartitionReader | None:
         if before_offset > self.log_start:
             assert self.newest is not None, "only archived records may be trimmed"
             await self.find_end()  # raises if the newest file is gone

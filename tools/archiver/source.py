@@ -176,7 +176,7 @@ class Source:
                 return range(fetched.log_start_offset, fetched.last_stable_offset)
 
     async def trim(
-        self, log: Log, before_offset: int, archived_end: Offset, own_group: str
+        self, log: Log, before_offset: int, archived_end: Offset, own_group: str, *, validate_only: bool = False
     ) -> pb.DeleteRecordsResponse:
         """Delete the records before an offset, as far as no reader but `own_group` needs them.
 
@@ -191,7 +191,11 @@ class Source:
             group=own_group,
         )
         request = pb.DeleteRecordsRequest(
-            topic_id=log.topic_id, partition=log.partition, before_offset=before_offset, copied=copied
+            topic_id=log.topic_id,
+            partition=log.partition,
+            before_offset=before_offset,
+            copied=copied,
+            validate_only=validate_only,
         )
         response: pb.DeleteRecordsResponse = await self.cluster.ask_partition_leader(
             log.topic,
@@ -200,6 +204,13 @@ class Source:
             self.timeout,
         )
         return response
+
+    async def holder(
+        self, log: Log, before_offset: int, archived_end: Offset, own_group: str
+    ) -> pb.PartitionReader | None:
+        """The reader that would stop this `trim` short, if any. It deletes nothing."""
+        response = await self.trim(log, before_offset, archived_end, own_group, validate_only=True)
+        return response.held_by if response.HasField("held_by") else None
 
     async def readers(self, log: Log) -> Sequence[pb.PartitionReader]:
         """All readers of a log, the lowest first. Those that the user may not describe have no name."""

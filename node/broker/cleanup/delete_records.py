@@ -84,7 +84,7 @@ class DeleteRecordsHandler:
         await self._metadata.current()  # a queue may have been attached through another node just now
         readers = await self._floor.readers(leader)
         deletion = Deletion(pb.HELD_FROM_ARCHIVER, offset, ignores=is_caller)
-        if is_archiver and not request.validate_only:
+        if is_archiver:  # also with `validate_only`, which is how an archiver asks while it is held
             self._holds.note(leader, deletion)
         return next(filter(deletion.waits_for, readers), None)
 
