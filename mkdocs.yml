@@ -132,30 +132,30 @@ nav:
       - Limits: reference/limits.md
       - Performance: reference/performance.md
       - Changelog: repository/CHANGELOG.md
-  - Design:
+  - For contributors:
       - Core:
           - Architecture: repository/ARCHITECTURE.md
-          - Replication: design/replication.md
-          - Storage: design/storage.md
-          - Transport: design/transport.md
-          - Metadata changes: design/metadata.md
-          - Reassignment: design/reassignment.md
-          - Repair and recovery: design/recovery.md
-          - Backup format: design/backup.md
-          - Archive format: design/archive.md
-          - Overload: design/overload.md
-          - TLS and monitoring: design/operations.md
-          - Token logins: design/tokens.md
+          - Replication: contributors/replication.md
+          - Storage: contributors/storage.md
+          - Transport: contributors/transport.md
+          - Metadata changes: contributors/metadata.md
+          - Reassignment: contributors/reassignment.md
+          - Repair and recovery: contributors/recovery.md
+          - Backup format: contributors/backup.md
+          - Archive format: contributors/archive.md
+          - Overload: contributors/overload.md
+          - TLS and monitoring: contributors/operations.md
+          - Token logins: contributors/tokens.md
       - Features:
-          - Queues: design/queues.md
-          - Timers: design/timers.md
-          - Transactions: design/transactions.md
-          - Outbox: design/outbox.md
-          - AMQP: design/amqp.md
-          - MQTT: design/mqtt.md
+          - Queues: contributors/queues.md
+          - Timers: contributors/timers.md
+          - Transactions: contributors/transactions.md
+          - Outbox: contributors/outbox.md
+          - AMQP: contributors/amqp.md
+          - MQTT: contributors/mqtt.md
       - Development:
           - Contributing: repository/CONTRIBUTING.md
           - Threat model: repository/SECURITY.md
-          - Testing: design/testing.md
-          - Benchmarks: design/benchmarks.md
+          - Testing: contributors/testing.md
+          - Benchmarks: contributors/benchmarks.md
           - Simulators and chaos runs: repository/chaos/README.md

@@ -3,7 +3,7 @@
 isort:skip_file
 MQTT sessions, as nodes store them and send them to each other. All of it needs feature level 12,
 and the fields that say so need 13 or 14.
-See docs/design/mqtt.md.
+See docs/contributors/mqtt.md.
 """
 
 from collections import abc as _abc

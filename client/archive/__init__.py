@@ -1,4 +1,4 @@
-"""The archive: a topic's history in Parquet files, in a folder or in S3. See docs/design/archive.md.
+"""The archive: a topic's history in Parquet files, in a folder or in S3. See docs/contributors/archive.md.
 
 `store` reaches the files, and `names` says where they are. `writing` and `reading` convert between records and one
 file, which `footer` describes. `chain` finds and extends the files of a partition, and `links` and `lives` join the

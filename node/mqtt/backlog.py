@@ -1,7 +1,7 @@
 """Backlogs: the offsets in the log `mqtt` of the messages that a session has not received yet.
 
 A session stores no copies of messages. Its backlog lets a returning client read only its own messages, and skip those
-of other devices. See "Backlogs" in docs/design/mqtt.md.
+of other devices. See "Backlogs" in docs/contributors/mqtt.md.
 """
 
 from __future__ import annotations

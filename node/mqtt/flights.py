@@ -2,7 +2,7 @@
 
 A persistent session stores this state as a `Progress`, so that the client's next connection, on any node, resends the
 same messages with the same packet ids. Its *cursor* is the log offset below which the client needs no message any more.
-See "Unacknowledged messages" in docs/design/mqtt.md.
+See "Unacknowledged messages" in docs/contributors/mqtt.md.
 """
 
 from __future__ import annotations

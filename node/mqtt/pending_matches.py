@@ -3,7 +3,7 @@
 The leader of the topic `mqtt` does the matching (broker/mqtt/matcher.py). Matches are kept once for each distinct
 filter, however many sessions have it. The stored offsets of a session's or a filter's matches are its *backlog*.
 A backlog's `cursor` is the offset below which its client has finished. To `coarsen` ranges joins neighbours, which
-saves memory, but adds offsets that do not match. See "Backlogs" in docs/design/mqtt.md.
+saves memory, but adds offsets that do not match. See "Backlogs" in docs/contributors/mqtt.md.
 """
 
 from __future__ import annotations

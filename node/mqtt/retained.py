@@ -1,6 +1,6 @@
 """A node's in-memory copy of MQTT's retained messages: the latest one of each topic, within a memory budget.
 
-The durable copy is the compacted topic `mqtt.retained`. See "Retained messages" in docs/design/mqtt.md.
+The durable copy is the compacted topic `mqtt.retained`. See "Retained messages" in docs/contributors/mqtt.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The replicated state machine of all MQTT sessions. It is part of the partition of the topic `mqtt`.
 
-Terms (see docs/design/mqtt.md, and mqtt.proto for the messages):
+Terms (see docs/contributors/mqtt.md, and mqtt.proto for the messages):
 - A *hub* is one node's side of MQTT, from its first client until it loses contact with the leader.
 - A *step* is a log entry that changes this state. A hub numbers its steps, so a repeated one takes effect once.
 - A *call* is a connection's request within a step: claim a session, change filters, report progress or release.

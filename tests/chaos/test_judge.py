@@ -380,7 +380,7 @@ def test_every_code_has_a_rule() -> None:
 
 
 def test_every_code_is_told() -> None:
-    page = (Path(__file__).resolve().parents[2] / "docs/design/testing.md").read_text()
+    page = (Path(__file__).resolve().parents[2] / "docs/contributors/testing.md").read_text()
     assert [code for code in CHECKERS if f"| {code} |" not in page] == []
 
 

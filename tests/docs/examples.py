@@ -1,4 +1,4 @@
-"""Runs the marked code blocks of a page. docs/design/testing.md has the convention."""
+"""Runs the marked code blocks of a page. docs/contributors/testing.md has the convention."""
 
 import os
 import re

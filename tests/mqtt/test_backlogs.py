@@ -1,7 +1,7 @@
 """Backlogs as ranges, for sessions and for the filters that they share, under random histories.
 
 A *backlog* says at which offsets of the log a session's messages are. The *keeper*, which is the log's leader, finds
-them by matching records against filters, and stores them in *checkpoints*. See "Backlogs" in docs/design/mqtt.md.
+them by matching records against filters, and stores them in *checkpoints*. See "Backlogs" in docs/contributors/mqtt.md.
 """
 
 from random import Random

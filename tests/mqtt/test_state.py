@@ -2,7 +2,7 @@
 
 A *step* is one log entry for that state. It comes from a *hub*, which serves one node's clients and sends their
 *calls*, or from the *keeper*, which is the log's leader. A session's key is its user, a zero byte and its client id.
-`fleets` means feature level 13. See docs/design/mqtt.md, and proto/mqtt.proto for the fields.
+`fleets` means feature level 13. See docs/contributors/mqtt.md, and proto/mqtt.proto for the fields.
 """
 
 from random import Random

@@ -2,7 +2,7 @@
 
 All MQTT messages are in one log, the topic `mqtt`. Its leader is the *keeper*, which looks after the sessions, and
 copies retained messages to the topic `mqtt.retained`. Each node with clients has a *hub*, which serves them from that
-log. A session's key is its user, a zero byte and its client id. See docs/design/mqtt.md.
+log. A session's key is its user, a zero byte and its client id. See docs/contributors/mqtt.md.
 """
 
 from quorumlog.chaos.sim.checks.serving import ServingRules

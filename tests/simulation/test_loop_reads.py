@@ -19,7 +19,7 @@ from tests.simulation.scenes import acked, batch, leader, others, produce, repli
 pytestmark = pytest.mark.slow
 
 DOCUMENTED = {"take_snapshot", "truncate", "repair_entries", "__init__", "start"}
-"""The functions under which docs/design/storage.md lets the loop read."""
+"""The functions under which docs/contributors/storage.md lets the loop read."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The relay's loop, for both clients. docs/design/outbox.md explains why it sends each row once."""
+"""The relay's loop, for both clients. docs/contributors/outbox.md explains why it sends each row once."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""The tables of the outbox and inbox. They are a stored format: docs/design/outbox.md describes the columns."""
+"""The tables of the outbox and inbox. They are a stored format: docs/contributors/outbox.md describes the columns."""
 
 from textwrap import dedent
 

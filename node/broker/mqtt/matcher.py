@@ -3,7 +3,7 @@
 It notes which offsets match each session's filters, so that a returning device need not scan the log. Such a list of
 offsets is a *backlog*. It also copies retained messages to `mqtt.retained`, so that they outlive the log's retention.
 Every few seconds a *checkpoint* stores both, and the offset `matched` from which the next leader continues.
-See docs/design/mqtt.md.
+See docs/contributors/mqtt.md.
 """
 
 from __future__ import annotations

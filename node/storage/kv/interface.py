@@ -200,7 +200,7 @@ class Storage(Protocol):
         """Apply the batch. It is visible to reads at once, but not yet durable.
 
         A write never waits for compaction. It waits for the disk only if it fills a memtable while a flush is syncing
-        the folder (see `atomic_flush` in docs/design/storage.md).
+        the folder (see `atomic_flush` in docs/contributors/storage.md).
 
         Raises StorageBusy (nothing was written, try again later) or StorageFailed (outcome unknown: give up leadership,
         exit).

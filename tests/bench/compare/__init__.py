@@ -1,4 +1,4 @@
-"""`make compare`: quorumlog beside Kafka, RabbitMQ and NATS. docs/design/benchmarks.md describes the method.
+"""`make compare`: quorumlog beside Kafka, RabbitMQ and NATS. docs/contributors/benchmarks.md describes the method.
 
 `plan` lists systems and workloads, and `rounds` decides whose turn it is. A `runner` looks after one of the `clusters`,
 and runs each `job` in a process of one of the `drivers`. `results` are saved as JSON, from which `tables`, `summary`,
