@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from quorumlog.aio.people import labels
+from quorumlog.aio.managing.people import labels
 from quorumlog.sync import Client
 from quorumlog.util.durations import Timeout
 

@@ -28,9 +28,9 @@ from quorumlog.util import process as _process  # noqa: F401 - notices forks fro
 if TYPE_CHECKING:
     from quorumlog import aio
     from quorumlog.aio.activity.types import ChannelInfo, ConnectionInfo, ConsumerInfo, HeldJob, QueueActivity
-    from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue, AmqpTopology
-    from quorumlog.aio.mqtt import MqttSession, RetainedMessage
-    from quorumlog.aio.quotas import Limit, Quota, TeamLimit
+    from quorumlog.aio.managing.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue, AmqpTopology
+    from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
+    from quorumlog.aio.managing.quotas import Limit, Quota, TeamLimit
     from quorumlog.aio.token_sources import ClientCredentials
     from quorumlog.codecs import JSON, Codec
     from quorumlog.core.queues.job import Job, Reject, SettleFuture
@@ -124,9 +124,9 @@ if TYPE_CHECKING:
 
 _HOMES = {
     "aio.activity.types": ("ChannelInfo", "ConnectionInfo", "ConsumerInfo", "HeldJob", "QueueActivity"),
-    "aio.mqtt": ("MqttSession", "RetainedMessage"),
-    "aio.quotas": ("Limit", "Quota", "TeamLimit"),
-    "aio.amqp": ("AmqpBinding", "AmqpExchange", "AmqpPolicy", "AmqpQueue", "AmqpTopology"),
+    "aio.managing.mqtt": ("MqttSession", "RetainedMessage"),
+    "aio.managing.quotas": ("Limit", "Quota", "TeamLimit"),
+    "aio.managing.amqp": ("AmqpBinding", "AmqpExchange", "AmqpPolicy", "AmqpQueue", "AmqpTopology"),
     "codecs": ("JSON", "Codec"),
     "core.queues.job": ("Job", "Reject", "SettleFuture"),
     "core.queues.settings": ("QueueDescription", "QueueInfo"),

@@ -8,7 +8,7 @@ import random
 from itertools import cycle
 from typing import Any
 
-from quorumlog.aio.cluster_admin import ClusterAdmin
+from quorumlog.aio.managing.cluster_admin import ClusterAdmin
 from quorumlog.chaos.faults.fault import Layout
 from quorumlog.chaos.faults.membership import MOVES, Administration
 from quorumlog.errors import QuorumlogError

@@ -12,7 +12,7 @@ from itertools import cycle
 from typing import Any, TypeVar
 
 from quorumlog import aio
-from quorumlog.aio.cluster_admin import ClusterAdmin
+from quorumlog.aio.managing.cluster_admin import ClusterAdmin
 from quorumlog.chaos.cluster.observer import METADATA
 from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import Fault, Layout

@@ -5,7 +5,7 @@ import json
 from dataclasses import asdict, fields
 from functools import partial
 
-from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
+from quorumlog.aio.managing.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
 from quorumlog.cli.arguments import add_common, open_client
 from quorumlog.cli.commands import definitions
 from quorumlog.cli.errors import UsageError

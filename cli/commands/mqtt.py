@@ -6,7 +6,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from quorumlog.aio.mqtt import MqttSession, RetainedMessage
+from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
 from quorumlog.cli.arguments import add_common, argument_type, duration, with_client
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import Cell, print_json, print_table

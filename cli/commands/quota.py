@@ -7,7 +7,7 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
-from quorumlog.aio.quotas import Amount, Quota, TeamLimit
+from quorumlog.aio.managing.quotas import Amount, Quota, TeamLimit
 from quorumlog.cli.arguments import add_common, argument_type, open_client
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import Cell, note, print_json, print_table

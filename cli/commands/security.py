@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
 from quorumlog.aio.credentials import COMMAND_LINE, Credentials, password_from_environment
-from quorumlog.aio.people import user_rows
-from quorumlog.aio.security import change_acls, delete_user
+from quorumlog.aio.managing.people import user_rows
+from quorumlog.aio.managing.security import change_acls, delete_user
 from quorumlog.cli.arguments import ClientCommand, add_common, duration, with_client
 from quorumlog.cli.commands import user_grants
 from quorumlog.cli.errors import CommandFailed, UsageError

@@ -3,7 +3,7 @@
 import argparse
 from collections.abc import Callable
 
-from quorumlog.aio.security import alter_security, describe_security, user_names
+from quorumlog.aio.managing.security import alter_security, describe_security, user_names
 from quorumlog.cli.arguments import ClientCommand
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.output import note, print_json, print_table

@@ -1,8 +1,8 @@
 """Blocking administration of topics, groups and the cluster, run in the client's background thread."""
 
 from quorumlog.aio.admin import Topics
-from quorumlog.aio.cluster_admin import ClusterAdmin
-from quorumlog.aio.groups import Groups
+from quorumlog.aio.managing.cluster_admin import ClusterAdmin
+from quorumlog.aio.managing.groups import Groups
 from quorumlog.sync.blocking import AdminApi, blocking
 
 

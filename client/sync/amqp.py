@@ -1,6 +1,6 @@
 """The AMQP topology in the blocking client."""
 
-from quorumlog.aio.amqp import Amqp as AsyncAmqp
+from quorumlog.aio.managing.amqp import Amqp as AsyncAmqp
 from quorumlog.sync.blocking import AdminApi, blocking
 
 

@@ -1,6 +1,6 @@
 """MQTT's sessions and retained messages in the blocking client."""
 
-from quorumlog.aio.mqtt import Mqtt as AsyncMqtt
+from quorumlog.aio.managing.mqtt import Mqtt as AsyncMqtt
 from quorumlog.sync.blocking import AdminApi, blocking
 
 

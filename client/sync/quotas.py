@@ -1,7 +1,7 @@
 """Quotas and limits in the blocking client."""
 
-from quorumlog.aio.quotas import Limits as AsyncLimits
-from quorumlog.aio.quotas import Quotas as AsyncQuotas
+from quorumlog.aio.managing.quotas import Limits as AsyncLimits
+from quorumlog.aio.managing.quotas import Quotas as AsyncQuotas
 from quorumlog.sync.blocking import AdminApi, blocking
 
 

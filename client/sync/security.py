@@ -1,7 +1,7 @@
 """Users and ACLs in the blocking client."""
 
-from quorumlog.aio.security import Acls as AsyncAcls
-from quorumlog.aio.security import Users as AsyncUsers
+from quorumlog.aio.managing.security import Acls as AsyncAcls
+from quorumlog.aio.managing.security import Users as AsyncUsers
 from quorumlog.sync.blocking import AdminApi, blocking
 
 

@@ -6,7 +6,7 @@ import re
 import pytest
 
 import quorumlog
-from quorumlog.aio.amqp import Amqp
+from quorumlog.aio.managing.amqp import Amqp
 from quorumlog.cli.main import main
 from tests.amqp.site import counts, exactly, listen, pump, refused, send
 from tests.console.web import Http, console_address

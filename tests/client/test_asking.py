@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from quorumlog.aio.cluster import Cluster
-from quorumlog.aio.cluster_admin import ClusterAdmin
+from quorumlog.aio.managing.cluster_admin import ClusterAdmin
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
 

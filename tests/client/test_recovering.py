@@ -10,9 +10,9 @@ from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
-from quorumlog.aio import cluster_admin
 from quorumlog.aio.cluster import Call, Cluster
-from quorumlog.aio.cluster_admin import ClusterAdmin
+from quorumlog.aio.managing import cluster_admin
+from quorumlog.aio.managing.cluster_admin import ClusterAdmin
 from quorumlog.cli.commands import members
 from quorumlog.cli.main import main
 from quorumlog.descriptions import Recovery

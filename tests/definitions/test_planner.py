@@ -7,7 +7,7 @@ from itertools import product
 
 import pytest
 
-from quorumlog.aio.amqp import AmqpTopology
+from quorumlog.aio.managing.amqp import AmqpTopology
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.scram import matches
 from quorumlog.tools.definitions.document import DefinitionsInvalid, parse

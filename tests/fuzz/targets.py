@@ -14,7 +14,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from quorumlog.aio.amqp import AmqpTopology
+from quorumlog.aio.managing.amqp import AmqpTopology
 from quorumlog.common.text import TextInvalid, decode_text
 from quorumlog.node.amqp.arguments import policy_of, set_queue_arguments
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.groups import Groups
+from quorumlog.aio.managing.groups import Groups
 from quorumlog.aio.transactions import Transactions
 from quorumlog.errors import OffsetOutOfRange, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import TypeVar
 
-from quorumlog.aio.quotas import alter_quotas
+from quorumlog.aio.managing.quotas import alter_quotas
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp

@@ -8,7 +8,7 @@ from typing import Final
 
 from google.protobuf.json_format import MessageToDict
 
-from quorumlog.aio.amqp import AmqpExchange, AmqpQueue, AmqpTopology
+from quorumlog.aio.managing.amqp import AmqpExchange, AmqpQueue, AmqpTopology
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import acl_from_wire
 from quorumlog.proto.amqp import RABBITMQ_VERSION

@@ -4,7 +4,7 @@ from contextlib import suppress
 from typing import Final
 
 from quorumlog.aio.client import Client
-from quorumlog.aio.quotas import alter_quotas
+from quorumlog.aio.managing.quotas import alter_quotas
 from quorumlog.errors import NotAuthorized
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.quotas import CONNECTIONS, QUEUES, UNLIMITED

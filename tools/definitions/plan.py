@@ -4,7 +4,7 @@ from collections import Counter
 from dataclasses import asdict, dataclass, field
 from typing import Final
 
-from quorumlog.aio.amqp import AmqpTopology
+from quorumlog.aio.managing.amqp import AmqpTopology
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl
 from quorumlog.tools.definitions.document import Entry, Json

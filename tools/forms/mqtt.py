@@ -4,7 +4,7 @@ from base64 import b64encode
 from dataclasses import asdict
 from typing import Any
 
-from quorumlog.aio.mqtt import RetainedMessage
+from quorumlog.aio.managing.mqtt import RetainedMessage
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.tools.forms.text import as_text
 

@@ -1,6 +1,6 @@
 """Parses the numbers that users write. Each function raises ValueError with a message for them."""
 
-from quorumlog.aio.quotas import Amount
+from quorumlog.aio.managing.quotas import Amount
 from quorumlog.common.units import parse_duration, parse_size
 from quorumlog.proto.quotas import UNLIMITED
 

@@ -4,7 +4,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 from quorumlog.aio.activity.types import ChannelInfo, ConnectionInfo, ConsumerInfo, HeldJob, QueueActivity
-from quorumlog.aio.amqp import queue_from
+from quorumlog.aio.managing.amqp import queue_from
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto.amqp_fields import decode_table
 

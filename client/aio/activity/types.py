@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from quorumlog.aio.amqp import AmqpQueue
+from quorumlog.aio.managing.amqp import AmqpQueue
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,6 @@ from typing import Any, SupportsIndex, Unpack, cast, overload
 
 from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics
-from quorumlog.aio.amqp import Amqp
 from quorumlog.aio.client.arguments import (
     Callback,
     CompressionName,
@@ -19,22 +18,23 @@ from quorumlog.aio.client.arguments import (
 )
 from quorumlog.aio.client.base import ClientBase
 from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.cluster_admin import ClusterAdmin
 from quorumlog.aio.consumer import Consumer
 from quorumlog.aio.consuming.discovery import compile_pattern
 from quorumlog.aio.consuming.lookup import Lookup, decoded, encode_keys, known_records
 from quorumlog.aio.consuming.subscription import Commit, ConsumerSettings
-from quorumlog.aio.groups import Groups
-from quorumlog.aio.mqtt import Mqtt
+from quorumlog.aio.managing.amqp import Amqp
+from quorumlog.aio.managing.cluster_admin import ClusterAdmin
+from quorumlog.aio.managing.groups import Groups
+from quorumlog.aio.managing.mqtt import Mqtt
+from quorumlog.aio.managing.quotas import Limits, Quotas
+from quorumlog.aio.managing.security import Acls, Users
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.queueing.delayed import Place, search_delayed
 from quorumlog.aio.queueing.scan import Match, OnProgress, Scan
 from quorumlog.aio.queues import Queues
-from quorumlog.aio.quotas import Limits, Quotas
 from quorumlog.aio.replies import REPLY_SECONDS, Requester, decode_reply, send_reply_within
 from quorumlog.aio.schedules import Schedules
-from quorumlog.aio.security import Acls, Users
 from quorumlog.aio.table import Table, TableFollower
 from quorumlog.aio.telemetry.switch import make_consumer, make_producer
 from quorumlog.aio.timers import Check, Checker, cancel

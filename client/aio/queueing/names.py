@@ -8,7 +8,7 @@ from urllib.parse import quote, unquote
 
 from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.activity.types import QueueActivity
-from quorumlog.aio.amqp import Amqp, AmqpExchange
+from quorumlog.aio.managing.amqp import Amqp, AmqpExchange
 from quorumlog.core.queues.settings import QueueDescription
 from quorumlog.errors import InvalidRequest, QuorumlogError, UnknownQueue
 from quorumlog.proto.amqp.arguments import DELAYED_PREFIX, STREAM

@@ -3,10 +3,10 @@
 from collections import Counter, defaultdict
 from dataclasses import asdict
 
-from quorumlog.aio import security
-from quorumlog.aio.people import labels, user_rows
-from quorumlog.aio.quotas import Amount
-from quorumlog.aio.security import change_acls, describe_security
+from quorumlog.aio.managing import security
+from quorumlog.aio.managing.people import labels, user_rows
+from quorumlog.aio.managing.quotas import Amount
+from quorumlog.aio.managing.security import change_acls, describe_security
 from quorumlog.errors import NotAuthorized
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json

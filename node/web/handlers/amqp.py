@@ -6,8 +6,8 @@ from dataclasses import asdict
 from hashlib import sha256
 from typing import Any, cast
 
-from quorumlog.aio.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
-from quorumlog.aio.people import label_owners
+from quorumlog.aio.managing.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
+from quorumlog.aio.managing.people import label_owners
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json, whole_number
 from quorumlog.node.web.errors import HttpError, invalid, not_found

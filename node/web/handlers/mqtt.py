@@ -3,7 +3,7 @@
 from dataclasses import asdict
 from typing import Any, Final
 
-from quorumlog.aio.mqtt import MqttSession, RetainedMessage
+from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import Arguments, Json
 from quorumlog.node.web.errors import invalid

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from quorumlog.aio.activity.types import QueueActivity
-from quorumlog.aio.people import label_owners
+from quorumlog.aio.managing.people import label_owners
 from quorumlog.aio.queueing.names import (
     count_fields,
     description_fields,

@@ -4,7 +4,7 @@ import asyncio
 from contextlib import suppress
 
 from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.people import label_owners
+from quorumlog.aio.managing.people import label_owners
 from quorumlog.aio.queueing.delayed import Place, search_delayed
 from quorumlog.aio.queueing.scan import WITHHELD, Scan
 from quorumlog.aio.queueing.search import record_of

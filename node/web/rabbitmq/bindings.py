@@ -7,7 +7,7 @@ from urllib.parse import quote, quote_plus
 
 from starlette.responses import Response
 
-from quorumlog.aio.amqp import AmqpBinding
+from quorumlog.aio.managing.amqp import AmqpBinding
 from quorumlog.node.web.accounts import TIMEOUT
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.rabbitmq.call import ManagementCall, deleted, exchange_name, first, not_found

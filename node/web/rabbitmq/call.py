@@ -8,8 +8,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quorumlog.aio.activity.types import QueueActivity
-from quorumlog.aio.amqp import AmqpTopology
 from quorumlog.aio.client import Client
+from quorumlog.aio.managing.amqp import AmqpTopology
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.node.web.accounts import TIMEOUT, Account
 from quorumlog.node.web.arguments import BODY_BYTES_MAX, Arguments, Json, read_json

@@ -4,7 +4,7 @@ from functools import partial
 
 from starlette.responses import Response
 
-from quorumlog.aio.security import user_names
+from quorumlog.aio.managing.security import user_names
 from quorumlog.node.web.arguments import Json
 from quorumlog.node.web.errors import HttpError, invalid
 from quorumlog.node.web.rabbitmq.call import GUEST, ManagementCall, deleted, first, not_found, put

@@ -6,7 +6,7 @@ from functools import partial
 
 from starlette.responses import Response
 
-from quorumlog.aio.security import alter_security, deletable_names, describe_security, user_names
+from quorumlog.aio.managing.security import alter_security, deletable_names, describe_security, user_names
 from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.errors import NotAuthorized
 from quorumlog.node.security.policy import Policy

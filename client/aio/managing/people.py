@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from quorumlog.aio.cluster import Cluster
-from quorumlog.aio.security import describe_security, user_names
+from quorumlog.aio.managing.security import describe_security, user_names
 from quorumlog.common.oidc.names import is_token_user, labelled
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb

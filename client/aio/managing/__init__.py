@@ -1,0 +1,1 @@
+"""Administration of the cluster, its users, its consumer groups, and its AMQP and MQTT ports."""
