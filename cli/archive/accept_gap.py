@@ -7,7 +7,7 @@ from typing import Any
 from quorumlog.cli.archive.place import add_connection, add_place, open_source, store_of, topic_name
 from quorumlog.cli.arguments import add_output, whole_32
 from quorumlog.cli.output import print_json
-from quorumlog.tools.archiver.decisions import Decisions
+from quorumlog.tools.archiver.gaps import accept_gap, find_gaps
 
 
 def add_accept_gap(verbs: Any) -> None:
@@ -31,13 +31,12 @@ def add_accept_gap(verbs: Any) -> None:
 async def _accept(arguments: argparse.Namespace) -> int:
     store = store_of(arguments)
     async with open_source(arguments) as source:
-        decisions = Decisions(source, store, await source.topic(arguments.topic))
-        gaps = await decisions.find_gaps()
+        gaps = await find_gaps(source, store, await source.topic(arguments.topic))
         if arguments.partition:
             gaps = [gap for gap in gaps if gap.archiver.log.partition in arguments.partition]
         if not arguments.dry_run:
             for gap in gaps:
-                await decisions.accept(gap)
+                await accept_gap(gap)
     if arguments.output == "json":
         rows = [
             {"partition": gap.archiver.log.partition, "start": gap.lost.start, "end": gap.lost.stop} for gap in gaps

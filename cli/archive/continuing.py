@@ -12,7 +12,9 @@ from quorumlog.cli.archive.place import add_connection, add_place, open_source, 
 from quorumlog.cli.arguments import add_output, argument_type
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import print_json, print_table
-from quorumlog.tools.archiver.decisions import Continuation, Decisions
+from quorumlog.tools.archiver.continuation import Choice, Continuation, plan_continuation, store_link
+from quorumlog.tools.archiver.identity import read_identity
+from quorumlog.tools.archiver.progress import ArchiveGroup
 from quorumlog.tools.forms.numbers import parse_whole
 
 
@@ -23,9 +25,9 @@ def add_continue(verbs: Any) -> None:
         help="say where a restored, promoted, recovered or new topic goes on in the archive",
         description="Say where a topic goes on in the archive, after a restore, a promotion or `cluster recover`, or "
         "after it was created again. Each partition goes on at its first record that the archive lacks, which this "
-        "command finds by comparing the two. Readers get earlier offsets from the older files. Archived records from "
-        "that offset on, which the cluster has lost, stay in their files, but are no longer read as part of the topic. "
-        "The decision cannot be changed, so look at it with --dry-run.",
+        "command finds by comparing all records that both have. Readers get earlier offsets from the older files. "
+        "Archived records from that offset on stay in their files, but are no longer read as part of the topic. "
+        "If nothing proves which files hold the offsets before the log's start, it asks for --chain.",
     )
     add_place(parser)
     add = parser.add_argument
@@ -36,10 +38,15 @@ def add_continue(verbs: Any) -> None:
         action="append",
         default=[],
         metavar="PARTITION=OFFSET",
-        help="go on at this offset, without comparing; repeatable",
+        help="go on at this offset, which may not be after the first difference; repeatable",
     )
-    add("--chain", metavar="NAME", help="the chain to continue, as `archive status` names it (default: the newest)")
+    add("--chain", metavar="NAME", help="the chain to continue, as `archive status` names it (default: the proven one)")
     add("--unrelated", action="store_true", help="it is a new topic: begin a chain that takes nothing from older ones")
+    add(
+        "--redo",
+        action="store_true",
+        help="decide again: compare anew, and with --chain or --unrelated replace what the topic has inherited",
+    )
     add("--dry-run", action="store_true", help="show the offsets, and change nothing")
     add_connection(parser)
     add_output(parser)
@@ -56,18 +63,19 @@ def _partition_and_offset(text: str) -> tuple[int, int]:
 async def _continue(arguments: argparse.Namespace) -> int:
     if arguments.unrelated and (arguments.at or arguments.chain):
         raise UsageError("an unrelated topic continues no chain", "leave out --unrelated, or --at and --chain")
+    if arguments.redo and arguments.at:
+        raise UsageError("--redo keeps all that the topic has archived itself", "leave out --at")
     chosen = dict(arguments.at)
     if len(chosen) < len(arguments.at):
         raise UsageError("--at names a partition twice", "give one offset for each")
     store = store_of(arguments)
+    identity = read_identity(store, arguments.place)
     async with open_source(arguments) as source:
-        decisions = Decisions(source, store, await source.topic(arguments.topic))
-        if arguments.unrelated:
-            planned = await decisions.plan_unrelated()
-        else:
-            planned = await decisions.plan_continuation(arguments.chain, chosen)
+        group = ArchiveGroup(source, identity.group)
+        choice = Choice(arguments.chain, chosen, arguments.unrelated, arguments.redo)
+        planned = await plan_continuation(source, store, group, await source.topic(arguments.topic), choice)
         if planned is not None and not arguments.dry_run:
-            await decisions.store_link(planned)
+            await store_link(store, planned)
     if arguments.output == "json":
         print_json(_as_json(arguments, planned))
     else:

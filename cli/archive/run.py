@@ -17,7 +17,7 @@ from quorumlog.errors import QuorumlogError
 from quorumlog.tools.archiver.backlog import FileLimits
 from quorumlog.tools.archiver.copier import Totals
 from quorumlog.tools.archiver.duty import FAILURES_SHOWN, Failure, FailureLog
-from quorumlog.tools.archiver.progress import group_at
+from quorumlog.tools.archiver.identity import Identity, choose_identity, store_identity
 from quorumlog.tools.archiver.run import PAUSE_SECONDS, ArchiveRun, Options
 from quorumlog.tools.forms.text import counted
 from quorumlog.util.signals import handling_async
@@ -126,24 +126,20 @@ async def _run(
     arguments: argparse.Namespace, terminated: asyncio.Event, totals: Totals, display: ServiceProgress
 ) -> list[Failure]:
     """Connect and archive, and return the failures that remain at the end. A start in an outage is tried again."""
-    options = Options(
-        topics=arguments.topics,
-        group=group_at(arguments.place),  # the consumer group that all archivers of this place share
-        limits=FileLimits(size_bytes=arguments.file_size, age_ms=round(arguments.file_age * 1000)),
-        local_ms=_milliseconds(arguments.local),
-        keep_ms=_milliseconds(arguments.keep),
-        until_idle=arguments.until_idle,
-    )
     store = store_of(arguments)
     failure_log = FailureLog(display.note)
     while not terminated.is_set():
         async with AsyncExitStack() as connection:
             try:
                 source = await connection.enter_async_context(open_source(arguments))
+                identity = await choose_identity(source, store, arguments.place, arguments.topics)
+                options = _options(arguments, identity)
                 run = ArchiveRun(source, store, options, totals, display.note)
                 await run.check()
+                if not await store_identity(store, identity):
+                    continue
             except QuorumlogError as error:
-                if options.until_idle or not error.may_pass:  # `may_pass` means that the cause is temporary
+                if arguments.until_idle or not error.may_pass:  # `may_pass` means that the cause is temporary
                     raise
                 failure_log.update([Failure("nothing is archived", error)])  # a service waits for an outage to end
             else:
@@ -153,6 +149,18 @@ async def _run(
             async with within(PAUSE_SECONDS):
                 await terminated.wait()
     return []
+
+
+def _options(arguments: argparse.Namespace, identity: Identity) -> Options:
+    return Options(
+        topics=arguments.topics,
+        group=identity.group,
+        limits=FileLimits(size_bytes=arguments.file_size, age_ms=round(arguments.file_age * 1000)),
+        local_ms=_milliseconds(arguments.local),
+        keep_ms=_milliseconds(arguments.keep),
+        until_idle=arguments.until_idle,
+        archive_id=identity.archive_id,
+    )
 
 
 async def _stop(running: asyncio.Task[Any], terminated: asyncio.Event) -> None:

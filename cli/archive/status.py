@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 from quorumlog.archive.chain import Chain
-from quorumlog.archive.links import read_link
 from quorumlog.archive.lives import read_lives
 from quorumlog.archive.names import ChainId, list_chains, list_partitions, list_topics
 from quorumlog.archive.store import Store, is_archive
@@ -19,8 +18,10 @@ from quorumlog.cli.errors import FAILED, CommandFailed
 from quorumlog.cli.output import Cell, Progress, print_json, print_table
 from quorumlog.common.text import first_few, printable, size
 from quorumlog.errors import ArchiveDamaged, QuorumlogError, UnknownTopic
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import BEHIND, Report, behind_finding, stalled_finding
-from quorumlog.tools.archiver.progress import ArchiveGroup, group_at
+from quorumlog.tools.archiver.identity import read_identity
+from quorumlog.tools.archiver.progress import ArchiveGroup
 from quorumlog.tools.archiver.standing import PartitionStanding, standing_of
 from quorumlog.util.clock import wall_ms
 
@@ -120,25 +121,26 @@ def _status(arguments: argparse.Namespace) -> int:
         for chain_id in chains[topic]:
             _survey(store, surveyor, chain_id, status)
         try:
-            read_lives(store, topic).check_links(store)
+            lives = read_lives(store, topic)
+            for chain_id, link in lives.links.items():
+                if link is not None:
+                    older = link.continues if link.life == chain_id else link.life
+                    status.chain(chain_id).continues = None if older is None else older.name
+            lives.check_links(store)
         except ArchiveDamaged as error:
             status.problems.append(error)
-    asyncio.run(_compare_with_cluster(arguments, store, topics, status))
+    group = read_identity(store, arguments.place).group
+    asyncio.run(_compare_with_cluster(arguments, store, group, topics, status))
     if arguments.output == "json":
-        print_json(_as_json(store, group_at(arguments.place), status))
+        print_json(_as_json(store, group, status))
     else:
         _print(status)
     return FAILED if status.problems else 0
 
 
 def _survey(store: Store, surveyor: Surveyor, chain_id: ChainId, status: Status) -> None:
-    """Read a chain's link to an older chain, and its files. Add what they hold, and any damage, to `status`."""
+    """Read a chain's files. Add what they hold, and any damage, to `status`."""
     chain = status.chain(chain_id)
-    try:
-        link = read_link(store, chain_id)
-        chain.continues = None if link is None or link.continues is None else link.continues.name
-    except ArchiveDamaged as error:
-        status.problems.append(error)
     progress = Progress()
     try:
         for partition in list_partitions(store, chain_id):
@@ -164,11 +166,13 @@ def _surveyed(survey: ChainSurvey) -> PartitionStatus:
     )
 
 
-async def _compare_with_cluster(arguments: argparse.Namespace, store: Store, topics: list[str], status: Status) -> None:
+async def _compare_with_cluster(
+    arguments: argparse.Namespace, store: Store, group_name: str, topics: list[str], status: Status
+) -> None:
     """Add what the cluster knows, such as the lag. An archive is of use without it, so a failure only warns."""
     try:
         async with open_source(arguments) as source:
-            group = ArchiveGroup(source, group_at(arguments.place))
+            group = ArchiveGroup(source, group_name)
             existing_topics = set()
             for topic in topics:
                 try:
@@ -210,7 +214,8 @@ async def _judge_archiver(group: ArchiveGroup, named_topics: list[str], expected
     behind_topics: set[str] = set()
     for commit in commits:
         report = Report.from_metadata(commit.metadata)
-        if report.is_stalled(age_seconds=commit.age_ms / 1000):  # without an age, only a reported failure counts
+        # Without an age, only a reported failure counts.
+        if report.is_stalled(age_seconds=commit.age_ms / 1000) or _is_outdated(commit.partition, report, status):
             stalled_topics.add(commit.partition.topic)
         elif report.state == BEHIND:
             behind_topics.add(commit.partition.topic)
@@ -218,6 +223,12 @@ async def _judge_archiver(group: ArchiveGroup, named_topics: list[str], expected
         if topics:
             found = make_finding(group.name, first_few(sorted(topics)))
             status.problems.append(QuorumlogError(f"{found.subject}: {found.message}", hint=found.fix, code=found.code))
+
+
+def _is_outdated(place: pb.TopicPartition, report: Report, status: Status) -> bool:
+    """Whether a report is from before `archive continue`, so that no archiver has run since."""
+    current = [chain for chain, found in status.chains.items() if found.current and chain.topic == place.topic]
+    return bool(current and report.path) and not any(report.path.startswith(f"{one.folder}/") for one in current)
 
 
 def _add_standing(partition: PartitionStatus, standing: PartitionStanding) -> None:

@@ -45,7 +45,10 @@ class Footer:
     end: int
     """The next offset to archive, and the name of the next file."""
     leader_epoch: int | None
-    """The leader epoch of the offset before `end`. None if the file only records a gap."""
+    """A leader epoch in which the log had all archived records: mostly that of the offset before `end`.
+
+    None in the files of 0.7 that only record a gap.
+    """
     append_time_ms: int
     """The latest append time in the chain up to `end`. Trimming and expiry count from it."""
     chain_max_timestamp_ms: int
@@ -98,7 +101,7 @@ def is_int64(value: object) -> bool:
     return type(value) is int and -(2**63) <= value < 2**63
 
 
-def parse_versioned(text: bytes, where: str) -> dict[str, Any]:
+def parse_versioned(text: bytes, where: str, version_max: int = FORMAT_VERSION) -> dict[str, Any]:
     """Return the other fields of a JSON object whose `version` this release can read."""
     try:
         fields = json.loads(text)
@@ -107,9 +110,9 @@ def parse_versioned(text: bytes, where: str) -> dict[str, Any]:
     version = fields.pop("version", None) if isinstance(fields, dict) else None
     if not isinstance(version, int) or version < 1:
         raise damaged(where, "it has no format version")
-    if version > FORMAT_VERSION:
+    if version > version_max:
         raise ArchiveError(
-            f"{where} has archive format {version}, and this release reads only up to {FORMAT_VERSION}",
+            f"{where} has archive format {version}, and this release reads only up to {version_max}",
             hint="upgrade quorumlog on this machine",
         )
     return dict(fields)

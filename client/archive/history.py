@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from quorumlog.archive.chain import OFFSET_MAX, Chain
 from quorumlog.archive.footer import RowGroup
-from quorumlog.archive.lives import Stage
+from quorumlog.archive.links import Stage
 from quorumlog.archive.names import parse_file_name
 from quorumlog.archive.reading import ArchiveFile
 from quorumlog.archive.rows import Rows
@@ -108,6 +108,9 @@ class History:
 
     def check_files(self, offsets: range) -> None:
         """Raise ArchiveDamaged unless these offsets are in files with intact footers, or were until those expired."""
+        if offsets and offsets.start < self._spans[0].start:
+            last = min(offsets.stop, self._spans[0].start) - 1
+            raise ArchiveDamaged(f"offsets {offsets.start} to {last} are in no file of {self._store.location}")
         for span in self._spans:
             needed = range(max(span.start, offsets.start), min(span.end, offsets.stop))
             if not needed:
@@ -139,7 +142,7 @@ class History:
         for span in self._spans:
             offsets = range(max(span.start, first), min(span.end, below))
             if offsets:
-                match = _search(span.chain, timestamp_ms, offsets)
+                match = _search(span.chain, timestamp_ms, offsets, match.gap_start)
                 if match.offset is not None:
                     break
         return match
@@ -152,6 +155,8 @@ class History:
         A row group that has no timestamp within `times_ms` is passed over without being downloaded.
         """
         span = next(span for span in self._spans if offset < span.end)
+        if offset < span.start:
+            return Absence(min(span.start, below), is_gap=False)
         limit = min(below, span.end)
         while True:
             file = _file_at(span.chain, offset, last_file)
@@ -222,8 +227,11 @@ def _overlaps(group: RowGroup, times_ms: range) -> bool:
     return group.max_timestamp_ms >= times_ms.start and group.min_timestamp_ms < times_ms.stop
 
 
-def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
-    """Find a time among `offsets`. Takes one listing, and bisects the footers."""
+def _search(chain: Chain, timestamp_ms: int, offsets: range, gap_start: int | None) -> TimeMatch:
+    """Find a time among `offsets`. Takes one listing, and bisects the footers.
+
+    `gap_start` is where a gap begins that no record of an older chain has followed.
+    """
     oldest_name_offset, names = chain.names_below(offsets.stop)  # `names` may include stray files
     open_file = cache(chain.open)
 
@@ -244,14 +252,13 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
 
     # Skip the files in which all records are earlier than the time.
     earlier_count = bisect_left(range(len(names)), True, key=reaches_time)
-    last_earlier = readable_from(earlier_count - 1) if earlier_count else None
-    if last_earlier is None:
-        name_offset = oldest_name_offset
-    elif last_earlier.footer.records:
-        name_offset = last_earlier.footer.end
-    else:  # a file without records may record a gap, which the scan must see
-        name_offset = last_earlier.footer.name_offset
-    gap_start = None
+    name_offset = oldest_name_offset
+    for index in reversed(range(earlier_count)):  # back over files without records, as the scan must see their gaps
+        file = readable_from(index)
+        if file is not None and _has_record_below(file, offsets.stop):
+            name_offset = file.footer.end
+            gap_start = None
+            break
     # Scan on from there. Usually the first file has the answer, but not if the record that had set its
     # `chain_max_timestamp_ms` (the largest timestamp of the chain so far) has expired.
     while name_offset < offsets.stop:
@@ -259,15 +266,24 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range) -> TimeMatch:
         if file is None:
             break
         footer = file.footer
-        if footer.gap and footer.name_offset > oldest_name_offset:  # a gap before the oldest record counts as expired
+        is_after_oldest = footer.name_offset > oldest_name_offset  # a gap before the oldest record counts as expired
+        if footer.gap and is_after_oldest and gap_start is None:
             gap_start = footer.gap.start
         match = _search_file(file, timestamp_ms, offsets, gap_start)
         if match.offset is not None:
             return match
-        if footer.records:
+        if gap_start is not None and _has_record_below(file, offsets.stop):
             gap_start = None
         name_offset = footer.end
     return TimeMatch(offset=None, gap_start=gap_start)
+
+
+def _has_record_below(file: ArchiveFile, offset: int) -> bool:
+    groups = file.footer.row_groups
+    if not groups or groups[0].end <= offset:
+        return bool(groups)
+    rows = file.read_row_group(0)
+    return rows is not None and rows.offsets[0] < offset
 
 
 def _search_file(file: ArchiveFile, timestamp_ms: int, offsets: range, gap_start: int | None) -> TimeMatch:

@@ -31,6 +31,7 @@ TIMESTAMP_HEADER = "ql-timestamp-ms"
 _MAGIC = b"PAR1"
 _FOOTER_KEY = b"quorumlog.archive"
 _CHECKSUMS_KEY = b"quorumlog.checksums"
+_LINK_KEY = b"quorumlog.link"
 _CRC_DIGITS = 8
 _BLANK_CRC = b"0" * _CRC_DIGITS
 _SCHEMA = record_schema()
@@ -162,6 +163,22 @@ def _with_own_timestamps(columns: RecordColumns) -> RecordColumns:
             timestamps_ms[index] = int(digits)
             headers[index] = pairs[:-1]
     return columns._replace(timestamps_ms=timestamps_ms, headers=headers)
+
+
+def encode_link(text: str) -> bytes:
+    """Return a file with the archive's columns, no rows, and a link's JSON in its metadata."""
+    sink = pa.BufferOutputStream()
+    with pq.ParquetWriter(sink, _SCHEMA) as writer:
+        writer.add_key_value_metadata({_LINK_KEY: text})
+    return bytes(sink.getvalue())
+
+
+def decode_link(data: bytes, where: str) -> bytes:
+    """The reverse of `encode_link`."""
+    try:
+        return bytes(_parse(data).metadata[_LINK_KEY])
+    except (pa.ArrowException, OSError, ValueError, KeyError, TypeError):
+        raise damaged(where, "it holds no link") from None
 
 
 def _parse(metadata: bytes) -> Any:

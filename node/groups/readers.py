@@ -9,7 +9,7 @@ from quorumlog.node.groups.group import CommittedOffset, Group
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.throw_away import Standing, standing_of
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.proto.findings.archives import is_archive_group
+from quorumlog.proto.findings.archives import Report, is_archive_group
 from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
 
 
@@ -39,7 +39,7 @@ def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) 
             rows = lowest.setdefault((alone, is_passed_over, standing, is_copy), {})
             for partition in asked[topic_id]:
                 committed = group.offsets.get(partition)
-                offset = 0 if committed is None else max(0, committed.offset)
+                offset = _needed_from(group, committed)
                 if partition not in rows or offset < rows[partition].offset:
                     rows[partition] = _Row(offset, group, committed)
     answer = ReadersAnswer()
@@ -50,6 +50,14 @@ def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) 
         if name in state.groups:
             answer.share_standings[name] = standing_of(state.groups[name], state.hours, retention_hours)
     return answer
+
+
+def _needed_from(group: Group, committed: CommittedOffset | None) -> int:
+    if committed is None:
+        return 0
+    if is_archive_group(group.name) and not committed.leader_epoch and Report.from_metadata(committed.metadata).path:
+        return 0  # a restore or a mirror has brought the commit from another log, which the archive may differ from
+    return max(0, committed.offset)
 
 
 def _to_wire(partition: TopicPartition, row: _Row, standing: int, is_copy: bool) -> GroupReader:

@@ -6,8 +6,8 @@ After `cluster recover` the upper bits of a term hold the time and the node id, 
 from bisect import bisect_right
 from typing import Final
 
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Replica
+from quorumlog.proto.epochs import RECOVERED_TERMS
 
 _ERAS_PER_SECOND: Final = 8
 _FIRST_SECOND: Final = 1_600_000_000

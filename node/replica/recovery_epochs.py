@@ -8,15 +8,11 @@ from __future__ import annotations
 from typing import Final
 
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
+from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.raft import (
     NodeId,
     Term,
 )
-
-RECOVERED_TERMS: Final = 1 << 20
-"""The minimum number of terms that an unsafe recovery skips. A gap of half this size already counts as a recovery,
-because other replicas may have narrowed it by holding elections. Elections alone never cause a gap that large.
-"""
 
 RECOVERED_AT_ONCE_MAX: Final = 8
 """How many nodes can recover the same Raft group within one second and still get distinct terms."""

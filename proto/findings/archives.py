@@ -12,7 +12,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
 
 GROUP_PREFIX: Final = "quorumlog-archive-"
-"""How the name of an archiver's consumer group begins. A hash of the archive's location follows."""
+"""How the name of an archiver's consumer group begins. The archive's identity follows."""
 REPORT_SECONDS: Final = 20.0
 
 # The states that an archiver reports of a partition.
@@ -24,6 +24,7 @@ FAILING: Final = "failing"
 FINISHED: Final = "finished"
 """It has ended by itself, as a daily job does."""
 
+_OFFSET_DIGITS_MAX: Final = 20
 _RUNNING_SILENCE_SECONDS_MAX: Final = 120.0
 """Several times REPORT_SECONDS, so that a slow round or a restart of the archiver causes no warning."""
 _FINISHED_SILENCE_SECONDS_MAX: Final = 26 * 3600.0
@@ -42,15 +43,21 @@ class Report(NamedTuple):
     """RUNNING, BEHIND, FAILING or FINISHED."""
     path: str
     """The path of the partition's newest file in the store; empty if there is none."""
+    archive_id: str = ""
+    """The id that the archive has in its store. Empty in the reports of 0.7."""
+    first_offset: int | None = None
+    """The archive has no record before this offset. None if that is not known."""
 
     @classmethod
     def from_metadata(cls, metadata: str) -> Self:
         """Read a commit's metadata. Any text is accepted, since every client can commit."""
-        state, _, path = metadata.partition(" ")
-        return cls(state, path)
+        state, path, archive_id, first, *_ = *metadata.split(" "), "", "", ""
+        is_offset = first.isascii() and first.isdecimal() and len(first) < _OFFSET_DIGITS_MAX
+        return cls(state, path, archive_id, int(first) if is_offset else None)
 
     def to_metadata(self) -> str:
-        return f"{self.state} {self.path}"
+        first = "" if self.first_offset is None else self.first_offset
+        return f"{self.state} {self.path} {self.archive_id} {first}".rstrip()
 
     def is_stalled(self, age_seconds: float) -> bool:
         """Whether archiving has stopped or fails, given that this is its latest report and is `age_seconds` old."""

@@ -12,7 +12,7 @@ import pytest
 
 from quorumlog import ArchiveUnavailable, OffsetOutOfRange
 from quorumlog.archive.chain import Chain
-from quorumlog.archive.lives import Stage
+from quorumlog.archive.links import Stage
 from quorumlog.archive.store import Page, Tail
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL

@@ -18,7 +18,7 @@ import quorumlog
 from quorumlog import ArchiveDamaged, ArchiveError, ArchiveUnavailable, OffsetOutOfRange, TopicPartition
 from quorumlog.archive import writing
 from quorumlog.archive.disk import DiskStore
-from quorumlog.archive.links import Link, write_link
+from quorumlog.archive.links import Lineage, Link, Stage, write_link
 from quorumlog.cli.main import main
 from tests.archive.archived_topic import ArchivedTopic
 from tests.harness.cluster import Cluster
@@ -249,13 +249,14 @@ def test_a_link_leads_to_the_older_life_up_to_its_offset(client, new_topic, read
     new.trim(before=15)
     with pytest.raises(ArchiveError, match="archive continue"):
         read(new)
-    write_link(new.store, new.id, Link(continues=old.id, offsets={0: 15}))
+    lineage = Lineage((Stage(new.id, start=15), Stage(old.id, start=0)), inherited_below=15)
+    write_link(new.store, new.id, Link(new.id, continues=old.id, partitions={0: lineage}, sequence=1))
     assert read(new) == span(0, 15) + span(115, 130)
     new.archive(start=15)
     new.fill(5, 5)
     assert read(new, group=new.name, stop=12) + read(new, group=new.name) == span(0, 15) + span(115, 140)
     assert read(new, start=EPOCH + 17) == span(115, 140)
-    link = new.lake / new.id.folder / "_link.json"
+    link = new.lake / new.id.folder / "_link.parquet"
     saved = link.rename(new.lake / "saved")
     with pytest.raises(ArchiveDamaged, match=link.name):
         read(new)
@@ -361,3 +362,16 @@ def test_a_partition_that_retention_emptied_before_archiving_began_lacks_no_file
     command = ["archive", "run", str(topic.lake), topic.name, "--local", "0s", "--until-idle", "-b", node.bootstrap]
     assert run_cli(command).returncode == 0
     assert read(topic) == [2, 3, 4]
+
+
+def test_an_aborted_record_does_not_decide_where_a_read_from_a_time_begins(client, new_topic, read):
+    topic = new_topic()
+    with client.producer(transactional_id=topic.name) as producer, suppress(InterruptedError), producer.transaction():
+        producer.send(topic.name, b"99", timestamp=EPOCH + 99).result()
+        raise InterruptedError
+    topic.send(5)
+    until(lambda: client.offsets(topic.name, at="latest")[0] == 7, "the transaction has ended")
+    from_the_log = read(topic, start=EPOCH + 3)
+    topic.archive()
+    topic.trim()
+    assert from_the_log == read(topic, start=EPOCH + 3) == span(3, 5)

@@ -110,8 +110,10 @@ def test_a_recovery_that_drops_archived_records_stops_the_partition_until_it_is_
         assert read(client, "logs", archive=archive.folder) == [*range(10), *range(110, 125)]
 
 
-@pytest.mark.parametrize("cause", ["archiving began later", "an accepted gap", "a lost link"])
-def test_a_trim_spares_restored_records_that_no_reader_can_get_from_the_archive(make_cluster, tmp_path, cause):
+@pytest.mark.parametrize(("cause", "joint"), [("archiving began later", 0), ("an accepted gap", 5)])
+def test_restored_records_that_the_archive_lacks_are_stored_before_they_are_trimmed(
+    make_cluster, tmp_path, cause, joint
+):
     cluster = make_cluster(1).up()
     archive = Archive(cluster, tmp_path / "lake")
     with cluster.connect() as client:
@@ -121,26 +123,66 @@ def test_a_trim_spares_restored_records_that_no_reader_can_get_from_the_archive(
             archive.run("logs")
         send(client, "logs", range(5, 20))
         archive.program.run("backup", "create", tmp_path / "backup")
-        if cause != "a lost link":
-            client.topics.delete_records("logs", before={0: 10})
+        client.topics.delete_records("logs", before={0: 10})
         if cause == "an accepted gap":
             archive.command("accept-gap", "logs")
+        client.topics.add_partitions("logs", total=2)
+        send(client, "logs", [500], partition=1)
         archive.run("logs")
         client.topics.delete("logs")
         archive.program.run("backup", "restore", tmp_path / "backup")
-        assert run_continue(archive, "logs") == [20]
-        send(client, "logs", range(20, 25))
-        if cause == "a lost link":
-            archive.run("logs")
-            (link,) = archive.folder.rglob("_link.json")
-            link.unlink()
-            assert link.name in archive.command("status", code=1).stdout
+        assert run_continue(archive, "logs") == [joint, 0]  # the backup lacks the second partition
+        archive.run("logs", "--local", "0s")
+        assert (read(client, "logs"), read(client, "logs", archive=archive.folder)) == ([], list(range(20)))
 
-        assert "delete-records" in archive.run("logs", "--local", "0s", code=1)
-        assert read(client, "logs") == list(range(25))
 
-        # The advised way out.
-        client.topics.delete_records("logs", before={0: 20})
+def test_without_proof_the_operator_chooses_and_can_correct_the_choice(make_cluster, tmp_path):
+    cluster = make_cluster(1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        for number, values in enumerate([range(10), range(100, 110)]):
+            client.topics.create("logs")
+            send(client, "logs", values)
+            if number:
+                archive.command("continue", "logs", "--unrelated")
+            archive.run("logs", "--local", "0s")
+            client.groups.delete(archive.status()["group"])  # its commit would be a proof
+            archive.program.run("backup", "create", tmp_path / f"backup-{number}")
+            client.topics.delete("logs")
+        right, wrong = (chain["chain"] for chain in archive.status()["chains"])
+        archive.program.run("backup", "restore", tmp_path / "backup-0")
+        assert right in archive.command("continue", "logs", code=2).stderr
+
+        assert run_continue(archive, "logs", "--chain", wrong) == [10]
+        send(client, "logs", range(10, 15))
+        archive.run("logs", "--local", "0s")
+        assert "--redo" in archive.command("continue", "logs", "--chain", right, code=2).stderr
+        archive.command("continue", "logs", "--redo", "--unrelated")
+        assert read(client, "logs", archive=archive.folder) == list(range(10, 15))
+        archive.command("continue", "logs", "--redo", "--chain", right)
+        send(client, "logs", range(15, 20))
+        archive.run("logs", "--local", "0s")
+        assert read(client, "logs", archive=archive.folder) == list(range(20))
+        assert not archive.status()["problems"]
+
+
+def test_a_restored_commit_of_another_archive_holds_all_records_until_that_has_gone_on(make_cluster, tmp_path):
+    cluster = make_cluster(1).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    other = Archive(cluster, tmp_path / "other")
+    with cluster.connect() as client:
+        client.topics.create("logs")
+        send(client, "logs", range(10))
+        archive.run("logs")
+        other.run("logs")
+        archive.program.run("backup", "create", tmp_path / "backup")
+        client.topics.delete("logs")
+        archive.program.run("backup", "restore", tmp_path / "backup")
+        assert run_continue(archive, "logs") == run_continue(other, "logs") == [10]
+        send(client, "logs", [10])
+        archive.run("logs", "--local", "0s")
+        assert read(client, "logs") == list(range(11))
+        other.run("logs")
         archive.run("logs", "--local", "0s")
         assert read(client, "logs") == []
 
@@ -230,7 +272,7 @@ def test_records_at_offsets_whose_files_have_expired_do_not_count_as_archived(ma
 
         client.topics.delete("logs")
         archive.program.run("backup", "restore", tmp_path / "backup")
-        assert run_continue(archive, "logs") == [20]  # one equal record vouches for all before it
+        assert run_continue(archive, "logs") == [0]
 
 
 def test_the_old_clusters_archiver_stores_nothing_once_the_standby_has_continued(make_cluster, tmp_path):
@@ -251,5 +293,6 @@ def test_the_old_clusters_archiver_stores_nothing_once_the_standby_has_continued
             assert run_continue(new, "logs") == [10]
             process.terminate()  # on SIGTERM, an archiver normally stores the waiting records
             assert "another cluster" in process.stderr.read()
+    assert [problem["code"] for problem in new.problems()] == ["ARCHIVE_STALLED"]
     new.run("logs")
     assert new.values("logs") == list(range(20))

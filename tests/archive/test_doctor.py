@@ -6,6 +6,7 @@ import pytest
 
 import quorumlog
 from quorumlog.cli.main import main
+from quorumlog.proto import client_pb2 as pb
 from tests.archive.archivers import Archive, send
 
 pytestmark = pytest.mark.slow
@@ -45,17 +46,22 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         assert archive("status") == 0
 
 
-def test_a_group_whose_offset_is_archived_is_not_told_to_reset(make_cluster, tmp_path):
+@pytest.mark.parametrize("deleted", [0, 1, 2])
+def test_a_group_is_sent_to_the_archive_only_if_that_has_its_next_record(make_cluster, tmp_path, deleted):
     cluster = make_cluster(nodes=1).up()
     archive = Archive(cluster, tmp_path / "lake")
     with cluster.connect() as client:
         client.topics.create("logs", partitions=1)
         send(client, "logs", [0, 1])
+        client.topics.delete_records("logs", before={0: deleted})
     archive.run("logs", "--local", "0s")
-    archive.program.run("group", "reset", "audit", "-t", "logs", "--to", "start", "--archive", archive.folder)
+    commit = pb.OffsetAndEpoch(partition=pb.TopicPartition(topic="logs"), offset=0)
+    cluster.node(1).groups.CommitOffsets(pb.CommitOffsetsRequest(group="audit", offsets=[commit]), timeout=30)
     findings = json.loads(archive.program.run("doctor", "--output", "json").stdout)["findings"]
     codes = {one["code"] for one in findings if one["subject"] == "group audit"}
-    assert codes & {"GROUP_IN_ARCHIVE", "GROUP_OUT_OF_RANGE"} == {"GROUP_IN_ARCHIVE"}
+    assert codes & {"GROUP_IN_ARCHIVE", "GROUP_OUT_OF_RANGE"} == {
+        "GROUP_OUT_OF_RANGE" if deleted else "GROUP_IN_ARCHIVE"
+    }
 
 
 def test_doctor_reports_no_refused_requests_after_normal_use_of_an_archive(make_cluster, tmp_path):

@@ -1,6 +1,5 @@
 """The format of an archive's files, and of a link, which says what older chain of files a topic continues."""
 
-import json
 import random
 import subprocess
 import sys
@@ -12,7 +11,7 @@ import pytest
 from quorumlog import ArchiveDamaged, ArchiveError, InvalidRequest
 from quorumlog.archive import footer, reading, writing
 from quorumlog.archive.chain import Chain
-from quorumlog.archive.links import Link, read_link, write_link
+from quorumlog.archive.links import Lineage, Link, Stage, read_link, write_link
 from quorumlog.archive.location import open_store
 from quorumlog.archive.parquet import TIMESTAMP_HEADER, TIMESTAMP_MS_MAX
 from quorumlog.archive.writing import FileBuilder
@@ -135,14 +134,15 @@ def test_a_newer_format_is_refused_and_not_called_damage(tmp_path, monkeypatch):
 def test_a_link_is_written_once_and_checked(tmp_path):
     store = open_store(tmp_path)
     newer = CHAIN._replace(created_ms=CHAIN.created_ms + 1)
-    link = Link(continues=CHAIN, offsets={0: 5, 2: 0, 10: 7})
+    lineage = Lineage((Stage(newer, start=5, leader_epoch=3), Stage(CHAIN, start=0)), inherited_below=2)
+    link = Link(newer, continues=CHAIN, partitions={0: lineage, 10: lineage}, sequence=1)
     assert read_link(store, newer) is None
     assert write_link(store, newer, link)
     assert write_link(store, newer, link), "the same link may be written again"
-    assert not write_link(store, newer, Link(continues=None))
+    assert not write_link(store, newer, link._replace(continues=None))
     assert read_link(store, newer) == link
-    path = tmp_path / newer.folder / "_link.json"
-    path.write_text(json.dumps(json.loads(path.read_text()) | {"offsets": {"0": 6}}))
+    path = tmp_path / newer.folder / "_link.parquet"
+    path.write_bytes(path.read_bytes().replace(b'"start": 5', b'"start": 6'))
     with pytest.raises(ArchiveDamaged, match=path.name):
         read_link(store, newer)
 

@@ -11,7 +11,7 @@ from quorumlog.archive import chain as chains
 from quorumlog.archive.bucket import BucketStore
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.history import History
-from quorumlog.archive.lives import Stage
+from quorumlog.archive.links import Stage
 from quorumlog.archive.names import expiry_mark_name, file_name
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.s3 import objects

@@ -4,9 +4,10 @@ import json
 
 import pytest
 
+from quorumlog.archive.disk import DiskStore
 from quorumlog.cli.main import main
 from quorumlog.proto.findings import archives
-from quorumlog.tools.archiver.progress import group_at
+from quorumlog.tools.archiver.identity import read_identity
 from tests.archive.archivers import send
 from tests.security.site import PASSWORD, Site
 
@@ -47,6 +48,10 @@ def lose_a_record(client, topic):
 
 def codes(output):
     return [problem["code"] for problem in json.loads(output)["problems"]]
+
+
+def group_at(folder):
+    return read_identity(DiskStore(folder), folder).group
 
 
 def test_the_archivers_own_user_learns_that_it_is_silent_and_is_never_refused(site, run_as, monkeypatch):

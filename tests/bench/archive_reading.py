@@ -16,7 +16,7 @@ import pytest
 
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.history import History
-from quorumlog.archive.lives import Stage
+from quorumlog.archive.links import Stage
 from quorumlog.archive.location import open_store
 from tests.archive.files import CHAIN, next_file
 from tests.bench.archive import archive, best_ms, fill, log_lines

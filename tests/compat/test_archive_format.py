@@ -1,5 +1,6 @@
 """This version reads the recorded archives of format 1: an early one, and that of 0.7. See sample_archive.py."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -7,6 +8,9 @@ import pytest
 from quorumlog.archive.history import Absence, History
 from quorumlog.archive.lives import read_lives
 from quorumlog.archive.location import open_store
+from quorumlog.tools.archiver.partition import PartitionArchiver
+from quorumlog.tools.archiver.source import logs_of
+from tests.archive.model_cluster import Entry, ModelCluster, ModelLog
 from tests.compat import sample_archive as sample
 from tests.compat.nodes import unpack
 
@@ -47,3 +51,26 @@ def contents(place, topic):
 @pytest.mark.parametrize("version", ["format-1", "0.7"])
 def test_every_record_comes_back_unchanged(version, topic, expected, tmp_path):
     assert contents(unpack("archive", version, tmp_path), topic) == expected
+
+
+@pytest.mark.parametrize("topic", ["gap", "linked", "expired"])
+@pytest.mark.parametrize("version", ["format-1", "0.7"])
+def test_an_archiver_goes_on(version, topic, tmp_path):
+    place = unpack("archive", version, tmp_path)
+    before = contents(place, topic)
+    store = open_store(place)
+    lives = read_lives(store, topic)
+    life = lives.all()[-1]
+    log = ModelLog([Entry(epoch=1, appended_ms=0, value=b"new")] * (len(before) + 1))
+    log.delete_before(len(before))
+    cluster = ModelCluster(life.topic_id, life.created_ms, [log], name=topic)
+
+    async def archive_and_trim():
+        archiver = PartitionArchiver(cluster, store, logs_of(cluster.description)[0], lives.stages(life, 0))
+        await archiver.check()
+        await archiver.write_file(1 << 20, asyncio.Lock())
+        await archiver.trim(await archiver.trimmable_end(None), "own")
+
+    asyncio.run(archive_and_trim())
+    after = contents(place, topic)
+    assert (after.pop(len(before)).value, after, log.start) == (b"new", before, len(before) + 1)

@@ -5,7 +5,7 @@ from contextlib import suppress
 from zlib import crc32
 
 from quorumlog.archive.footer import parse_footer
-from quorumlog.archive.links import parse_link
+from quorumlog.archive.links import Version1Link, parse_link
 from quorumlog.errors import ArchiveError
 
 
@@ -17,9 +17,13 @@ def archive(data: bytes) -> None:
         assert footer.gap.stop <= footer.end
         assert parse_footer(footer.to_json().encode(), "a file").row_groups == footer.row_groups
     with suppress(ArchiveError):
-        link = parse_link(_with_checksum(data), "a link")
+        link = parse_link(_with_checksum(data), "logs", "a link")
         # `range` raises for an offset that is no integer.
-        assert all(range(offset).stop >= 0 for offset in link.offsets.values())
+        if isinstance(link, Version1Link):
+            offsets = list(link.offsets.values())
+        else:
+            offsets = [stage.start for lineage in link.partitions.values() for stage in lineage.stages]
+        assert all(range(offset).stop >= 0 for offset in offsets)
 
 
 def _with_checksum(data: bytes) -> bytes:

@@ -6,8 +6,8 @@ import pytest
 
 from quorumlog.chaos.sim.clients.members import Delivery, SimMember
 from quorumlog.core.consumer.fetcher import FetchSettings
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.records import Offset, TopicPartition
 from tests.simulation.helpers.recovering import recovered
 from tests.simulation.scenes import (

@@ -16,7 +16,6 @@ from quorumlog.node.broker.controller.reassignment import Reassigner
 from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS
 from quorumlog.node.broker.repair.unsafe_recovery import IDS_SKIPPED_MIN
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.storage.datadir.votes import VOTES_NAME
 from quorumlog.node.storage.kv.interface import Family, RecoveryMode
 from quorumlog.node.storage.kv.keys import MetaRow, group_range, index_of_log_key, meta_key, state_key
@@ -24,6 +23,7 @@ from quorumlog.node.storage.log.entry import payload_of
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.raft import EntryKind, LogIndex
 from tests.simulation.helpers.disks import flip, lose_database, lose_snapshots, short_log_of_one
 from tests.simulation.helpers.moving import ask_to_reassign, decider, group_of, hosts, reassign, settled, world_of

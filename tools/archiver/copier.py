@@ -74,6 +74,7 @@ class Copier:
                 if not has_files:
                     # Raise if the chain once had files, and the cluster no longer has their records.
                     await check_not_vanished(self._group, self._source, archiver)
+                await archiver.find_first_offset()
             except QuorumlogError as error:
                 work.copying.fail(error)
             else:
@@ -108,6 +109,15 @@ class Copier:
                 works[log].request_upkeep()
 
         await for_a_round(refusals, reposition)
+
+        async def confirm(archiver: PartitionArchiver) -> None:
+            try:
+                await archiver.confirm()
+            except QuorumlogError as error:
+                works[archiver.log].copying.fail(error)
+
+        await for_a_round([archiver for archiver in answered if not archiver.is_confirmed], confirm)
+        answered = [archiver for archiver in answered if archiver.is_confirmed]
         await self._take_samples(answered)
         for archiver in answered:
             # An answer from the log clears an earlier error, unless a file that has failed is still to be written.
@@ -144,7 +154,10 @@ class Copier:
         work.last_write_at = monotonic()
         work.owes_file = True
         with work.copying.attempt():
-            await decided_lives(self._store, work.log.life)  # raises if another life has taken over meanwhile
+            lives = await decided_lives(self._store, work.log.life)  # raises if another life has taken over meanwhile
+            if lives.stages(lives.life_of(work.log.life), work.log.partition)[0].chain != work.archiver.chain.id:
+                work.archiver = None  # `continue --redo` has begun another chain, which the next round opens
+                return
             footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_lock)
             work.owes_file = False
             work.pace.note_file(work.archiver.lag, monotonic())

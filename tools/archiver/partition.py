@@ -8,28 +8,32 @@ Invariants:
 
 - `position` is the chain's end as last seen; another archiver may have gone further. Nothing is trimmed beyond it.
 - A file begins at `position`, and holds what consecutive fetches returned from there.
+- After a recovery, nothing is written or trimmed until the log was compared with the archive. A recovery can lose the
+  commit of an archived transaction, even if it keeps all offsets below `position`.
 - Records count as lost only if the cluster lacks them, and the store, asked afterwards, lacks them too. In the other
   order, another archiver could store and trim them between the two questions.
 """
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Final
 
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.footer import Footer
 from quorumlog.archive.history import History
-from quorumlog.archive.lives import Stage
+from quorumlog.archive.links import Stage, link_path
 from quorumlog.archive.store import Store
 from quorumlog.archive.writing import FileBuilder
-from quorumlog.errors import ArchiveDamaged, Diverged, OffsetOutOfRange
+from quorumlog.errors import ArchiveDamaged, Diverged, NotYetAvailable, OffsetOutOfRange
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL
+from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.records import Offset
 from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.backlog import Backlog
+from quorumlog.tools.archiver.comparison import compare
 from quorumlog.tools.archiver.source import Log, Source
 from quorumlog.tools.archiver.trimming import first_offset_after
 from quorumlog.util.threads import in_thread
@@ -56,10 +60,16 @@ class PartitionArchiver:
         """If so, the first file must begin where the older chain is left. Otherwise it begins wherever the log does."""
         self.newest: Footer | None = None
         """The footer of the chain's newest file, as last seen; None if it had none."""
-        self.position = Offset(stage.start)
-        """Where the next file begins."""
+        self.position = Offset(stage.start, stage.leader_epoch)
+        """Where the next file begins, and a leader epoch in which the log agreed with the archive up to there."""
+        self._uncompared_end = stage.start if stage.leader_epoch is None else 0
+        """Where a link of 0.7 has joined the chains, by comparing only samples. 0 once all records were compared."""
+        self._leader_epoch = 0
+        """The epoch of the log's leader when last seen."""
         self.backlog = Backlog(stage.start)
         """Estimates the size and age of the records after `position`, from batches that are fetched as samples."""
+        self.first_offset: int | None = None
+        """Where the archived records began when `find_first_offset` was called, or the first file was written."""
         self.log_start = 0
         """The first offset that the cluster had when last seen."""
         self._is_held = False
@@ -79,8 +89,10 @@ class PartitionArchiver:
 
     @property
     def newest_path(self) -> str:
-        """The path of the newest file in the store; empty if there is none."""
-        return "" if self.newest is None else self.chain.path(self.newest.name_offset)
+        """The path of the newest file in the store, which may be the chain's link. Empty if there is none."""
+        if self.newest is not None:
+            return self.chain.path(self.newest.name_offset)
+        return link_path(self.chain.id) if self._continues_older_chain else ""
 
     async def find_end(self) -> bool:
         """Ask the store where the chain ends. Return whether it has grown, as through another archiver."""
@@ -91,7 +103,14 @@ class PartitionArchiver:
         self._advance(file.footer)
         return True
 
+    async def find_first_offset(self) -> None:
+        """Ask the store for `first_offset`. Old files that are damaged must not stop the archiving of new records."""
+        with suppress(ArchiveDamaged):
+            self.first_offset = await in_thread(self._history.first_offset)
+
     def _advance(self, newest: Footer) -> None:
+        if not self._has_archived and newest.name_offset == 0:
+            self.first_offset = newest.start
         self.newest = newest
         self._move_to(Offset(newest.end, newest.leader_epoch))
 
@@ -103,6 +122,47 @@ class PartitionArchiver:
         """Take note of where the log begins and ends."""
         self.log_start = fetched.log_start_offset
         self.log_end = fetched.last_stable_offset
+        self._leader_epoch = fetched.leader_epoch
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the log, as last seen, is known to agree with the archive."""
+        epoch = self.position.leader_epoch
+        return epoch is not None and not self._was_recovered(epoch) and self._uncompared_end <= self.log_start
+
+    def _was_recovered(self, since_epoch: int) -> bool:
+        return recovery_epoch(since_epoch) != recovery_epoch(self._leader_epoch)
+
+    async def confirm(self) -> None:
+        """After `note_bounds`: compare the log with the archive if they may differ. Raises ArchiveDiverged."""
+        if self.is_confirmed:
+            return
+        epoch = self.position.leader_epoch
+        was_recovered = epoch is not None and self._was_recovered(epoch)
+        end = self.position.offset if was_recovered else self._uncompared_end
+        if self._has_archived and self.log_start < end:
+            if (self.log_end or 0) < end:
+                raise NotYetAvailable(f"{self.log} was recovered, and an archived transaction is open again")
+            found = await compare(self._source, self.log, self._history, range(self.log_start, end))
+            # A recovery can also bring back deleted records, which the archive lacks.
+            if found.conflict is not None or (was_recovered and found.equal_end < end):
+                raise stops.diverged(self.location, self.log, found.equal_end)
+        self._uncompared_end = 0
+        if epoch is None or was_recovered:
+            self.position = Offset(self.position.offset, self._leader_epoch)
+
+    async def check(self) -> pb.FetchedPartition:
+        """Raise ArchivingStopped if an archiver could not go on. Otherwise return a fetch at the chain's end."""
+        await self.find_end()
+        while True:
+            try:
+                fetched = await self._source.read(self.log, self.position)
+            except (OffsetOutOfRange, Diverged) as refusal:
+                await self.reposition(refusal)
+            else:
+                self.note_bounds(fetched)
+                await self.confirm()
+                return fetched
 
     def note_sample(self, fetched: pb.FetchedPartition) -> None:
         """Update the estimate of the waiting bytes from a fetch at the first offset that `backlog` has not counted."""
@@ -116,16 +176,29 @@ class PartitionArchiver:
         has_grown = await self.find_end()
         if has_grown:  # another archiver has stored the records that the log lacks, or some of them
             return
+        if not self._has_archived:  # a first file begins with what the log still has
+            self._move_to(Offset(refusal.log_start_offset if isinstance(refusal, OffsetOutOfRange) else 0))
+            return
         if isinstance(refusal, Diverged):
-            raise stops.diverged(self.location, self.log, refusal.end_offset)
+            raise self._diverged(refusal)
         # If `position` is not before the log's start, it is beyond its end: the log has lost archived records.
         if refusal.log_start_offset <= self.position.offset:
-            raise stops.diverged(self.location, self.log, refusal.log_end_offset)
-        # The log starts after `position`. That leaves a hole if earlier records are archived.
-        has_earlier_files = self.newest is not None or self._continues_older_chain
-        if has_earlier_files:
-            raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
-        self._move_to(Offset(refusal.log_start_offset))  # a first file begins with what the log still has
+            raise stops.diverged(self.location, self.log, 0)
+        # Below its start, a log does not tell whether a recovery has replaced records.
+        self.note_bounds(await self._source.bounds_of(self.log))
+        if self.position.leader_epoch is not None and self._was_recovered(self.position.leader_epoch):
+            raise stops.diverged(self.location, self.log, 0)
+        raise stops.overtaken(self.location, self.log, range(self.position.offset, refusal.log_start_offset))
+
+    @property
+    def _has_archived(self) -> bool:
+        return self.newest is not None or self._continues_older_chain
+
+    def _diverged(self, refusal: Diverged) -> stops.ArchiveDiverged:
+        """A leader that does not know the archive's epoch names its log's start, but cannot vouch for it."""
+        known_epoch = refusal.leader_epoch or 0
+        is_known = known_epoch > 0 and recovery_epoch(known_epoch) == recovery_epoch(self.position.leader_epoch or 0)
+        return stops.diverged(self.location, self.log, refusal.end_offset if is_known else 0)
 
     async def begin_if_emptied(self, refusal: OffsetOutOfRange | Diverged) -> None:
         """After `reposition`: begin the chain with an empty file, if the cluster has deleted all of the log's records.
@@ -135,6 +208,7 @@ class PartitionArchiver:
         is_emptied = isinstance(refusal, OffsetOutOfRange) and refusal.log_start_offset == refusal.log_end_offset
         if is_emptied and self.newest is None:
             empty = FileBuilder(self.chain.id, self.log.partition, previous=None, start=self.position.offset)
+            empty.leader_epoch = (await self._source.bounds_of(self.log)).leader_epoch
             await in_thread(lambda: self.chain.append(empty.build()))
             await self.find_end()
 
@@ -143,6 +217,7 @@ class PartitionArchiver:
         has_grown = await self.find_end()
         if has_grown:
             return None
+        await self.confirm()
         builder = FileBuilder(self.chain.id, self.log.partition, previous=self.newest, start=self.position.offset)
         async with AsyncExitStack() as stack:
             await self._fill(builder, min(size_bytes, SMALL_FILE_BYTES))
@@ -153,6 +228,8 @@ class PartitionArchiver:
             if builder.end == self.position.offset:
                 return None
             await self._note_last_append_time(builder)
+            if self._was_recovered(builder.leader_epoch or 0):
+                builder.leader_epoch = self.position.leader_epoch  # so that nobody compares these records again
             await self._source.check_unchanged(self.log)
             file = await asyncio.to_thread(builder.build)
             del builder  # frees the batches before the upload
@@ -174,7 +251,9 @@ class PartitionArchiver:
             except OffsetOutOfRange:
                 return  # what was read is worth storing, and the next look at the log's bounds finds the cause
             except Diverged as error:
-                raise stops.diverged(self.location, self.log, error.end_offset) from None
+                raise self._diverged(error) from None
+            if self._was_recovered(fetched.leader_epoch):
+                raise NotYetAvailable(f"{self.log} was recovered while it was being read")
             if not fetched.batches:
                 return
             for batch in fetched.batches:
@@ -223,6 +302,7 @@ class PartitionArchiver:
         if before_offset > self.log_start:
             assert self.newest is not None, "only archived records may be trimmed"
             await self.find_end()  # raises if the newest file is gone
+            await self.confirm()
             if self.log_start < self.newest.start:  # some of the records are in older files, or older chains
                 in_cluster = await self._source.offsets(self.log)  # `log_start` may still lie before a gap
                 await in_thread(partial(self._check_files, range(in_cluster.start, before_offset)))
@@ -238,8 +318,4 @@ class PartitionArchiver:
         try:
             self._history.check_files(offsets)
         except ArchiveDamaged as error:
-            hint = (
-                "if a file is missing or damaged, put it back from a copy; otherwise save these records, which the "
-                "cluster still has, and then delete them with quorumlog topic delete-records"
-            )
-            raise ArchiveDamaged(error.message, hint=hint) from None
+            raise stops.unarchived(self.location, self.log, error.message) from None

@@ -1,19 +1,16 @@
 """Commits how far each partition is archived to a consumer group, so that nodes can warn of a dead or failing archiver.
 
-An archiver never resumes from these commits, but from the end of a partition's files (its *chain*). It reads the
-commits for one check: a commit that names a file reveals that a chain without files has lost them.
+An archiver never resumes from these commits, but from the end of a partition's files (its *chain*). But a commit
+that names a file reveals that a chain without files has lost them, and after a restore, which chain the log was in.
 """
 
-import hashlib
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import NamedTuple
 
 from quorumlog.aio.coordinator import Coordinator
-from quorumlog.archive.location import Location
 from quorumlog.errors import OffsetOutOfRange, from_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import GROUP_PREFIX, REPORT_SECONDS, Report
+from quorumlog.proto.findings.archives import REPORT_SECONDS, Report
 from quorumlog.records import Offset
 from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.partition import PartitionArchiver
@@ -21,17 +18,13 @@ from quorumlog.tools.archiver.source import Log, Source
 from quorumlog.util.clock import monotonic
 
 
-def group_at(location: Location) -> str:
-    """The consumer group of all archivers that write to one place, however its path is written."""
-    place = str(location.resolve() if isinstance(location, Path) else location)
-    return GROUP_PREFIX + hashlib.sha256(place.encode(errors="surrogateescape")).hexdigest()[:8]
-
-
 class ChainEnd(NamedTuple):
     """Where a partition's files (its chain) end, and the path of the newest one, which is empty if there is none."""
 
     position: Offset
     path: str
+    first_offset: int | None = None
+    """The archive has no record before this offset. None if that is not known."""
 
 
 class Commit(NamedTuple):
@@ -47,8 +40,9 @@ class Commit(NamedTuple):
 class ArchiveGroup:
     """The consumer group of one archive. It has no members, so that several archivers can commit to it."""
 
-    def __init__(self, source: Source, name: str) -> None:
+    def __init__(self, source: Source, name: str, archive_id: str = "") -> None:
         self.name = name
+        self._archive_id = archive_id
         self._timeout = source.timeout
         self._coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=name))
         self._sent: dict[Log, Commit] = {}
@@ -72,7 +66,7 @@ class ArchiveGroup:
                 partition=_partition(log),
                 offset=end.position.offset,
                 leader_epoch=end.position.leader_epoch,
-                metadata=Report(commit.state, end.path).to_metadata(),
+                metadata=Report(commit.state, end.path, self._archive_id, end.first_offset).to_metadata(),
             )
         response: pb.CommitOffsetsResponse = await self._coordinator.ask(
             lambda node, seconds: node.groups.CommitOffsets(request, timeout=seconds), self._timeout
@@ -90,7 +84,8 @@ class ArchiveGroup:
         for log, commit in zip(logs, await self.fetch(logs), strict=True):
             if commit.offset >= 0:  # negative if there is no commit
                 position = Offset(commit.offset, commit.leader_epoch or None)
-                ends[log] = ChainEnd(position, Report.from_metadata(commit.metadata).path)
+                report = Report.from_metadata(commit.metadata)
+                ends[log] = ChainEnd(position, report.path, report.first_offset)
         return ends
 
     async def fetch(self, logs: Collection[Log] = ()) -> list[pb.OffsetAndEpoch]:
@@ -113,7 +108,7 @@ async def check_not_vanished(group: ArchiveGroup, source: Source, archiver: Part
     """
     path = (await group.committed([archiver.log]))[archiver.log].path
     # Without a commit that names a file of this chain, there is no sign that it ever had one.
-    if not path.startswith(f"{archiver.chain.id.folder}/"):
+    if not path.startswith(f"{archiver.chain.id.folder}/{archiver.log.partition}/"):
         return
     try:
         await source.batch_at(archiver.log, archiver.position)  # only to see whether the cluster still has that offset

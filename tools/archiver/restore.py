@@ -252,14 +252,11 @@ class Restore:
 
 
 def _count_partitions(store: Store, lives: Lives, life: ChainId) -> int:
-    """One more than the highest partition that has files in this life, or that a link names.
-
-    The links that count are the life's own, and those of the chains that recoveries have added to it.
-    """
+    """One more than the highest partition that has files in this life, or that one of its links names."""
     numbers = list_partitions(store, life)
-    for chain, link in lives.links.items():
-        if link is not None and (chain == life or (link.recovery and link.continues == life)):
-            numbers += link.offsets.keys()
+    for link in lives.links.values():
+        if link is not None and link.life == life:
+            numbers += link.partitions.keys()
     return max(numbers, default=-1) + 1
 
 

@@ -52,6 +52,7 @@ class Options(NamedTuple):
     local_ms: int | None = None
     keep_ms: int | None = None
     until_idle: bool = False
+    archive_id: str = ""
 
 
 class ArchiveRun:
@@ -68,7 +69,7 @@ class ArchiveRun:
         self._options = options
         self._note = note
         self._topics = [TopicWork(name) for name in dict.fromkeys(options.topics)]
-        self._group = ArchiveGroup(source, options.group)
+        self._group = ArchiveGroup(source, options.group, options.archive_id)
         self._copier = Copier(source, store, self._group, options.limits, totals)
         self._trimmer = None if options.local_ms is None else Trimmer(options.group, options.local_ms, note)
         self._expirer = None if options.keep_ms is None else Expirer(source, store, options.keep_ms, note)
@@ -188,6 +189,7 @@ class ArchiveRun:
                 # The operator's decision may start another chain, so look the chain up again.
                 work.archiver = None
         self._tell_of_pace()
+        await self._commit()  # before the trim, so that a backup shows which chain has the trimmed records
         await self._tidy_up()
         await self._commit()
         return bool(self._positions() - before)

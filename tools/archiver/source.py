@@ -165,15 +165,18 @@ class Source:
 
     async def offsets(self, log: Log) -> range:
         """The offsets that a log has, up to any open transaction."""
+        bounds = await self.bounds_of(log)
+        return range(bounds.log_start_offset, bounds.last_stable_offset)
+
+    async def bounds_of(self, log: Log) -> pb.FetchedPartition:
+        """Ask where a log begins and ends, and for its leader's epoch."""
         # A fetch below the log's start is refused. The error names that start, where the next fetch begins.
         offset = 0
         while True:
             try:
-                fetched = await self._fetch(log, _request_for(log, Offset(offset), size_bytes=_ONE_BATCH_BYTES))
+                return await self._fetch(log, _request_for(log, Offset(offset), size_bytes=_ONE_BATCH_BYTES))
             except OffsetOutOfRange as error:
                 offset = error.log_start_offset
-            else:
-                return range(fetched.log_start_offset, fetched.last_stable_offset)
 
     async def trim(
         self, log: Log, before_offset: int, archived_end: Offset, own_group: str, *, validate_only: bool = False

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from quorumlog.archive.names import ChainId
 from quorumlog.archive.store import Store
-from quorumlog.errors import Diverged, OffsetOutOfRange, QuorumlogError
+from quorumlog.errors import QuorumlogError
 from quorumlog.tools.archiver.partition import PartitionArchiver
 from quorumlog.tools.archiver.progress import ArchiveGroup, check_not_vanished
 from quorumlog.tools.archiver.source import Log, Source, logs_of
@@ -58,7 +58,8 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
             has_files = await archiver.find_end()  # moves `archiver.position` to the end of the archived records
             if not has_files:
                 await check_not_vanished(group, source, archiver)  # raises if it had files, and they are lost
-            partition.waiting_since_ms = await _waiting_since_ms(source, archiver)
+            waiting = (await archiver.check()).batches
+            partition.waiting_since_ms = waiting[0].append_time_ms if waiting else None
             partition.lag = max(0, partition.local.stop - archiver.position.offset)
             hold = await lowest_reader(source, log, group.name)
             # A hold matters only if it keeps records that are archived, and that the cluster still has.
@@ -69,14 +70,3 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
 
     await for_each(logs_of(topic), compare)
     return standing
-
-
-async def _waiting_since_ms(source: Source, archiver: PartitionArchiver) -> int | None:
-    """When the oldest record that is not archived was appended; None if there is none."""
-    while True:
-        try:
-            batch = await source.batch_at(archiver.log, archiver.position)
-        except (OffsetOutOfRange, Diverged) as refusal:
-            await archiver.reposition(refusal)  # moves `position` on, or raises if records are lost
-        else:
-            return None if batch is None else batch.append_time_ms

@@ -8,12 +8,25 @@ restore on, has one, and a recovery may add another.
 import shlex
 
 from quorumlog.archive.names import ChainId
-from quorumlog.errors import Fatal
+from quorumlog.errors import ArchiveDamaged, Fatal
 from quorumlog.tools.archiver.source import Log
 
 
 class ArchivingStopped(Fatal):
     """A partition cannot be archived further without losing or doubling records."""
+
+
+class ArchiveDiverged(ArchivingStopped):
+    """A log differs from its archive."""
+
+    offset = 0
+    """Before this offset, the cluster knows of no difference."""
+
+
+class ArchiveOvertaken(ArchivingStopped):
+    """A log starts after the end of its archive."""
+
+    lost = range(0)
 
 
 def undecided(location: str, life: ChainId, older: ChainId) -> ArchivingStopped:
@@ -33,27 +46,41 @@ def superseded(location: str, successor: ChainId) -> ArchivingStopped:
     """The topic goes on in another cluster, as after a promotion. Both have records that the older chain lacks."""
     return ArchivingStopped(
         f"the archive of topic {successor.topic!r} was continued from another cluster, as {successor.name}",
-        hint=f"give the archiver that cluster's address; if it was a mistake, move {location}/{successor.folder} away",
+        hint="give the archiver that cluster's address; "
+        f"if it was a mistake, run {_command('continue', location, successor.topic)} --redo with this cluster",
         code="ARCHIVE_SUPERSEDED",
     )
 
 
-def diverged(location: str, log: Log, offset: int) -> ArchivingStopped:
-    """A recovery has dropped archived records, whose offsets are used again."""
-    return ArchivingStopped(
-        f"{log} was recovered, and from offset {offset} on its records may differ from the archived ones",
+def diverged(location: str, log: Log, offset: int) -> ArchiveDiverged:
+    """The log has other records than the archive, as after a recovery."""
+    stop = ArchiveDiverged(
+        f"{log} was recovered or restored, and from offset {offset} on its records may differ from the archived ones",
         hint=f"run {_command('continue', location, log.topic)} to archive the new records; the old files stay",
         code="ARCHIVE_DIVERGED",
     )
+    stop.offset = offset
+    return stop
 
 
-def overtaken(location: str, log: Log, lost: range) -> ArchivingStopped:
+def overtaken(location: str, log: Log, lost: range) -> ArchiveOvertaken:
     """The cluster has deleted records that no file holds."""
-    return ArchivingStopped(
+    stop = ArchiveOvertaken(
         f"offsets {lost.start} to {lost.stop - 1} of {log} are in no file, and the cluster has deleted them",
         hint="if a file is missing, put it back; if retention was faster, raise it or use --local, "
         f"and run {_command('accept-gap', location, log.topic)}",
         code="ARCHIVE_GAP",
+    )
+    stop.lost = lost
+    return stop
+
+
+def unarchived(location: str, log: Log, cause: str) -> ArchiveDamaged:
+    """A trim would delete records that no reader gets from the archive."""
+    return ArchiveDamaged(
+        cause,
+        hint="if a file is missing or damaged, put it back from a copy; otherwise run "
+        f"{_command('continue', location, log.topic)} --redo, to archive again what the cluster still has",
     )
 
 
@@ -62,7 +89,8 @@ def vanished(location: str, path: str, group: str) -> ArchivingStopped:
     return ArchivingStopped(
         f"{location}/{path} is missing, with all other files of its partition",
         hint="check that the archive's disk is mounted, or restore the files from a copy; if they are lost, "
-        f"run quorumlog group delete {group} to archive only the records that the cluster still has",
+        f"run quorumlog group delete {group} to archive only the records that the cluster still has; "
+        "if this is a second archive, give it another path",
         code="ARCHIVE_MISSING",
     )
 

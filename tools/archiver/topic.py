@@ -120,7 +120,9 @@ class TopicWork:
                 state = BEHIND
             else:
                 state = healthy_state
-            end = None if work.archiver is None else ChainEnd(work.archiver.position, work.archiver.newest_path)
+            end = None
+            if (archiver := work.archiver) is not None:
+                end = ChainEnd(archiver.position, archiver.newest_path, archiver.first_offset)
             yield log, Commit(state, end)
 
     def duties(self) -> Iterator[tuple[str, Duty]]:
@@ -173,11 +175,8 @@ async def decided_lives(store: Store, own: ChainId) -> Lives:
     life = lives.life_of(own)
     if lives.is_undecided(life):
         raise stops.undecided(store.location, life, lives.all()[-1])
-    for chain, link in lives.links.items():
-        # A link says which life a chain continues. The link of a recovery stays within one life.
-        is_successor = link is not None and link.continues == life and not link.recovery
-        if is_successor:
-            raise stops.superseded(store.location, chain)
+    if (successor := lives.successor_of(life)) is not None:
+        raise stops.superseded(store.location, successor)
     return lives
 
 

@@ -122,9 +122,9 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
     """One sample is not enough: a busy group may commit after its partition's end was read."""
     found: dict[tuple[str, str, str], list[TopicPartition]] = {}
     in_archive: dict[str, list[TopicPartition]] = {}
-    archived = {place for name, group in later.groups.items() if is_archive_group(name) for place in group.offsets}
-    for name, place, _, side in sorted(_out_of_range(earlier) & _out_of_range(later)):
-        if side == "start" and place in archived:
+    archives = [group.archived for name, group in later.groups.items() if is_archive_group(name)]
+    for name, place, offset, side in sorted(_out_of_range(earlier) & _out_of_range(later)):
+        if side == "start" and any(offset in archived.get(place, ()) for archived in archives):
             in_archive.setdefault(name, []).append(place)
         else:
             found.setdefault((name, place.topic, side), []).append(place)

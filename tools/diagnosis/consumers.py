@@ -10,6 +10,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.errors import QuorumlogError, UnknownGroup
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.findings.archives import Report
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.partitions import Partition
 
@@ -41,6 +42,8 @@ class GroupProgress:
     offsets: Mapping[TopicPartition, int]
     lags: Mapping[TopicPartition, int]
     missed: int = 0
+    archived: Mapping[TopicPartition, range] = field(default_factory=dict)
+    """If it is an archive's group: the offsets that the archiver reports as stored."""
 
     @property
     def lag(self) -> int:
@@ -94,4 +97,9 @@ def _progress(group: pb.DescribeGroupResponse, logs: Mapping[str, list[pb.Replic
         if one.offset >= 0:
             lags[TopicPartition(one.partition.topic, one.partition.partition)] = one.unsettled
     missed = sum(one.records for one in group.missed) + sum(one.missed for one in group.backlogs)
-    return GroupProgress(tuple(group.members), offsets, lags, missed)
+    archived = {}
+    for at in group.offsets:
+        if (report := Report.from_metadata(at.metadata)).path:
+            place = TopicPartition(at.partition.topic, at.partition.partition)
+            archived[place] = range(report.first_offset or 0, at.offset)
+    return GroupProgress(tuple(group.members), offsets, lags, missed, archived)

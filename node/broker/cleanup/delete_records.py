@@ -19,6 +19,7 @@ from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.findings.holds import reader_named
 from quorumlog.raft import EntryKind
@@ -152,4 +153,7 @@ def _refuse_replaced_log(found: Found, leader: LeaderTerm, copied: pb.CopiedLog)
             message = f"a recovery has replaced the copied records of topic {found.topic.name!r} from {shared_end} on"
             hint = "copy the new records first"
             return make_error(pb.DIVERGED, message, hint=hint, end_offset=shared_end, leader_epoch=epoch)
+        if recovery_epoch(copied.leader_epoch) != recovery_epoch(leader.term):
+            message = f"topic {found.topic.name!r} was recovered after its records were copied"
+            return make_error(pb.DIVERGED, message, hint="compare them", end_offset=shared_end, leader_epoch=epoch)
     return None

@@ -24,6 +24,7 @@ from quorumlog.node.storage.log.entry import decode_header
 from quorumlog.node.storage.log.reads import SLICE_BYTES, ReadPlan, read_records
 from quorumlog.node.storage.log.time_search import known_maximum, skip_earlier
 from quorumlog.node.storage.log.timestamps import max_timestamp_of
+from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2
 from quorumlog.proto.batch import CONTROL, offsets_of, open_headers_apart
 from quorumlog.proto.errors import make_error
@@ -232,11 +233,15 @@ class ListOffsetsHandler:
                     answer.found = True
                     done(answer)
 
-        search = partial(_search_slice, plan=plan, timestamp_ms=wanted.timestamp_ms)
+        # Kafka also finds aborted records. Our own readers must begin where they would in a mirror or an archive.
+        aborted = AbortedRanges()
+        if wanted.isolation == client_pb2.LAST_VISIBLE_RECORD and replica.partition is not None:
+            aborted = replica.partition.transactions.aborted
+        search = partial(_search_slice, plan=plan, timestamp_ms=wanted.timestamp_ms, aborted=aborted)
         self._cold.submit(search, on_read, reservation, lambda: done(_failed(wanted, no_room())))
 
 
-def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Searched:
+def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int, aborted: AbortedRanges) -> Searched:
     """Look for the first record at or after `timestamp_ms` among those that the plan reads: for a thread."""
     if not plan.segments:
         skipped = skip_earlier(storage, plan, timestamp_ms)
@@ -249,6 +254,8 @@ def _search_slice(storage: Storage, plan: ReadPlan, timestamp_ms: int) -> Search
             header = decode_header(entry.data)
             next_offset = header.next_offset
             if max_timestamp_of(header, entry.data) < timestamp_ms or (batch := entry_to_wire(entry)).flags & CONTROL:
+                continue
+            if aborted.hides(batch, batch.base_offset):
                 continue
             records, _ = open_headers_apart(batch, OPEN_LIMITS)
             for offset, time_ms in zip(offsets_of(batch, OPEN_LIMITS), records.timestamps_ms, strict=True):

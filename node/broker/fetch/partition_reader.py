@@ -16,7 +16,6 @@ from quorumlog.node.broker.fetch.gaps import SEARCH_BYTES, GapRead, only_gaps
 from quorumlog.node.broker.fetch.merging import merged_batches
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.replica.records import cached_records, plan_read
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.node.storage.log.entry import decode_header, payload_of
@@ -26,6 +25,7 @@ from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2, internal_pb2
 from quorumlog.proto.amqp_headers import set_plain_headers
 from quorumlog.proto.batch import CONTROL
+from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import batch_to_rows

@@ -15,7 +15,6 @@ from quorumlog.node.errors import EntryDamaged, StorageBusy, StorageCorrupt
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.records import cached_records, plan_read
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.kv.keys import key_index_range
@@ -23,6 +22,7 @@ from quorumlog.node.storage.log.reads import read_records
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchInvalid
+from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import NO_NODE, LogIndex
 

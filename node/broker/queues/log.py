@@ -18,11 +18,11 @@ from quorumlog.node.broker.queues.cache import LOADS_MAX, CachedRange, Partition
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, NotLoaded
 from quorumlog.node.replica.records import cached_records, plan_read
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.storage.log.reads import ReadPlan
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.proto.invalid import BatchInvalid
 from quorumlog.proto.rows import BatchRows
 from quorumlog.raft import Entry, EntryKind

@@ -26,6 +26,7 @@ from quorumlog.node.metadata.share_groups import SHARE
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
 from quorumlog.proto.mqtt_shares import is_share_queue
@@ -234,7 +235,9 @@ def _place_of(replica: Replica) -> TopicPartition:
 def _group_reader(replica: Replica, row: GroupReader) -> Reader:
     kind = pb.READER_ARCHIVE if is_archive_group(row.group) else pb.READER_GROUP
     offset = row.offset
-    if row.leader_epoch > 0 and (shared_end := epoch_end(replica, row.leader_epoch)[1]) < offset:
-        # An unsafe recovery has replaced records that the group has read. To go on, an archiver compares earlier ones.
-        offset = 0 if kind == pb.READER_ARCHIVE else shared_end
+    if row.leader_epoch > 0:
+        # After an unsafe recovery, other records may have the offsets that the group has read.
+        offset = min(offset, epoch_end(replica, row.leader_epoch)[1])
+        if kind == pb.READER_ARCHIVE and recovery_epoch(row.leader_epoch) != recovery_epoch(replica.raft.term):
+            offset = 0  # to go on, its archiver compares the whole log
     return Reader(kind, row.group, offset, Standing(row.standing), row.has_members, row.is_copy)

@@ -13,7 +13,6 @@ from quorumlog.node.replica import snapshots as snapshots_module
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.replica.producers import Verdict
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import LOST, CommittedEntry
 from quorumlog.node.replica.snapshots import SNAPSHOTS_MAX
 from quorumlog.node.storage.kv.interface import Family, WriteBatch
@@ -22,6 +21,7 @@ from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.batch import header_for
 from quorumlog.proto.crc32c import crc32c
+from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.raft import Entry, EntryKind, LogIndex, Message, MessageType, NodeId, NotLeader, Term
 from tests.node.replica.rig import WALL_MS, Answers, Rig, RigHooks, append, snapshot_at
 

@@ -37,7 +37,6 @@ from quorumlog.node.replica.hooks import ReplicaHooks
 from quorumlog.node.replica.machine import LogMachine
 from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.replica.recovery import append_unled, drop_unsound
-from quorumlog.node.replica.recovery_epochs import RECOVERED_TERMS
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.datadir.identity import FormatTooNew
 from quorumlog.node.storage.datadir.opened import Opened
@@ -56,6 +55,7 @@ from quorumlog.node.storage.log.entry import payload_of
 from quorumlog.node.storage.log.raft_log import StoredRaftLog, delete_group, forget_log
 from quorumlog.node.storage.log.reads import survey
 from quorumlog.proto import internal_pb2
+from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.raft import NO_NODE, Config, EntryKind, HardState, NodeId, Term
 
 log = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ OPENED_AT_ONCE_MAX: Final = 32
 
 def era_of(replica: Replica) -> int:
     """The recovery epoch: 0 at first, and higher after each unsafe recovery. Elections alone never raise it."""
-    return replica.raft.term // RECOVERED_TERMS
+    return recovery_epoch(replica.raft.term)
 
 
 class ReplicaManager:
