@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from quorumlog.aio.groups import Groups
+from quorumlog.aio.managing.groups import Groups
 from quorumlog.archive.footer import damaged
 from quorumlog.archive.location import Location
 from quorumlog.archive.store import Store, is_archive
