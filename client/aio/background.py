@@ -11,6 +11,13 @@ RESTART_SECONDS: Final = 0.01
 _T = TypeVar("_T")
 
 
+class _HiddenTask(asyncio.Task[_T]):
+    """A task that `asyncio.all_tasks` leaves out, because it lists those that name the loop. It must not be awaited."""
+
+    def get_loop(self) -> Any:
+        return None
+
+
 class Background(asyncio.Future[_T]):
     """Runs `work` like a task, but calls it again if anything other than `cancel` of this object cancels it.
 
@@ -32,10 +39,9 @@ class Background(asyncio.Future[_T]):
 
     def _start(self) -> None:
         self._restart = None
-        self._task = self.get_loop().create_task(self._work())
+        loop = self.get_loop()
+        self._task = _HiddenTask(self._work(), loop=loop) if self._hidden else loop.create_task(self._work())
         self._task.add_done_callback(self._on_task_done)
-        if self._hidden:
-            asyncio._unregister_task(self._task)  # documented under "Extending asyncio"
 
     def _on_task_done(self, task: asyncio.Task[_T]) -> None:
         if task.cancelled() and not self._cancel_requested:

@@ -8,6 +8,7 @@ import threading
 import pytest
 
 import quorumlog
+from quorumlog.aio.background import Background
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 
@@ -176,3 +177,21 @@ def test_on_waiting_hears_how_long_an_advertised_address_has_refused(cluster, pa
     with quorumlog.connect(cluster.bootstrap, on_waiting=waits.append) as client:
         consumer = client.consumer("t")
         until(lambda: consumer.poll(timeout=0.05) == [] and told())
+
+
+def test_hidden_work_is_not_interrupted_when_all_tasks_are_cancelled():
+    starts = []
+
+    async def work():
+        starts.append(None)
+        await asyncio.Event().wait()
+
+    async def main():
+        hidden = Background(work, hidden=True)
+        await asyncio.sleep(0)
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+        hidden.cancel()
+        await asyncio.wait([hidden])
+        assert (hidden.cancelled(), len(starts)) == (True, 1)
+
+    asyncio.run(main())
