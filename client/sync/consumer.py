@@ -10,8 +10,8 @@ from typing import Any, Self, TypeVar, overload
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consumer import Consumer as AsyncConsumer
-from quorumlog.aio.consumer import Pausable
 from quorumlog.aio.consuming.gathering import ListLimits, list_limits
+from quorumlog.aio.consuming.positioning import Pausable
 from quorumlog.aio.consuming.table_read import TableRead
 from quorumlog.core.consumer.commits import Committable, positions_of
 from quorumlog.core.handlers import check_result, handling_records, note_position
