@@ -8,6 +8,8 @@ BATCH_SPAN_MS: Final = 3_600_000
 """Compaction merges the records of such a period. They get the latest of their append times, which retention and a
 queue's TTL count from.
 """
+CLOCK_SKEW_MS: Final = 10_000
+"""How far the time of a send may be from that of its append."""
 
 
 class AppendTimes(NamedTuple):
@@ -21,7 +23,26 @@ class AppendTimes(NamedTuple):
         return min(max(timestamp_ms, self.earliest_ms), self.latest_ms)
 
 
+def has_event_times(batch: pb.RecordBatch) -> bool:
+    """Whether the batch's timestamps cannot be the times of sending, as in a backfill.
+
+    Any time of its period can be one: a merged batch keeps its append time when it loses its latest records.
+    """
+    earliest_ms = _period_start_ms(batch) - CLOCK_SKEW_MS
+    return not earliest_ms <= batch.max_timestamp_ms <= batch.append_time_ms + CLOCK_SKEW_MS
+
+
 def append_times_of(batch: pb.RecordBatch, *, compacted: bool) -> AppendTimes:
-    """Return the range of a batch as it is stored. It is one instant, unless compaction has written the batch."""
+    """Return the range of a batch as it is stored. It is one instant, unless compaction may have merged the batch.
+
+    Once keys have moved, compaction merges no batches with event times. Those that it has merged before count with
+    their latest time, which still precedes the move.
+    """
     latest_ms = batch.append_time_ms
-    return AppendTimes(latest_ms - latest_ms % BATCH_SPAN_MS if compacted else latest_ms, latest_ms)
+    if compacted and not has_event_times(batch):
+        return AppendTimes(_period_start_ms(batch), latest_ms)
+    return AppendTimes(latest_ms, latest_ms)
+
+
+def _period_start_ms(batch: pb.RecordBatch) -> int:
+    return batch.append_time_ms - batch.append_time_ms % BATCH_SPAN_MS

@@ -132,7 +132,7 @@ class Cleaner:
         plan = self._plan
         end = self.result.offset
         number = 0
-        writer = SegmentWriter(plan.span_ms)
+        writer = SegmentWriter(plan.span_ms, keys_moved=plan.keys_moved)
         # Records without a key, from before the topic was compacted, are kept.
         all_mapped = self._latest.pop(None, None) is None and self._superseded is None
         survivors = sorted(self._latest.values())

@@ -18,7 +18,7 @@ from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.amqp_headers import ENVELOPE
-from quorumlog.proto.append_times import BATCH_SPAN_MS
+from quorumlog.proto.append_times import BATCH_SPAN_MS, has_event_times
 from quorumlog.proto.batch import APPEND_TIME, BatchHeader, RecordColumns, encode_columns, header_of, pack_stored
 from quorumlog.proto.compression import deflate
 from quorumlog.proto.crc32c import crc32c
@@ -49,16 +49,20 @@ class SegmentWriter:
     Args:
         span_ms: no segment covers more append time than this, so that retention can delete it whole. None: no limit.
         exact_times: each record keeps its own append time.
+        keys_moved: so does a record whose timestamp cannot stand in for it, to decide between partitions.
     """
 
-    def __init__(self, span_ms: int | None, *, exact_times: bool = False) -> None:
+    def __init__(self, span_ms: int | None, *, exact_times: bool = False, keys_moved: bool = False) -> None:
         self.ready: list[Segment] = []
         self._span_ms = span_ms
+        self._keys_moved = keys_moved
         merged_ms = BATCH_SPAN_MS if span_ms is None else min(span_ms, EXPIRING_BATCH_SPAN_MS)
         self._batch_span_ms = 1 if exact_times else merged_ms
         self._entries: list[bytes] = []
         self._row = internal_pb2.CompactedSegment()
         self._batch = pb.RecordBatch()  # the header of the open batch
+        self._open_key: tuple[int, ...] = ()
+        """The `_merge_key` of its sources."""
         self._records: list[bytes] = []
         self._records_bytes = 0
 
@@ -67,8 +71,9 @@ class SegmentWriter:
         if len(kept) == source.count and len(source.payload) >= COPY_BYTES_MIN:
             self.add_whole(source)
             return
-        if self._merge_key(source) != self._merge_key(self._batch):
+        if (merge_key := self._merge_key(source)) != self._open_key:
             self._close_batch()
+            self._open_key = merge_key
         batch = self._batch
         records = _with_missing_timestamps(source, records)
         for position in kept:
@@ -113,7 +118,7 @@ class SegmentWriter:
 
     def _merge_key(self, batch: pb.RecordBatch) -> tuple[int, ...]:
         stamped = batch.flags & APPEND_TIME  # all records of such a batch have its append time as their timestamp
-        span_ms = 1 if stamped else self._batch_span_ms
+        span_ms = 1 if stamped or (self._keys_moved and has_event_times(batch)) else self._batch_span_ms
         return batch.leader_epoch, stamped, batch.append_time_ms // span_ms
 
     def _close_batch(self) -> None:
