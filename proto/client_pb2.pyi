@@ -1123,6 +1123,7 @@ class TopicMetadata(_message.Message):
     CONFIGS_FIELD_NUMBER: _builtins.int
     CREATED_AT_MS_FIELD_NUMBER: _builtins.int
     MIRRORED_FIELD_NUMBER: _builtins.int
+    HAS_ORDERED_QUEUE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.bytes
     """a topic that is created again under its name has another"""
@@ -1130,6 +1131,8 @@ class TopicMetadata(_message.Message):
     """a full restore keeps the id, but not this"""
     mirrored: _builtins.bool
     """a mirror copies it from another cluster, and it is not promoted yet"""
+    has_ordered_queue: _builtins.bool
+    """a queue keeps the order of its keys, so producers should notice added partitions soon"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -1146,10 +1149,11 @@ class TopicMetadata(_message.Message):
         configs: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         created_at_ms: _builtins.int = ...,
         mirrored: _builtins.bool = ...,
+        has_ordered_queue: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "error", b"error", "mirrored", b"mirrored", "name", b"name", "partitions", b"partitions", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configs", b"configs", "created_at_ms", b"created_at_ms", "error", b"error", "has_ordered_queue", b"has_ordered_queue", "mirrored", b"mirrored", "name", b"name", "partitions", b"partitions", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 
-from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.cluster import ORDERED_KEEP_UP_SECONDS, Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
@@ -21,6 +21,8 @@ from quorumlog.proto.names import NameInvalid, check_topic_name
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.durations import Timeout, limit
 
+NOTICE_SECONDS = ORDERED_KEEP_UP_SECONDS + 1.0
+"""How long producers take to notice added partitions, if the topic has an ordered queue."""
 DEFAULT_TIMEOUT = 30.0
 NODE_SECONDS_MAX = 2.0
 """For a node's holders, which it has in memory. Operators ask during outages too, and must not wait for a dead node."""
@@ -217,7 +219,8 @@ class Topics:
         """Raise a topic's partition count, and return the topic once its partitions have leaders or the time is over.
 
         Existing records do not move. Most keys map to another partition afterwards, so records with one key are not
-        ordered across the change. Running producers and consumers notice it within about 30 seconds.
+        ordered across the change. Running producers and consumers notice it within about 30 seconds. If a queue on the
+        topic is ordered by key, this call waits 3 seconds more, in which this library's producers notice it.
 
         Args:
             name: the topic.
@@ -244,6 +247,8 @@ class Topics:
         answer = await self._cluster.ask_cluster_leader(call, deadline.left())
         if not validate_only:
             await self._wait_for_leaders(answer.topic, deadline)
+            if answer.topic.has_ordered_queue and total > len(topic.leaders):
+                await asyncio.sleep(deadline.remaining(NOTICE_SECONDS))
             if (known := self._cluster.cache.description(name)) is not None and len(known.partitions) >= total:
                 return known
         return describe(answer.topic)

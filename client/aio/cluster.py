@@ -62,6 +62,9 @@ REFRESH_SECONDS = 30.0
 LEADERLESS_SECONDS = 2.0
 # The interval between refreshes of the node list. All known nodes may be replaced without any call failing.
 KEEP_UP_SECONDS = 30.0
+# The same while a topic has a queue that is ordered by key. Until a producer knows of added partitions, it leaves
+# messages in a key's old partition, which its later ones overtake.
+ORDERED_KEEP_UP_SECONDS = 2.0
 # A connected node saves the handshake with the metadata leader. After this long the others are asked as well.
 SHORTCUT_SECONDS = 0.75
 
@@ -86,6 +89,8 @@ class Cluster(Requests):
         self.key_places: dict[str, KeyPlaces] = {}
         """What lookups have learned, by topic."""
         self._keeping_up: Background[None] | None = None
+        self._watching_ordered: Background[None] | None = None
+        """Set from the first sight of a topic that has an ordered queue."""
         self._refreshing: dict[frozenset[str], Background[dict[str, QuorumlogError]]] = {}
 
     async def connect(self, timeout: float | None) -> None:
@@ -126,6 +131,16 @@ class Cluster(Requests):
                 await cluster.refresh_nodes()
             del cluster
 
+    @staticmethod
+    async def _watch_ordered(reference: "weakref.ref[Cluster]") -> None:
+        while True:
+            await asyncio.sleep(ORDERED_KEEP_UP_SECONDS)
+            if (cluster := reference()) is None:
+                return
+            if cluster.cache.listeners and any(topic.has_ordered_queue for topic in cluster.cache.topics.values()):
+                await cluster.refresh_nodes()
+            del cluster
+
     async def refresh_nodes(self) -> None:
         """Refresh the node list. Each known node is tried once, and failures are ignored."""
         call = self._metadata_call(pb.MetadataRequest(no_topics=True))
@@ -139,7 +154,7 @@ class Cluster(Requests):
 
     async def close(self) -> None:
         """Close every connection."""
-        running = (self._keeping_up, *self._refreshing.values(), *self._asking_leaders.values())
+        running = (self._keeping_up, self._watching_ordered, *self._refreshing.values(), *self._asking_leaders.values())
         tasks = [task for task in running if task is not None]
         for task in tasks:
             task.cancel()
@@ -171,6 +186,8 @@ class Cluster(Requests):
                 code="WRONG_CLUSTER",
             )
         failed = self.cache.update(response, address)
+        if self._watching_ordered is None and any(topic.has_ordered_queue for topic in response.topics):
+            self._watching_ordered = Background(partial(self._watch_ordered, weakref.ref(self)))
         self._adrift.pop(address, None)
         if response.stale or not response.cluster_leader.address:
             self._adrift[address] = None

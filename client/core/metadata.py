@@ -18,6 +18,7 @@ class Topic:
     leaders: list[tuple[str, int] | None]
     description: TopicDescription
     catalogue_version: int = 0
+    has_ordered_queue: bool = False
 
     @property
     def compacted(self) -> bool:
@@ -104,7 +105,9 @@ class MetadataCache:
             leaders[number] = heard
         if known is not None:
             catalogue_version = max(catalogue_version, known.catalogue_version)
-        self.topics[topic.name] = Topic(topic.name, topic.topic_id, leaders, describe(topic), catalogue_version)
+        self.topics[topic.name] = Topic(
+            topic.name, topic.topic_id, leaders, describe(topic), catalogue_version, topic.has_ordered_queue
+        )
         if known is None or count > len(known.leaders):
             for listener in list(self.listeners):
                 listener._on_topic(self.topics[topic.name])

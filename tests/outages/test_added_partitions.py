@@ -9,6 +9,7 @@ from quorumlog import InvalidRequest
 from quorumlog.aio import table as tables
 from quorumlog.node.compaction import kept_tombstones
 from quorumlog.proto.murmur2 import partition_for_key
+from quorumlog.util.clock import wall_ms
 from tests.outages.scenes import play
 from tests.simulation.helpers.compaction import EAGER
 
@@ -47,6 +48,25 @@ def test_a_table_agrees_with_a_lookup(first_count, monkeypatch):
             async with client.table("users") as fresh:
                 assert fresh.copy() == following.copy() == await looked_up(client) == expected
             await asyncio.sleep(3)
+
+    play(act, nodes=1)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_newest_value_wins_after_compaction_whatever_its_timestamp(seed):
+    async def act(scene):
+        client, rng = scene.client, random.Random(seed)
+        await client.topics.create("users", partitions=2, configs=EAGER)
+        expected = {}
+        for total in 2, 3, 5:
+            await client.topics.add_partitions("users", total=total)
+            for key in rng.sample(KEYS, 30):
+                age_seconds = rng.choice([0, 7200, 86400, -300])
+                await write(client, {key: b"%d" % total}, timestamp=wall_ms() / 1000 - age_seconds)
+                expected[key] = b"%d" % total
+            await asyncio.sleep(60)
+        async with client.table("users") as table:
+            assert table.copy() == await looked_up(client) == expected
 
     play(act, nodes=1)
 
@@ -102,5 +122,26 @@ def test_partitions_are_refused_until_an_ordered_queue_is_drained():
             assert len((await client.topics.add_partitions("t", total=2)).partitions) == 2
             await job.ack()
         assert len((await client.topics.add_partitions("t", total=3)).partitions) == 3
+
+    play(act)
+
+
+@pytest.mark.parametrize("queue_comes_first", [True, False])
+def test_a_paused_producer_of_an_ordered_queue_resumes_with_the_new_partitions(queue_comes_first):
+    async def act(scene):
+        client = scene.client
+        if queue_comes_first:
+            await client.queues.create("ordered", topic="t", ordered_by="key")
+        async with await scene.connect(scene.site.machines[0]) as other, other.producer() as producer:
+            await (await producer.send("t", b"first", key=KEYS[0]))
+            if not queue_comes_first:
+                await client.queues.create("ordered", topic="t", ordered_by="key")
+                await asyncio.sleep(35)
+            async with client.worker("ordered") as worker:
+                await (await worker.get()).ack()
+            await client.topics.add_partitions("t", total=3)
+            for key in KEYS:
+                stored = await (await producer.send("t", b"later", key=key))
+                assert stored.partition == partition_for_key(key, 3)
 
     play(act)

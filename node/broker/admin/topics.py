@@ -103,6 +103,7 @@ class AdminHandler:
             configs=dict(topic.configs),
             created_at_ms=topic.created_at_ms,
             mirrored=topic.mirrored,
+            has_ordered_queue=bool(self._ordered_queues(topic)),
         )
         for partition in topic.partitions:
             metadata.partitions.add(
