@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from quorumlog import ArchiveDamaged
 from quorumlog.archive import chain as chains
 from quorumlog.archive.bucket import BucketStore
 from quorumlog.archive.chain import Chain
@@ -155,3 +156,22 @@ def test_the_files_of_records_that_a_reader_holds_are_not_checked_again_and_agai
         assert (await archiver.trim(1000, "own"), log.start) == (None, 1000)
 
     asyncio.run(trim_behind_the_reader())
+
+
+def test_the_leader_of_mqtt_is_not_even_asked_about_records_whose_file_is_missing(long_chain):
+    bucket, store, _ = long_chain(100)
+    log = HeldLog()
+    archiver = PartitionArchiver(log, store, Log("mqtt", 0, CHAIN.topic_id, CHAIN.created_ms), [Stage(CHAIN, 0)])
+
+    async def trim_past_an_absent_device():
+        await archiver.find_end()
+        await archiver.trim(500, "own")
+        bucket.work.clear()
+        await archiver.trim(520, "own")
+        assert bucket.work["requests"] < 30  # not the 50 files that it has checked
+        del bucket.files[next(path for path, file in bucket.files.items() if file.footer.start == 550)]
+        with pytest.raises(ArchiveDamaged):
+            await archiver.trim(600, "own")
+        assert log.last_wanted == 520
+
+    asyncio.run(trim_past_an_absent_device())

@@ -30,6 +30,7 @@ from quorumlog.errors import ArchiveDamaged, Diverged, NotYetAvailable, OffsetOu
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL
 from quorumlog.proto.epochs import recovery_epoch
+from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.records import Offset
 from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.backlog import Backlog
@@ -74,6 +75,8 @@ class PartitionArchiver:
         """The first offset that the cluster had when last seen."""
         self._is_held = False
         """Whether a reader has stopped the latest trim short."""
+        self._checked_end = 0
+        """The files below this offset were intact when they were last checked."""
         self.log_end: int | None = None
         """Where the log's committed records ended when last seen, before any open transaction. None until then."""
 
@@ -287,6 +290,8 @@ class PartitionArchiver:
         """Delete records from the cluster, up to at most `trimmable_end`. Returns the reader for which some stay."""
         holder = None
         if self._is_held and before_offset > self.log_start:
+            if self.log.topic == MQTT_MESSAGES:  # asking lets its leader drop what no absent device is owed
+                await self._check_archived(max(self.log_start, self._checked_end), before_offset)
             # Ask first. Otherwise each attempt would check all the files of the records that stay.
             holder = await self._source.holder(self.log, before_offset, self.position, own_group)
         if holder is None:
@@ -300,18 +305,23 @@ class PartitionArchiver:
 
     async def _check_and_trim(self, before_offset: int, own_group: str) -> pb.PartitionReader | None:
         if before_offset > self.log_start:
-            assert self.newest is not None, "only archived records may be trimmed"
-            await self.find_end()  # raises if the newest file is gone
-            await self.confirm()
-            if self.log_start < self.newest.start:  # some of the records are in older files, or older chains
-                in_cluster = await self._source.offsets(self.log)  # `log_start` may still lie before a gap
-                await in_thread(partial(self._check_files, range(in_cluster.start, before_offset)))
-            await in_thread(self.chain.make_durable)  # another archiver may not have synced its file yet
+            await self._check_archived(self.log_start, before_offset)
             trimmed = await self._source.trim(self.log, before_offset, self.position, own_group)
             self.log_start = trimmed.log_start_offset
             if trimmed.HasField("held_by"):
                 return trimmed.held_by
         return None
+
+    async def _check_archived(self, start: int, end: int) -> None:
+        """Make sure that the cluster's records between these offsets are stored. Raises ArchiveDamaged."""
+        assert self.newest is not None, "only archived records may be trimmed"
+        await self.find_end()  # raises if the newest file is gone
+        await self.confirm()
+        if start < self.newest.start:  # some of the records are in older files, or older chains
+            in_cluster = await self._source.offsets(self.log)  # `start` may still lie before a gap
+            await in_thread(partial(self._check_files, range(max(start, in_cluster.start), end)))
+        await in_thread(self.chain.make_durable)  # another archiver may not have synced its file yet
+        self._checked_end = max(self._checked_end, end)
 
     def _check_files(self, offsets: range) -> None:
         """Raise ArchiveDamaged if these offsets were never stored, or their file is missing or damaged. Blocks."""
