@@ -177,6 +177,19 @@ class StoredSessions:
                 missing += max(1, size_bytes // SESSION_BYTES)
         return missing
 
+    def missing_shares(self, step: mq.Step) -> int:
+        """About how many shared subscriptions must end, so that their limit refuses no call of a hub's next step."""
+        hub = self.hubs.get(step.hub)
+        begun: set[bytes] = set()
+        missing = 0
+        for call in step.calls:
+            session = None if hub is None else self.session_of(hub, call.connection)
+            if session is not None and (names := self._new_shares(call.change_filters) - begun):
+                begun |= names
+                if not self._may_begin_shares(user_of(session.key), len(begun)):
+                    missing += 1
+        return missing
+
     def largest_sharers(self, count: int) -> list[UserShare]:
         """The users who have begun most shared subscriptions, the largest first."""
         begun = Counter(share.user for share in self.shares.values())
@@ -394,6 +407,10 @@ class StoredSessions:
         rule = self.usage.has_room if self.has_fleets_level else self.usage.has_room_before_fleets
         return rule(key, size_bytes, count)
 
+    def _new_shares(self, change: mq.ChangeFilters) -> set[bytes]:
+        """The names of the shared subscriptions that a change would begin."""
+        return {one.name for one in change.added if one.name.startswith(SHARE_PREFIX) and one.name not in self.shares}
+
     def _may_begin_shares(self, user: bytes, count: int) -> bool:
         """Whether a user may begin `count` more shared subscriptions."""
         own = count + sum(one.user == user for one in self.shares.values())
@@ -410,7 +427,7 @@ class StoredSessions:
         added_bytes = _subscribed_bytes(session, change)
         if added_bytes and not self._has_room(session.key, added_bytes, count=0):
             return mq.FULL
-        begun = {one.name for one in change.added if one.name.startswith(SHARE_PREFIX) and one.name not in self.shares}
+        begun = self._new_shares(change)
         user = user_of(session.key)
         if begun and not self._may_begin_shares(user, len(begun)):
             return mq.SHARES_FULL

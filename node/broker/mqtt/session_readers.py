@@ -1,7 +1,7 @@
 """Makes persistent sessions readers of the topic `mqtt`, which default retention waits for.
 
 A *throw-away* session is one that a program seems to have left for good (`mqtt/expiry.py`). It is released when a disk
-fills, or when a new session needs its place.
+fills, or when a new session or shared subscription needs its place.
 """
 
 from __future__ import annotations
@@ -66,14 +66,16 @@ class SessionReaders(LocalReaders):
     def make_room(self, step: mq.Step) -> bool:
         """Begin to release the oldest throw-away sessions, if a hub's step needs their place. True if it has."""
         review = self._review()
-        if review is None or not (throw_aways := review.survey.throw_aways):
+        if review is None or not (review.survey.throw_aways or review.survey.abandoned_shares):
             return False
         keeper = review.keeper
+        throw_aways = review.survey.throw_aways
         count = min(keeper.state.missing_room(step), SESSIONS_PER_STEP)
         chosen: list[Behind] = []
         while throw_aways and len(chosen) < count:
             if _is_still_away(keeper, oldest := throw_aways.pop()):
                 chosen.append(oldest)
+        chosen = chosen or _oldest_shares(review, keeper.state.missing_shares(step))
         if chosen:
             keeper.context.tasks.spawn(self._release(keeper, chosen, FOR_LIMIT))
         return bool(chosen)
@@ -89,6 +91,21 @@ class SessionReaders(LocalReaders):
             for one, records in lost.items():
                 if (session := keeper.state.by_key.get(one.key)) is None or not session.was_resumed:
                     self._releases.report(pb.READER_MQTT_SESSION, _name_of(one), records, reason)
+
+
+def _oldest_shares(review: SessionReview, count: int) -> list[Behind]:
+    """Take `count` abandoned shared subscriptions from the survey. Returns as many of their sessions as a step ends."""
+    abandoned = review.survey.abandoned_shares
+    chosen: list[Behind] = []
+    while abandoned and count and len(chosen) < SESSIONS_PER_STEP:
+        members = [one for one in abandoned.pop() if one.key in review.keeper.state.by_key]
+        if members and all(_is_still_away(review.keeper, one) for one in members):
+            room = SESSIONS_PER_STEP - len(chosen)
+            chosen += members[:room]
+            count -= 1
+            if members[room:]:
+                abandoned.append(members[room:])
+    return chosen
 
 
 def _is_still_away(keeper: Keeper, behind: Behind) -> bool:

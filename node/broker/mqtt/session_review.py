@@ -6,6 +6,7 @@ expiry and is owed nothing. The replicated state applies all other expiry by its
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from heapq import nsmallest
 from math import inf
@@ -52,6 +53,8 @@ class Survey(NamedTuple):
     """The sessions that are furthest behind, of each standing."""
     throw_aways: list[Behind]
     """All throw-away sessions that have not been released since, the one that left first at the end."""
+    abandoned_shares: list[list[Behind]]
+    """For each shared subscription that only throw-away sessions have: those sessions. The oldest is at the end."""
 
 
 class SessionReview:
@@ -62,7 +65,7 @@ class SessionReview:
 
     def __init__(self, keeper: Keeper, on_surveyed: Callable[[], None]) -> None:
         self.keeper = keeper
-        self.survey = Survey(matched=0, behind=[], throw_aways=[])
+        self.survey = Survey(matched=0, behind=[], throw_aways=[], abandoned_shares=[])
         self._on_surveyed = on_surveyed
         self._security = keeper.context.catalogue.security
         self._review_at = 0.0
@@ -90,6 +93,7 @@ class SessionReview:
         keys = list(keeper.state.by_key)
         behind: dict[Standing, list[Behind]] = {standing: [] for standing in Standing}
         throw_aways: list[Behind] = []
+        throw_aways_by_share = defaultdict[bytes, list[Behind]](list)
         expiry_offsets = {}
         for start in range(0, len(keys), SESSIONS_PER_SLICE):
             if not keeper.is_active:
@@ -109,14 +113,27 @@ class SessionReview:
                     endings.append(ending)
                 elif found is not None and found.standing is Standing.THROW_AWAY:
                     throw_aways.append(found)
+                    for name in filter(keeper.state.shares.__contains__, session.filters):
+                        throw_aways_by_share[name].append(found)
             behind = {standing: nsmallest(LISTED_MAX[standing], found) for standing, found in behind.items()}
             await self._end(endings)
             await pause()
         self._expiry_offsets = expiry_offsets
         throw_aways.sort(key=lambda one: one.left_ms, reverse=True)
-        self.survey = Survey(matched, [self._counted(one) for found in behind.values() for one in found], throw_aways)
+        listed = [self._counted(one) for found in behind.values() for one in found]
+        self.survey = Survey(matched, listed, throw_aways, self._abandoned(throw_aways_by_share))
         self._review_at = clock.now() + max(PAUSE_SECONDS_MIN, len(keys) / SESSIONS_PER_SECOND)
         self._on_surveyed()
+
+    def _abandoned(self, throw_aways_by_share: dict[bytes, list[Behind]]) -> list[list[Behind]]:
+        """See `Survey.abandoned_shares`."""
+        shares = self.keeper.state.shares
+        found = [
+            members
+            for name, members in throw_aways_by_share.items()
+            if name in shares and shares[name].sessions == len(members)
+        ]
+        return sorted(found, key=lambda members: max(one.left_ms for one in members), reverse=True)
 
     def _counted(self, behind: Behind) -> Behind:
         session = self.keeper.state.by_key.get(behind.key)
