@@ -413,6 +413,14 @@ class Replica:
             return self.partition.log_start_offset
         return max(self.partition.log_start_offset, self.log.first_offset)
 
+    @property
+    def visible_start_offset(self) -> int:
+        """Where the log starts for clients. Below it, `mqtt` may still have the few records that sessions are owed."""
+        assert self.partition is not None
+        if not self.partition.compaction.segments:  # as in `log_start_offset`; this saves each fetch a call
+            return max(self.partition.log_start_offset, self.log.first_offset)
+        return max(self.log_start_offset, 0 if self.partition.mqtt is None else self.partition.dirty_offset)
+
     def _may_begin_after(self, index: int, next_offset: int) -> bool:
         """Whether the log can be cut up to and including `index` without losing a readable record."""
         assert self.partition is not None

@@ -105,7 +105,7 @@ class GroupSurvey:
                 sample.add(Metric.LAG_UNKNOWN, 1, *self._groups.labels(group.name))
             elif teller == broker.node_id and (replica := broker.multi.replicas.get(partition.group_id)) is not None:
                 labels = self._subscriptions.labels(group.name, topic.name)
-                offset = max(committed.offset, replica.log_start_offset)
+                offset = max(committed.offset, replica.visible_start_offset)
                 end = replica.readable_end
                 sample.add(Metric.LAG_RECORDS, max(0, end - offset), *labels)
                 if is_archive_group(group.name):

@@ -131,13 +131,14 @@ def fetch(
     max_wait_ms: int = 0,
     topic: str = "t",
     fetch_format: pb.FetchFormat.ValueType = pb.ROWS,
+    with_overdue: bool = False,
 ) -> list[pb.FetchResponse]:
     """Fetch from a node; the response will be appended to the list returned."""
     assert node.broker is not None
     responses: list[pb.FetchResponse] = []
     request = pb.FetchRequest(format=fetch_format, any_replica=any_replica, max_wait_ms=max_wait_ms)
     request.partitions.add(topic=topic, partition=partition, offset=offset, last_leader_epoch=epoch)
-    node.broker.parts.fetching.fetch(request, responses.append)
+    node.broker.parts.fetching.fetch(request, responses.append, with_overdue=with_overdue)
     node.pump()
     return responses
 

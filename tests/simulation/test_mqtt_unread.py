@@ -6,14 +6,15 @@ import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.groups.throw_away import Standing
-from quorumlog.node.mqtt import usage
+from quorumlog.node.mqtt import state, usage
 from quorumlog.node.mqtt.expiry import ExpiryLimits
 from quorumlog.node.mqtt.packets import NO_LOCAL, PUBACK
 from quorumlog.node.mqtt.session import NEVER
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_space, stored_offsets
-from tests.simulation.scenes import restart
+from tests.simulation.mqtt_scene import subscribe_all
+from tests.simulation.scenes import fetch, fetched, restart
 
 pytestmark = pytest.mark.slow
 
@@ -112,6 +113,23 @@ def test_at_the_limit_the_oldest_throw_away_session_gives_way(fleet, monkeypatch
     assert old_device(fleet, "service").take_payloads() == [b"x"]
 
 
+def test_at_the_limit_a_shared_subscription_of_only_throw_away_sessions_gives_way(fleet, monkeypatch):
+    monkeypatch.setattr(state, "SHARES_MAX", 3)
+    for name, group in ("valve", "kept"), ("valve", "kept"), ("x", "kept"), ("y", "old"), ("z", "old"), ("w", "new"):
+        old_device(fleet, name).subscribe(f"$share/{group}/a").disconnect()
+        fleet.world.run(0.1)
+    fleet.produce(pb.Record(key=b"a", value=b"x"))
+    fleet.world.run(6)
+    pass_days(fleet.world, 8, seconds=5)
+    device = fleet.client(1, version=4).connect("next")
+    assert subscribe_all(device, [b"$share/first/a"]) == [1]
+    assert keys(fleet) == ["next", "valve", "w", "x"]
+    assert subscribe_all(device, [b"$share/second/a"]) == [1]
+    assert subscribe_all(device, [b"$share/third/a"]) == [0x80]
+    assert keys(fleet) == ["next", "valve", "x"]
+    assert old_device(fleet, "valve").take_payloads(2) == [b"x"]
+
+
 def test_on_a_filling_disk_a_throw_away_session_goes_and_a_known_one_stops_writes_until_it_has_read(fleet):
     for name in RANDOM_ID, "service", "service":
         old_device(fleet, name).subscribe("other").disconnect()
@@ -146,6 +164,13 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     size_bytes = fleet.replica.log.size_bytes
     pass_days(fleet.world, 8, seconds=30)
     assert stored_offsets(fleet.world, "mqtt") == [0, 1, *range(2500, 3001)]  # the last record of a pass stays
+    # Clients see no gaps. For them, the log starts after what is kept for sessions.
+    assert fetched(fleet.world, fetch(fleet.keeper, 2501, topic="mqtt")).log_start_offset == 2501
+    refusal = fetched(fleet.world, fetch(fleet.keeper, 0, topic="mqtt")).error
+    assert (refusal.code, refusal.log_start_offset) == (pb.OUT_OF_RANGE, 2501)
+    questions = [{"topic": "mqtt", "earliest": True}, {"topic": "mqtt", "timestamp_ms": 1}]
+    listed = fleet.call(fleet.keeper.api.list_offsets, pb.ListOffsetsRequest(partitions=questions))
+    assert [one.offset for one in listed.offsets] == [2501, 2501]
     (hold,) = fleet.keeper.broker.parts.holds.by_leader.values()
     session, group = hold.overdue
     assert (session.reader.name, session.reader.unread_max) == ("ANONYMOUS/valve", 1)

@@ -43,7 +43,7 @@ class FollowerRedirects:
             if now < latest.at + FALLBACK_SECONDS:
                 return None
         followers = [one for one in replica.voters if one in nearby and broker.parts.in_sync.has_follower(replica, one)]
-        if not followers or not replica.log_start_offset <= offset <= replica.high_watermark:
+        if not followers or not replica.visible_start_offset <= offset <= replica.high_watermark:
             return None
         if len(self._latest) >= PARTITIONS_MAX:
             self._latest.clear()

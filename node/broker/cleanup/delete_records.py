@@ -70,7 +70,8 @@ class DeleteRecordsHandler:
             response.held_by.CopyFrom(holder._replace(name=name).to_wire(request.partition))
             offset = holder.offset
         check(self._refuse_unsettled(found, leader, offset))
-        response.log_start_offset = await self._propose(leader, offset, validate_only=request.validate_only)
+        start = await self._propose(leader, offset, validate_only=request.validate_only)
+        response.log_start_offset = max(start, leader.replica.visible_start_offset)
         return response
 
     async def _find_holder(self, leader: LeaderTerm, request: pb.DeleteRecordsRequest, offset: int) -> Reader | None:

@@ -55,6 +55,7 @@ class FetchHandler(Service):
 
     def __init__(self, context: BrokerContext) -> None:
         self._reader = PartitionReader(context)
+        self._overdue_reader = PartitionReader(context, with_overdue=True)
         self._clock = context.clock
         self._timers = context.timers
         self._watchers = Watchers[Position]()
@@ -74,10 +75,13 @@ class FetchHandler(Service):
         reply: Reply,
         reservation: Reservation = UNLIMITED,
         session: FetchSessionState | None = None,
+        *,
+        with_overdue: bool = False,
     ) -> Callable[[], None]:
         """Answer `request` through `reply`, once. Returns a function that cancels it.
 
         With a session, the request's partitions are added to it, and the response lists only those that were read.
+        `with_overdue` is as for `PartitionReader`.
         """
         error = check_fetch(request.partitions, request.format)
         if error is None and session is not None:
@@ -88,7 +92,8 @@ class FetchHandler(Service):
             reply(client_pb2.FetchResponse(error=error))
             return _nothing
         deadline = self._clock.now() + min(request.max_wait_ms, FETCH_WAIT_MS_MAX) / 1000
-        poll = _Poll(request, reply, reservation, session or ReadSet(), deadline)
+        reader = self._overdue_reader if with_overdue else self._reader
+        poll = _Poll(reader, request, reply, reservation, session or ReadSet(), deadline)
         if session is None:
             own = [Position(poll.reads, key_of(wanted), wanted) for wanted in request.partitions]
             poll.own_positions = own
@@ -130,7 +135,7 @@ class FetchHandler(Service):
             position = poll.unread.pop()
             poll.awaits_read = True
             self._watchers.add(position.key, position)
-            self._reader.read(
+            poll.reader.read(
                 poll.results.next_read(position),
                 size_bytes_max=poll.results.room_bytes,
                 any_replica=request.any_replica,
@@ -202,8 +207,15 @@ class _Poll:
     """One fetch under way. It reads in rounds, and between them waits for its partitions to grow."""
 
     def __init__(
-        self, request: client_pb2.FetchRequest, reply: Reply, reservation: Reservation, reads: ReadSet, deadline: float
+        self,
+        reader: PartitionReader,
+        request: client_pb2.FetchRequest,
+        reply: Reply,
+        reservation: Reservation,
+        reads: ReadSet,
+        deadline: float,
     ) -> None:
+        self.reader = reader
         self.request = request
         self.reply = reply
         self.reservation = reservation

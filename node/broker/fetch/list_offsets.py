@@ -126,7 +126,7 @@ class ListOffsetsHandler:
                 done(_failed(wanted, self._router.not_leader(found)))
                 return
             uncommitted = wanted.isolation == client_pb2.READ_UNCOMMITTED
-            start = replica.log_start_offset
+            start = replica.visible_start_offset
             end = replica.high_watermark if uncommitted else replica.last_stable_offset
             answer = client_pb2.ListedOffset(
                 topic_id=found.topic.topic_id,
@@ -164,7 +164,7 @@ class ListOffsetsHandler:
         """The index has the largest timestamp ever written. If that record is gone, the spans are compared."""
 
         def scan(offset: int, largest_ms: int) -> None:
-            offset = max(offset, replica.log_start_offset)
+            offset = max(offset, replica.visible_start_offset)
             if offset >= end:
                 wanted.timestamp_ms = largest_ms
                 answer.offset = 0
@@ -208,7 +208,7 @@ class ListOffsetsHandler:
         """Search for the timestamp from `answer.offset` on, in slices so that other reads can run in between. Without a
         match, answer `end` and no timestamp.
         """
-        answer.offset = max(answer.offset, replica.log_start_offset)
+        answer.offset = max(answer.offset, replica.visible_start_offset)
         answer.offset = skip_segments_before(replica, answer.offset, wanted.timestamp_ms)
         if answer.offset >= end:
             done(answer)
@@ -226,7 +226,7 @@ class ListOffsetsHandler:
                 done(_failed(wanted, make_error(client_pb2.UNSUPPORTED_VERSION, unreadable)))
             else:
                 answer.offset, time_ms = result
-                if time_ms is None or answer.offset < replica.log_start_offset:  # that was trimmed meanwhile
+                if time_ms is None or answer.offset < replica.visible_start_offset:  # that was trimmed meanwhile
                     self._search(found, replica, wanted, answer, end, reservation, done)
                 else:
                     answer.timestamp_ms = time_ms

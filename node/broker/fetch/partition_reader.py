@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
@@ -53,9 +54,11 @@ Done = Callable[[client_pb2.FetchedPartition], None]
 
 
 class PartitionReader:
-    """Reads for fetches and subscriptions alike."""
+    """Reads for fetches and subscriptions alike. `with_overdue` is for MQTT; see `Replica.visible_start_offset`."""
 
-    def __init__(self, context: BrokerContext) -> None:
+    def __init__(self, context: BrokerContext, *, with_overdue: bool = False) -> None:
+        start = "log_start_offset" if with_overdue else "visible_start_offset"
+        self._start_of: Callable[[Replica], int] = attrgetter(start)
         self._router = context.router
         self._cold = context.cold
         self._leaders = context.leaders
@@ -169,7 +172,7 @@ class PartitionReader:
             answer(found, replica, wanted, done, again)
             return
         limit = min(size_bytes_max, wanted.max_bytes or size_bytes_max, READ_SIZE_BYTES_MAX)
-        told = _log_as_told(found, replica)
+        told = _log_as_told(found, replica, self._start_of(replica))
         if wanted.offset < told.compacted_offset - 1:  # the last record of a pass stays
             told.skips_settled = any(queue.owns_topic for queue in self._router.catalogue.queues_of(told.topic_id))
         end = readable_end(told, wanted)
@@ -213,7 +216,7 @@ class PartitionReader:
                 done(_failed(wanted, why_unread(self._router, found, replica, plan, result)))
                 return
             further = _add(told, result, wanted, fetch_format, limit, aborted, checked=True)
-            if further is None or further < replica.log_start_offset:
+            if further is None or further < self._start_of(replica):
                 done(told)
             else:
                 self._read_cold(found, replica, wanted, further, told, limit, fetch_format, reservation, done)
@@ -227,7 +230,7 @@ class PartitionReader:
         if wanted.offset == replica.high_watermark and not replica.raft.leader_id:
             return False  # a replica without a leader gets no new records, while others may
         return (
-            replica.log_start_offset <= wanted.offset <= replica.high_watermark and _divergence(replica, wanted) is None
+            self._start_of(replica) <= wanted.offset <= replica.high_watermark and _divergence(replica, wanted) is None
         )
 
     def _answer_outside(
@@ -241,7 +244,7 @@ class PartitionReader:
         """Report why the offset cannot be read. The reader's position is called invalid only on the basis of committed
         entries, or by a leader that has just confirmed its leadership.
         """
-        if replica.log_start_offset <= wanted.offset:
+        if self._start_of(replica) <= wanted.offset:
             # Check for divergence before the range: in a diverged log, comparing offsets means nothing.
             certain = _divergence(replica, wanted, committed_only=True)
             if certain is not None:
@@ -253,8 +256,8 @@ class PartitionReader:
         behind = make_error(
             client_pb2.NOT_YET_AVAILABLE,
             f"offset {wanted.offset} is not in this replica of {found.topic.name!r} partition {wanted.partition}: it "
-            f"has {replica.log_start_offset} up to {replica.high_watermark} (exclusive), and others may have more",
-            log_start_offset=replica.log_start_offset,
+            f"has {self._start_of(replica)} up to {replica.high_watermark} (exclusive), and others may have more",
+            log_start_offset=self._start_of(replica),
             log_end_offset=replica.high_watermark,
         )
         done(_failed(wanted, behind))
@@ -273,19 +276,19 @@ class PartitionReader:
             if not leads:
                 done(_failed(wanted, self._router.not_leader(found)))
                 return
-            if replica.log_start_offset <= wanted.offset:
+            if self._start_of(replica) <= wanted.offset:
                 diverged = _divergence(replica, wanted)
                 if diverged is not None:
                     done(_failed(wanted, diverged))
                     return
-            if replica.log_start_offset <= wanted.offset <= replica.high_watermark:
+            if self._start_of(replica) <= wanted.offset <= replica.high_watermark:
                 # The offset came into range during the read-index, so its records may be there already.
                 again()
-            elif replica.log_start_offset <= wanted.offset <= replica.log_end_offset:
+            elif self._start_of(replica) <= wanted.offset <= replica.log_end_offset:
                 uncommitted = f"offset {wanted.offset} is appended but not committed yet"
                 done(_failed(wanted, make_error(client_pb2.NOT_YET_AVAILABLE, uncommitted)))
             else:
-                done(_failed(wanted, _out_of_range(found, replica, wanted)))
+                done(_failed(wanted, _out_of_range(found, replica, wanted, self._start_of(replica))))
 
         if (leader := self._leaders.of(replica)) is None:
             on_confirmed(False)
@@ -422,8 +425,7 @@ def _first_offset_in_doubt(replica: Replica, epoch: int) -> int | None:
     return control.recovered.first_offset_in_doubt if control.HasField("recovered") else None
 
 
-def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartition) -> client_pb2.Error:
-    start = replica.log_start_offset
+def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartition, start: int) -> client_pb2.Error:
     end = replica.high_watermark
     error = make_error(
         client_pb2.OUT_OF_RANGE,
@@ -443,7 +445,7 @@ def _failed(wanted: client_pb2.FetchPartition, error: client_pb2.Error) -> clien
     )
 
 
-def _log_as_told(found: Found, replica: Replica) -> client_pb2.FetchedPartition:
+def _log_as_told(found: Found, replica: Replica, start: int) -> client_pb2.FetchedPartition:
     """Build a result without records. Call it before the disk read, during which the replica may be deposed, learn of a
     later term with more records, or be trimmed.
     """
@@ -453,7 +455,7 @@ def _log_as_told(found: Found, replica: Replica) -> client_pb2.FetchedPartition:
         topic=found.topic.name,
         partition=found.partition.partition,
         high_watermark=replica.high_watermark,
-        log_start_offset=replica.log_start_offset,
+        log_start_offset=start,
         last_stable_offset=replica.last_stable_offset,
         leader_epoch=replica.raft.term,
         compacted_offset=replica.partition.compaction.offset,

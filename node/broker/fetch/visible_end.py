@@ -25,7 +25,7 @@ def find_visible_end(
     """Search backwards in windows that double. Each window is read forwards, up to `listed.offset`."""
 
     def search(width: int) -> None:
-        start = max(listed.offset - width, replica.log_start_offset)
+        start = max(listed.offset - width, replica.visible_start_offset)
         if listed.HasField("error") or start >= listed.offset:
             done(listed)
         else:

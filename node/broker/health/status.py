@@ -177,7 +177,7 @@ class StatusHandler:
             damaged_entries=len(replica.log.damaged),
         )
         if replica.partition is not None:
-            status.log_start_offset = replica.log_start_offset
+            status.log_start_offset = replica.visible_start_offset
             status.high_watermark = replica.high_watermark
             status.hidden_offsets = replica.high_watermark - replica.readable_end
             status.schedules = len(replica.partition.timers.schedules)

@@ -339,7 +339,7 @@ class MqttService(Service):
         if keeper is not None:
             keeper.waiting_reads[interrupt] = read  # the keeper calls `interrupt` when it has news for this hub
             wanted.max_wait_ms = int(1000 * HEARTBEAT_SECONDS)
-        cancel_fetch = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]))
+        cancel_fetch = self._fetching.fetch(wanted, lambda response: answer(response.partitions[0]), with_overdue=True)
 
     def _serve_operator(self, session: RelaySession, request: Request) -> None:
         """List or end sessions for an operator."""

@@ -56,13 +56,13 @@ def log_start(world, partition=0, topic="t"):
 
 
 def stored_offsets(world, topic):
-    """The offsets of the records that partition 0 still has."""
+    """The offsets of the records that partition 0 still has, also those that only MQTT's sessions can read."""
     node = leader(world, topic=topic)
     offsets = []
     offset = 0
     while True:
         offset = max(offset, replica_of(node, topic=topic).log_start_offset)
-        part = fetched(world, fetch(node, offset, topic=topic))
+        part = fetched(world, fetch(node, offset, topic=topic, with_overdue=True))
         if part.error.code == pb.OUT_OF_RANGE:  # a trim came between
             continue
         assert not part.error.code, part.error
