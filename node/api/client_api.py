@@ -394,11 +394,9 @@ class ClientApi:
         """A group's committed offsets."""
         with self.serving(context, "fetch_offsets", request.group) as broker:
             self.access.check_topics(context, "metadata", request.partitions)
-            reply = reply if request.partitions else self._visible_offsets(context, reply)
+            if not request.partitions:
+                reply = filtered(self.access, context, "metadata", "offsets", "partition.topic", reply)
             broker.answer(pb.FetchOffsetsResponse, Callback(partial(broker.parts.groups.fetch_offsets, request)), reply)
-
-    def _visible_offsets(self, context: RequestContext, reply: Reply[T]) -> Reply[T]:
-        return filtered(self.access, context, "metadata", "offsets", "partition.topic", reply)
 
     def list_groups(
         self, context: RequestContext, request: pb.ListGroupsRequest, reply: Reply[pb.ListGroupsResponse]
@@ -415,8 +413,8 @@ class ClientApi:
         """A group with its members."""
         with self.serving(context, "describe_group", request.group) as broker:
             reply = filter_members(self.access, context, reply)
-            reply = filtered(self.access, context, "metadata", "backlogs", "partition.topic", reply)
-            reply = self._visible_offsets(context, reply)
+            for by_partition in "offsets", "backlogs", "missed":
+                reply = filtered(self.access, context, "metadata", by_partition, "partition.topic", reply)
             broker.answer(pb.DescribeGroupResponse, broker.parts.share_groups.describe_group(request), reply)
 
     def delete_group(
