@@ -145,6 +145,16 @@ def test_a_topic_with_other_records_is_left_alone(client, new_topic, restore):
         assert contents(client, target.name) == before
 
 
+@pytest.mark.parametrize("retention", ["retention.bytes", "retention.ms"])
+def test_a_topic_whose_retention_would_empty_it_is_refused(client, new_topic, restore, retention, capsys):
+    topic = new_topic().fill(5)
+    target = f"{topic.name}.copy"
+    client.topics.create(target, partitions=1, configs={retention: "60000"})
+    assert restore(topic) == 2
+    assert retention in capsys.readouterr().err
+    assert not contents(client, target)
+
+
 def test_missing_files_and_gaps_stop_it(client, new_topic, restore, capsys):
     topic = new_topic().fill(10, 10)
     topic.send(15)

@@ -13,6 +13,7 @@ from quorumlog.errors import InvalidRequest, OffsetConflict, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL, RecordColumns, encode_columns, header_for, seal
 from quorumlog.proto.compression import deflate_within_ratio
+from quorumlog.proto.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.tools.archiver.source import Log, Source
 
@@ -45,6 +46,8 @@ def check_target(topic: TopicDescription, partitions: int) -> None:
     for name, needed in _NEEDED_CONFIGS.items():
         if topic.configs.get(name, needed) != needed:
             raise unfit(topic.name, f"has {name}={topic.configs[name]}")
+    if 0 <= int(topic.configs.get("retention.ms", "-1")) < SHORT_RETENTION_MS:
+        raise unfit(topic.name, "has a retention.ms of under an hour")
 
 
 def unfit(name: str, cause: str) -> InvalidRequest:

@@ -9,13 +9,11 @@ from quorumlog.proto.amqp.declared import without_policy
 from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.backup_pb2 import ImportSettings, ImportTopic
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
-from quorumlog.proto.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.tools.backup.folder import Backup
 from quorumlog.tools.backup.selection import ALL_QUEUES, selected_from
 from quorumlog.tools.backup.store import BackupError
 
 CONFLICTS_SHOWN = 10
-RESTORED_AGE_LEVEL = 14
 
 
 def check_target(backup: Backup, target: ClusterSnapshot, restore_id: bytes) -> None:
@@ -87,29 +85,6 @@ def topics(
         if not queue.temporary:  # its streams ended with the old cluster
             planned[queue.topic].queues.append(queue)
     return list(planned.values())
-
-
-def retention_notes(planned: list[ImportTopic], target: ClusterSnapshot) -> list[str]:
-    """Warn if retention may soon delete the records that the restore is meant to bring back."""
-    aging = [
-        one.create
-        for one in planned
-        if one.create.configs.get("retention.ms") != "-1"
-        and one.create.configs.get("cleanup.policy") != "compact"
-        and not any(queue.owns_topic for queue in one.queues)
-    ]
-    if aging and target.feature_level < RESTORED_AGE_LEVEL:
-        note = (
-            f"warning: below feature level {RESTORED_AGE_LEVEL}, retention counts from when each record was first "
-            "written; first run quorumlog cluster upgrade, or restore with --config retention.ms=-1"
-        )
-        return [note]
-    return [
-        f"warning: topic {one.name!r} deletes its records {retention_ms} ms after the restore; "
-        f"to keep them: quorumlog topic alter {one.name} -c retention.ms=-1"
-        for one in aging
-        if (retention_ms := one.configs.get("retention.ms", "")).isdecimal() and int(retention_ms) < SHORT_RETENTION_MS
-    ]
 
 
 def raised_limits(saved: ClusterSnapshot, target: ClusterSnapshot) -> pb.QuotaSettings:

@@ -13,13 +13,14 @@ from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import PartitionSnapshot, ReserveIds, TimersSnapshot, TopicState
 from quorumlog.proto.names import MQTT_MESSAGES, serves_mqtt
-from quorumlog.tools.backup import mqtt, plan
+from quorumlog.tools.backup import aging, mqtt, plan
 from quorumlog.tools.backup.attached import plan_attached
 from quorumlog.tools.backup.folder import DAMAGED_HINT, Backup, Folder, size_of
 from quorumlog.tools.backup.remote import OnProgress, Partition, Remote, for_each, partitions_of
 from quorumlog.tools.backup.replay import Replay
 from quorumlog.tools.backup.selection import ALL_QUEUES, Selection, narrow
 from quorumlog.tools.backup.store import BackupError
+from quorumlog.util.clock import wall_ms
 
 REQUEST_BYTES = 1 << 20
 REQUEST_ITEMS = 500
@@ -86,7 +87,10 @@ class RestoreRun:
         await mqtt.check_clearing(self._remote, in_the_way, keeping)
         topics = plan.topics(saved, target, replicas, configs, self.notes)
         amqp = plan.topology(saved, (queue.name for queue in self.attached))
-        self.notes += plan.retention_notes(topics, target)
+        if "retention.ms" not in configs:
+            backup_age_ms = wall_ms() - self.backup.contents.created_at_ms
+            self.notes += aging.check_retention(topics, target.feature_level, backup_age_ms)
+        self.notes += aging.time_to_live_notes(topics)
         if not self._whole:
             await for_each(self.backup.contents.groups, self._check_group)
             for queue in (queue for topic in topics for queue in topic.queues):

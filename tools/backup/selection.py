@@ -149,8 +149,6 @@ class _Part:
             self._declare(stream)
         for queue in (one for one in self._queues.values() if one.topic == name):
             self._cluster.queues.append(queue)
-            if queue.policy.HasField("ttl_ms"):
-                self._notes.append(f"messages of {queue.name!r} keep their age; to get expired ones, restore with --as")
             declared = self._declared.get(queue.name)
             self._add_bindings(declared or pb.AmqpQueue(vhost="/", name=queue.name))
             if declared is not None:
