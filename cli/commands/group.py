@@ -10,6 +10,7 @@ from quorumlog.common.text import printable
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import GroupDescription
 from quorumlog.errors import ArchiveDamaged, UnknownGroup
+from quorumlog.proto.names import ROCKETMQ_GROUP
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
 from quorumlog.tools.forms.positions import Position, choose_offsets, lookup_for
@@ -118,10 +119,10 @@ def run_reset(arguments: argparse.Namespace) -> int:
 def _exists(client: Client, arguments: argparse.Namespace) -> bool:
     try:
         with needing("read"):
-            client.groups.describe(arguments.group, timeout=arguments.timeout)
+            described = client.groups.describe(arguments.group, timeout=arguments.timeout)
     except UnknownGroup:
         return False
-    return True
+    return described.state != ROCKETMQ_GROUP  # which has no offsets, so a reset creates another group of its name
 
 
 def resolve_offsets(

@@ -27,6 +27,7 @@ from quorumlog.proto.names import (
     DEAD_SUFFIX,
     MQTT_MESSAGES,
     NAME_CHARACTERS_MAX,
+    ROCKETMQ_GROUP,
     NameInvalid,
     check_queue_name,
     group_queue_name,
@@ -40,7 +41,7 @@ DURATION_MS_MAX: Final = 366 * 24 * 3600 * 1000
 QUEUES_PER_TOPIC_MAX: Final = 64
 QUEUES_PER_READER_MAX: Final = 16
 """How many queues a user without alter permission on a topic may attach to it."""
-GROUP_TYPES: Final = ("share", "rocketmq")
+GROUP_TYPES: Final = ("share", ROCKETMQ_GROUP)
 GROUP_CHARACTERS_MAX: Final = 1024
 _FIXED: Final = ("max_priority", "ordered_by_key", "quorum_priorities", "follows_retention")
 

@@ -107,9 +107,9 @@ def queue_of(catalogue: CatalogueState, group: str, topic_id: bytes) -> pb.Queue
     return next((one for one in catalogue.queues_of(topic_id) if one.group == group and one.group_type == SHARE), None)
 
 
-def all_queues(catalogue: CatalogueState, group: str) -> list[pb.Queue]:
-    """The queues of a share group."""
-    return [one for one in catalogue.queues.values() if one.group == group and one.group_type == SHARE]
+def all_queues(catalogue: CatalogueState, group: str, group_type: str = SHARE) -> list[pb.Queue]:
+    """The queues of a share group, or of a group of another type."""
+    return [one for one in catalogue.queues.values() if one.group == group and one.group_type == group_type]
 
 
 def rivals(catalogue: CatalogueState, request: ShareGroupRequest, refusal: pb.Error) -> list[pb.Queue]:

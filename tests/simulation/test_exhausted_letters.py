@@ -5,18 +5,24 @@ import random
 import pytest
 
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT, REJECT, RELEASE
+from quorumlog.core.queues.session import WorkSession
 from quorumlog.node.api.context import RequestContext
+from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.internal_pb2 import ClusterCommand
+from quorumlog.proto.names import ROCKETMQ_GROUP, group_queue_name
 from tests.simulation.amqp_client import AmqpClient
+from tests.simulation.consumers import change_queue, store
 from tests.simulation.helpers.amqp import set_policy, with_queue
 from tests.simulation.helpers.kafka import EARLIEST, alter_queue, started
-from tests.simulation.helpers.queues import call
+from tests.simulation.helpers.queues import CONTEXT, call, stats
 from tests.simulation.helpers.security import change_security
-from tests.simulation.scenes import leader, restart, values_on
+from tests.simulation.helpers.topics import controller
+from tests.simulation.scenes import leader, restart, values_on, with_topic
 from tests.simulation.share_client import GROUP
 
 pytestmark = pytest.mark.slow
@@ -26,7 +32,7 @@ TWO_ATTEMPTS = EARLIEST | {shares.DELIVERY_LIMIT: "2"}
 
 
 def letters_queue(world):
-    [name] = leader(world).broker.catalogue.letter_sources
+    [name] = next(iter(world.brokers().values())).catalogue.letter_sources
     return name
 
 
@@ -86,6 +92,57 @@ def test_only_an_explicit_choice_makes_a_share_group_drop():
     exhaust_first_record(a)
     world.run(2)
     assert (dropped(world, Drop.MAX_ATTEMPTS), admin.broker.catalogue.letter_sources) == (1, {})
+
+
+def exhaust_by_leases(world, queue, topic):
+    """Allow one attempt, and let its lease run out."""
+    policy = pb.QueuePolicy(max_attempts=1, lease_ms=1000)
+    change_queue(world, pb.AlterQueueRequest(name=queue, policy=policy, fields=["max_attempts", "lease_ms"]))
+    world.run(1)
+    session = WorkSession(pb.QueuePartition(queue=queue), 7, 1, wake=lambda: None)
+    stream = QueuesApi(leader(world, topic=topic).api).work(CONTEXT, lambda _: None)
+    stream.on_request(session.open_request())
+    stream.on_request(session.next_request(renew=True))
+    world.run(5)
+
+
+def test_a_rocketmq_group_without_dead_letters_keeps_what_an_operators_limit_exhausts():
+    world, _ = with_topic()
+    name = group_queue_name(ROCKETMQ_GROUP, "shop", "t")
+    policy = pb.QueuePolicy(follows_retention=True, ordered_by_key=True, dead_letters="", max_attempts=0)
+    request = pb.CreateQueueRequest(name=name, topic="t", group="shop", group_type=ROCKETMQ_GROUP, policy=policy)
+    change_queue(world, request)
+    store(world, b"poison")
+    exhaust_by_leases(world, name, "t")
+    assert letters(world) == [b"poison"]
+    assert redrive(world, name) == 1
+
+
+def test_a_shared_subscription_keeps_what_an_operators_limit_exhausts(fleet):
+    fleet.client(0).resume("away").subscribe("$share/g/a").disconnect()
+    fleet.world.run(3)
+    fleet.produce(pb.Record(key=b"a", value=b"poison"))
+    [name] = fleet.keeper.broker.catalogue.queues
+    exhaust_by_leases(fleet.world, name, "mqtt")
+    assert letters(fleet.world) == [b"poison"]
+    assert redrive(fleet.world, name) == 1
+
+
+def limit_queues(world, count):
+    command = ClusterCommand(alter_quotas=pb.QuotaSettings(limits={"queues": count}))
+    controller(world).broker.cluster.submit(command, 10, lambda _: None)
+    world.run(1)
+
+
+def test_at_the_limit_on_queues_a_letter_waits_and_says_why():
+    world, client, _ = with_queue(arguments=ONE_ATTEMPT)
+    limit_queues(world, 1)
+    client.consume()
+    fail(client, b"poison")
+    world.run(3)
+    assert "queues" in stats(world).problem
+    limit_queues(world, 2)
+    assert letters(world) == [b"poison"]
 
 
 def test_a_quorum_queue_keeps_only_exhausted_messages_and_amqp_clients_cannot_tell():

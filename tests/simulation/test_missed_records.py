@@ -5,16 +5,19 @@ import random
 
 import pytest
 
+from quorumlog.node.api.context import RequestContext
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import GroupSurvey
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import TRANSACTIONAL
+from quorumlog.proto.names import ROCKETMQ_GROUP, group_queue_name
 from tests.simulation.consumers import store
-from tests.simulation.helpers import compaction
+from tests.simulation.helpers import compaction, queues
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.kafka import started
+from tests.simulation.helpers.security import change_security
 from tests.simulation.helpers.unread import at_coordinator, commit, log_start, pass_days
 from tests.simulation.scenes import leader, replica_of, restart, with_topic
 from tests.simulation.share_client import GROUP
@@ -119,3 +122,37 @@ def test_a_share_group_counts_in_its_queue():
     [backlog] = describe(world, GROUP).backlogs
     assert (backlog.unsettled, backlog.missed) == (0, 6)
     assert reported(world, f"group {GROUP}", Metric.MISSED_RECORDS) == (["WARNING"], 6)
+
+
+def test_a_rocketmq_group_is_described_by_its_queues():
+    world, _ = with_topic(configs=ONE_DAY)
+    name = group_queue_name(ROCKETMQ_GROUP, "shop", "t")
+    request = pb.CreateQueueRequest(name=name, topic="t", group="shop", group_type=ROCKETMQ_GROUP)
+    request.policy.follows_retention = True
+    assert not queues.call(world, leader(world), "change_queue", request).error.code
+    store(world, *[b"x"] * 6)
+    pass_days(world, 2, seconds=4)
+    store(world, b"x")
+    [backlog] = describe(world, "shop").backlogs
+    assert (backlog.unsettled, backlog.missed) == (1, 6)
+    assert describe(world, "other").error.code == pb.UNKNOWN_GROUP
+
+
+def test_the_count_of_a_topic_is_shown_only_to_those_who_may_describe_it():
+    def topics_shown_to(user):
+        replies = []
+        for node in world.nodes.values():
+            node.api.describe_group(RequestContext("test", user), pb.DescribeGroupRequest(group="g"), replies.append)
+            node.pump()
+        world.run(1)
+        [reply] = [one for one in replies if not one.error.code]
+        return [one.partition.topic for one in reply.missed]
+
+    world, _ = with_topic(configs=ONE_DAY)
+    store(world, b"x", b"x")
+    commit(world, "g", 1)
+    pass_days(world, 2)
+    grants = ("insider", "group", "g"), ("insider", "topic", "t"), ("outsider", "group", "g")
+    acls = [pb.Acl(principal=user, operation="read", resource_type=kind, name=name) for user, kind, name in grants]
+    change_security(world, {"acls": acls})
+    assert (topics_shown_to("insider"), topics_shown_to("outsider")) == (["t"], [])

@@ -95,9 +95,9 @@ class Redrive:
             raise self._incomplete(self._refusal)
         if self._gone:
             raise InvalidRequest(
-                f"{self._moved} dead letters were redriven, but retention has deleted the original records of "
-                f"{self._gone}",
-                hint="send copies of those with to=TOPIC, or --to TOPIC",
+                f"{self._moved} dead letters were redriven, but not {self._gone}: retention has deleted their original "
+                "records, or their queue or group was reset or created again",
+                hint="send copies of those with to=TOPIC, or --to TOPIC; every reader of that topic gets them",
             )
         return self._moved
 

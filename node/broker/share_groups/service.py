@@ -37,6 +37,7 @@ from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import Position, PositionQuery, ShareGroupRequest
+from quorumlog.proto.names import ROCKETMQ_GROUP
 
 log = logging.getLogger(__name__)
 
@@ -209,8 +210,12 @@ class ShareGroupsHandler(Service):
         )
 
     async def describe_group(self, request: pb.DescribeGroupRequest) -> pb.DescribeGroupResponse:
-        """Describe a group of any type, with what it has missed, and a share group's backlog."""
+        """Describe a group of any type, with what it has missed, and the backlogs of its queues."""
         response = await tasks.Callback[pb.DescribeGroupResponse](partial(self._groups.describe_group, request))
+        is_unknown = response.error.code == pb.UNKNOWN_GROUP
+        if is_unknown and (queues := shares.all_queues(self._catalogue, request.group, ROCKETMQ_GROUP)):
+            # Only its bridges know its members, so it has no coordinator.
+            return await self._add_backlogs(pb.DescribeGroupResponse(group=request.group, state=ROCKETMQ_GROUP), queues)
         at = self._groups.coordinator_of(request.group)
         if response.error.code or isinstance(at, pb.Error):
             return response
@@ -218,7 +223,11 @@ class ShareGroupsHandler(Service):
             if (group := at.state.groups.get(request.group)) is not None:
                 response.missed.extend(describe_missed(group, self._groups.topics, self._context.clock.wall_ms()))
             return response
-        queues = shares.all_queues(self._catalogue, request.group)
+        return await self._add_backlogs(response, shares.all_queues(self._catalogue, request.group))
+
+    async def _add_backlogs(
+        self, response: pb.DescribeGroupResponse, queues: list[pb.Queue]
+    ) -> pb.DescribeGroupResponse:
         backlogs = await tasks.gather(partial(self.positions, queue, timeout=BACKLOG_SECONDS) for queue in queues)
         for queue, positions in zip(queues, backlogs, strict=True):
             for number, found in sorted(positions.items()):

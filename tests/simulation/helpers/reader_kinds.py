@@ -8,8 +8,7 @@ from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import GROUP_PREFIX
-from quorumlog.proto.names import group_queue_name
-from quorumlog.tools.bridges.rocketmq.subscriptions import GROUP_TYPE
+from quorumlog.proto.names import ROCKETMQ_GROUP, group_queue_name
 from tests.simulation import consumers
 from tests.simulation.helpers.kafka import EARLIEST, at_coordinator, join
 from tests.simulation.helpers.unread import DAY_SECONDS, commit, stored_offsets
@@ -82,8 +81,8 @@ class RocketMqGroup(ConsumeGroup):
 
     def __init__(self, world, name):
         super().__init__(world, name)
-        self._queue = group_queue_name(GROUP_TYPE, name, self.topic)
-        request = pb.CreateQueueRequest(name=self._queue, topic=self.topic, group=name, group_type=GROUP_TYPE)
+        self._queue = group_queue_name(ROCKETMQ_GROUP, name, self.topic)
+        request = pb.CreateQueueRequest(name=self._queue, topic=self.topic, group=name, group_type=ROCKETMQ_GROUP)
         request.policy.follows_retention = True
         consumers.change_queue(world, request)
 

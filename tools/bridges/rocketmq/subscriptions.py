@@ -12,7 +12,7 @@ from quorumlog.aio.queues import Queues
 from quorumlog.errors import NotAuthorized, QueueExists, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import rocketmq_pb2 as mq
-from quorumlog.proto.names import group_queue_name
+from quorumlog.proto.names import ROCKETMQ_GROUP, group_queue_name
 from quorumlog.tools.bridges.rocketmq.background import Background
 from quorumlog.tools.bridges.rocketmq.fields import dead_letters_of
 from quorumlog.tools.bridges.rocketmq.filters import Demand, Tags, covers, matches, union
@@ -21,7 +21,6 @@ from quorumlog.tools.bridges.rocketmq.polling import Leased, Poller
 from quorumlog.tools.bridges.rocketmq.status import Refused
 from quorumlog.util.clock import monotonic
 
-GROUP_TYPE: Final = "rocketmq"
 ATTEMPTS: Final = 17
 BACKOFF_MS: Final = (1000, 2 * 3600 * 1000)
 REFRESH_SECONDS: Final = 5.0
@@ -36,7 +35,7 @@ _log = logging.getLogger("quorumlog")
 
 def queue_of(group: str, topic: str) -> str:
     """Return the name of the queue."""
-    return group_queue_name(GROUP_TYPE, group, topic)
+    return group_queue_name(ROCKETMQ_GROUP, group, topic)
 
 
 class Subscription:
@@ -168,6 +167,6 @@ class Subscriptions:
             backoff_max_ms=BACKOFF_MS[1],
         )
         request = pb.CreateQueueRequest(
-            name=queue_of(group, topic), topic=topic, group=group, group_type=GROUP_TYPE, policy=policy
+            name=queue_of(group, topic), topic=topic, group=group, group_type=ROCKETMQ_GROUP, policy=policy
         )
         await self._cluster.ask_cluster_leader(lambda to, t: to.queues.CreateQueue(request, timeout=t), deadline.left())
