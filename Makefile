@@ -182,7 +182,7 @@ lint: setup ## ruff and mypy
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p quorumlog
-	$(BIN)/mypy deploy tests/bench/compare tests/bench/company tests/bench/growth.py tests/bench/growth_disks.py
+	$(BIN)/mypy deploy integrations/celery_plugin tests/bench/compare tests/bench/company tests/bench/growth.py tests/bench/growth_disks.py
 
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going

@@ -1,5 +1,7 @@
 """`configure` gives a Celery app safe defaults, and leaves the app's own settings alone."""
 
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -74,3 +76,18 @@ def test_eventlet_is_refused(app):
     eventlet_pool = type("TaskPool", (), {"__module__": "celery.concurrency.eventlet"})  # needs no eventlet installed
     with pytest.raises(ImproperlyConfigured, match="eventlet"):
         app.WorkController(pool_cls=eventlet_pool)
+
+
+START_A_WORKER = """
+import sys
+import celery.bin.celery
+app = celery.Celery(broker="memory://", backend=sys.argv[1])
+app.Worker(pool_cls="solo", quiet=True)
+print(app.conf.task_acks_late, "quorumlog" in sys.modules)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("backend", "expected"), [("quorumlog://", b"True True"), ("rpc://", b"False False")])
+def test_the_command_line_loads_quorumlog_only_for_its_own_backend(backend, expected):
+    assert subprocess.check_output([sys.executable, "-c", START_A_WORKER, backend]).strip() == expected

@@ -48,7 +48,7 @@ def copy_tree(target: Path, source: Path = ROOT) -> None:
         shutil.copytree(source / name, target / name, ignore=shutil.ignore_patterns(".hypothesis"))
     package = target / "packages" / "quorumlog"
     package.mkdir(parents=True)
-    packages_elsewhere = [target / folder for name, folder in PACKAGE_FOLDERS.items() if name != "quorumlog"]
+    packages_elsewhere = [target / folder for name, folder in PACKAGE_FOLDERS.items() if name.startswith("quorumlog.")]
     for path in [*packages_elsewhere, *(target / "client").iterdir()]:
         if path.name != "__pycache__":
             (package / path.name).symlink_to(path)

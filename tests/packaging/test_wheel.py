@@ -116,7 +116,8 @@ def bootstrap(node: Path, outside: Path, tmp_path: Path) -> Iterator[str]:
 
 def test_the_wheel_holds_the_package_and_nothing_beside_it(wheel: Path) -> None:
     names = zipfile.ZipFile(wheel).namelist()
-    assert {name.split("/")[0] for name in names} == {"quorumlog", f"quorumlog-{PROJECT['version']}.dist-info"}
+    folders = {"quorumlog", "quorumlog_celery_plugin", f"quorumlog-{PROJECT['version']}.dist-info"}
+    assert {name.split("/")[0] for name in names} == folders
     assert {
         "quorumlog/py.typed",
         "quorumlog/proto/client.proto",

@@ -23,6 +23,7 @@ DIRECTIONS = {
     "tools": {"client", "common", "proto", "tools"},
     "cli": {"cli", "client", "common", "integrations/testing", "proto", "tools"},
     "integrations/celery": {"client", "common", "integrations/celery", "proto"},
+    "integrations/celery_plugin": {"integrations/celery"},
     "integrations/django": {"cli", "client", "common", "integrations/django", "proto"},
     "integrations/testing": {"client", "common", "integrations/testing", "proto"},
     "chaos": {"chaos", "cli", "client", "common", "integrations/testing", "proto", "tools"},
@@ -81,9 +82,9 @@ THIRD_PARTY = {
     "google": ("cli/", "client/", "integrations/", "node/", "proto/", "tools/"),
     "pika": ("chaos/workloads/amqp.py", "chaos/workloads/mixed/", "cli/demo/amqp_publisher.py"),
     "amqp": ("integrations/celery/",),
-    "celery": ("integrations/celery/",),
+    "celery": ("integrations/celery/", "integrations/celery_plugin/"),
     "kombu": ("integrations/celery/",),
-    "click": ("integrations/celery/plugin.py",),  # Celery's own dependency
+    "click": ("integrations/celery_plugin/",),  # Celery's own dependency
     "django": ("integrations/django/",),
     "psycopg": ("client/aio/sql/drivers.py",),
     "psycopg2": ("client/aio/sql/drivers.py",),
