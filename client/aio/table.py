@@ -194,6 +194,8 @@ class TableFollower:
                 if chunk.unfinished:  # its turn has ended
                     reached[chunk.cursor] = chunk.cursor.next_offset()
             positions.update({one.tp.partition: at for one, at in reached.items() if at >= complete_from[one]})
+            for one, at in reached.items():
+                rows.drop_expired(one, at)
             if forgetting.passed and all(
                 not one.failures and at >= one.high_watermark >= 0 for one, at in reached.items()
             ):

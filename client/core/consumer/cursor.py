@@ -166,6 +166,7 @@ class Cursor:
         "holds",
         "in_doubt",
         "is_processing",
+        "log_start_offset",
         "missed_tombstones",
         "own_commits",
         "parked",
@@ -210,6 +211,8 @@ class Cursor:
         # What the nodes have said of the log.
         self.high_watermark = -1
         """The offset after the last committed record, as of the last response; -1 before any."""
+        self.log_start_offset = 0
+        """The offset below which records were deleted, as of the last response."""
         self.archived_below = 0
         """Offsets below this one are read from the consumer's archive: the log's start, as a node last told it."""
         self.compacted_offset = 0

@@ -463,6 +463,7 @@ class FetchCore:
         cursor.failures = 0
         cursor.in_doubt = False
         cursor.high_watermark = part.high_watermark
+        cursor.log_start_offset = part.log_start_offset
         cursor.note_compaction(part)
         if self.settings.stop == "latest" and cursor.stop is not None and cursor.fetch_offset < cursor.stop:
             # Compaction may remove a record in favour of a newer one past the stop. Read on, or that key would be

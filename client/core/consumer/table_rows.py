@@ -2,9 +2,11 @@
 
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import Any, NamedTuple
 
 from quorumlog.core.consumer.chunk import Chunk
+from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.append_times import AppendTimes, append_times_of
 from quorumlog.records import Record
@@ -28,6 +30,13 @@ class _Span(NamedTuple):
     times: AppendTimes
 
 
+class _Bounds(NamedTuple):
+    """Where a partition's log began and ended at one moment."""
+
+    start: int
+    end: int
+
+
 class TableRows:
     """Applies records to `values`.
 
@@ -43,6 +52,12 @@ class TableRows:
         self._dated = dated
         self._sources: dict[Any, _Source] = {}
         """By key, also for deleted ones: another partition may yet deliver an older value. Empty for one partition."""
+        self._offsets: defaultdict[int, dict[Any, int]] = defaultdict(dict)
+        """By partition, the offset of each key's value, the lowest first."""
+        self._starts: dict[int, int] = {}
+        """By partition, the offset below which keys were dropped."""
+        self._bounds: dict[int, _Bounds] = {}
+        """By partition, the log start whose keys are dropped once the table has reached that moment's end."""
         self._spans: defaultdict[int, deque[_Span]] = defaultdict(deque)
         """By partition, the batches whose records are not all applied."""
         self._deleted: set[Any] = set()
@@ -61,16 +76,43 @@ class TableRows:
 
     def apply(self, records: Sequence[Record[Any, Any]]) -> None:
         """Take the next records of one partition. Raises KeyInSeveralPartitions, and TypeError for a bad key."""
+        offsets = self._offsets[records[0].partition]
         if self._partitions > 1:
             records = self._newest(records)
         elif records[0].partition > 0:
             raise KeyInSeveralPartitions
         values = self.values
         for record in records:
+            key = record.key
+            offsets.pop(key, None)
             if record.value is None:
-                values.pop(record.key, None)
-            elif record.key is not None:
-                values[record.key] = record.value
+                values.pop(key, None)
+            elif key is not None:
+                values[key] = record.value
+                offsets[key] = record.offset
+
+    def drop_expired(self, cursor: Cursor, reached: int) -> None:
+        """Drop the keys whose values are below the log's start. `reached` is the next offset to apply.
+
+        That waits for the end that the log had with this start, because a newer value of such a key may be on its way.
+        """
+        partition = cursor.tp.partition
+        offsets = self._offsets[partition]
+        if partition not in self._bounds:
+            if cursor.log_start_offset <= self._starts.get(partition, 0):
+                return
+            self._bounds[partition] = _Bounds(cursor.log_start_offset, cursor.high_watermark)
+        if reached < self._bounds[partition].end:
+            return
+        start = self._bounds.pop(partition).start
+        self._starts[partition] = start
+        for key in list(takewhile(lambda key: offsets[key] < start, offsets)):
+            del offsets[key]
+            if self._partitions == 1:
+                del self.values[key]
+            elif key in self.values and self._sources[key].partition == partition:
+                del self.values[key]
+                self._deleted.add(key)
 
     def _newest(self, records: Sequence[Record[Any, Any]]) -> list[Record[Any, Any]]:
         """Leave out the records that another partition has replaced."""
