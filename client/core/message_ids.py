@@ -6,6 +6,7 @@ gives its messages the same ids in any order, and two different messages never s
 
 import re
 from collections import Counter
+from contextvars import ContextVar
 from hashlib import blake2b
 from threading import Lock
 
@@ -44,6 +45,14 @@ class ForwardedHeaders(tuple[tuple[str, bytes | None], ...]):
         return (*without_id(self), (ID_HEADER, digest.hexdigest().encode()))
 
 
+class RecordSource:
+    """Stands for a consumer in the context of each thread or task that reads from it."""
+
+    is_open = True
+
+
+READING: ContextVar[RecordSource | None] = ContextVar("quorumlog.reading", default=None)
+
 _lock = Lock()
 _of_records: dict[tuple[int, int], tuple[ReceivedId, object]] = {}
 """The latest ids that came from consumers' records, by the identity of their bytes and of the running `run` call.
@@ -55,12 +64,17 @@ Each value also refers to those two, so that their identities are not used again
 def received_id(value: object) -> ReceivedId | None:
     """Return the value of a header `ql-id` if it comes from a received message, or None if the program has chosen it.
 
-    A job marks its id. A record does not, which would slow down every fetch: its id is known by its type and form.
+    A job marks its id. A record does not, which would slow down every fetch. So bytes count as a record's id where
+    the program reads or handles messages, and anywhere if they have the form of our own ids.
     """
     if isinstance(value, ReceivedId):
         return value
+    if type(value) is not bytes or not value:
+        return None
     handled = HANDLED.get()
-    if type(value) is not bytes or not value or (handled is None and not _GENERATED_ID.fullmatch(value)):
+    reading = READING.get()
+    is_reader = handled is not None or (reading is not None and reading.is_open)
+    if not is_reader and not _GENERATED_ID.fullmatch(value):
         return None
     with _lock:
         source, _ = _of_records.setdefault((id(value), id(handled)), (ReceivedId(value), (value, handled)))

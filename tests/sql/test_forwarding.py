@@ -27,7 +27,7 @@ def test_each_forwarded_message_has_its_own_id_and_the_same_on_a_retry(db, clien
             forward(record)
 
     with client.producer() as producer:
-        producer.send(source, "order", headers={"ql-id": "a" * 32 if reader == "loop" else "order-17"}).result()
+        producer.send(source, "order", headers={"ql-id": "order-17"}).result()
         if reader == "worker":
             with client.worker(source) as worker:
                 for _ in range(2):
