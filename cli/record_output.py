@@ -73,7 +73,7 @@ def parquet_file(
         metadata = {} if group is None else {_GROUP: group.encode()}
         # The folder is private, because the new file gets the old one's mode only when it is complete.
         with tempfile.TemporaryDirectory(prefix=".quorumlog-", dir=target.parent) as folder:
-            temporary = Path(folder, target.name)
+            temporary = Path(folder, "incomplete")  # a killed export must leave nothing that `**/*.parquet` matches
             with _writer(temporary, target, columns, reader, ",".join(sorted(topics)), metadata) as write:
                 yield write
             _check_replaceable(target, group)  # another export may have taken the name meanwhile

@@ -89,7 +89,7 @@ def _either_day(parts: list[str]) -> str | None:
     if days.startswith(("*", "?")) or weekdays.startswith(("*", "?")):
         return None
     remark = (
-        f"cron rule {' '.join(parts)!r} runs on day {days} of the month and also on every {weekdays}, "
+        f"cron rule {' '.join(parts)!r} runs on day {days} of the month and also on day {weekdays} of the week, "
         "not only when both match as in Celery"
     )
     weeks = [_WEEKS.get(term) for term in days.split(",")]
