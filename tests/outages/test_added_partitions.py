@@ -10,23 +10,11 @@ from quorumlog.aio import table as tables
 from quorumlog.node.compaction import kept_tombstones
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.util.clock import wall_ms
+from tests.outages.keyed import KEYS, looked_up, write
 from tests.outages.scenes import play
 from tests.simulation.helpers.compaction import EAGER
 
 pytestmark = pytest.mark.slow
-
-KEYS = [b"key-%d" % number for number in range(40)]
-
-
-async def write(client, values, **options):
-    """Each record has a batch of its own, which a node merges for a reader."""
-    async with client.producer() as producer:
-        for key, value in values.items():
-            await (await producer.send("users", value, key=key, **options))
-
-
-async def looked_up(client):
-    return {record.key: record.value for record in await client.lookup("users", KEYS) if record is not None}
 
 
 @pytest.mark.parametrize("first_count", [1, 2])

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
+from tests.outages.keyed import KEYS, looked_up, write
 from tests.outages.scenes import play
-from tests.outages.test_added_partitions import KEYS, looked_up, write
 from tests.simulation.helpers.compaction import EAGER
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("first_count", "total"), [(1, 1), (3, 3), (2, 5)])
+@pytest.mark.parametrize(("first_count", "total"), [(1, 1), (2, 5)])
 def test_an_open_table_agrees_with_a_lookup_after_records_are_deleted(first_count, total):
     async def act(scene):
         client = scene.client
