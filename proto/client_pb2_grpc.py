@@ -394,6 +394,11 @@ class GroupsStub(object):
                 request_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteGroupRequest.SerializeToString,
                 response_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteGroupResponse.FromString,
                 )
+        self.DeleteOffsets = channel.unary_unary(
+                '/quorumlog.v1.Groups/DeleteOffsets',
+                request_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteOffsetsRequest.SerializeToString,
+                response_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteGroupResponse.FromString,
+                )
 
 
 class GroupsServicer(object):
@@ -447,6 +452,13 @@ class GroupsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DeleteOffsets(self, request, context):
+        """Deletes a group's position in one topic, to which no member may subscribe. A share group must have no members.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_GroupsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -483,6 +495,11 @@ def add_GroupsServicer_to_server(servicer, server):
             'DeleteGroup': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteGroup,
                     request_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteGroupRequest.FromString,
+                    response_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteGroupResponse.SerializeToString,
+            ),
+            'DeleteOffsets': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteOffsets,
+                    request_deserializer=quorumlog_dot_proto_dot_client__pb2.DeleteOffsetsRequest.FromString,
                     response_serializer=quorumlog_dot_proto_dot_client__pb2.DeleteGroupResponse.SerializeToString,
             ),
     }
@@ -613,6 +630,23 @@ class Groups(object):
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Groups/DeleteGroup',
             quorumlog_dot_proto_dot_client__pb2.DeleteGroupRequest.SerializeToString,
+            quorumlog_dot_proto_dot_client__pb2.DeleteGroupResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def DeleteOffsets(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/quorumlog.v1.Groups/DeleteOffsets',
+            quorumlog_dot_proto_dot_client__pb2.DeleteOffsetsRequest.SerializeToString,
             quorumlog_dot_proto_dot_client__pb2.DeleteGroupResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

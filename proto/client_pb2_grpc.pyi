@@ -190,6 +190,8 @@ class GroupsStub:
     ListGroups: _grpc.UnaryUnaryMultiCallable[_client_pb2.ListGroupsRequest, _client_pb2.ListGroupsResponse]
     DescribeGroup: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeGroupRequest, _client_pb2.DescribeGroupResponse]
     DeleteGroup: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteGroupRequest, _client_pb2.DeleteGroupResponse]
+    DeleteOffsets: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteOffsetsRequest, _client_pb2.DeleteGroupResponse]
+    """Deletes a group's position in one topic, to which no member may subscribe. A share group must have no members."""
 
 @_typing.type_check_only
 class GroupsAsyncStub(GroupsStub):
@@ -208,6 +210,8 @@ class GroupsAsyncStub(GroupsStub):
     ListGroups: _aio.UnaryUnaryMultiCallable[_client_pb2.ListGroupsRequest, _client_pb2.ListGroupsResponse]  # type: ignore[assignment]
     DescribeGroup: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeGroupRequest, _client_pb2.DescribeGroupResponse]  # type: ignore[assignment]
     DeleteGroup: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteGroupRequest, _client_pb2.DeleteGroupResponse]  # type: ignore[assignment]
+    DeleteOffsets: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteOffsetsRequest, _client_pb2.DeleteGroupResponse]  # type: ignore[assignment]
+    """Deletes a group's position in one topic, to which no member may subscribe. A share group must have no members."""
 
 class GroupsServicer(metaclass=_abc_1.ABCMeta):
     """---------------------------------------------------------------------------------------------------------------------------
@@ -265,6 +269,14 @@ class GroupsServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.DeleteGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.DeleteGroupResponse, _abc.Awaitable[_client_pb2.DeleteGroupResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def DeleteOffsets(
+        self,
+        request: _client_pb2.DeleteOffsetsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_client_pb2.DeleteGroupResponse, _abc.Awaitable[_client_pb2.DeleteGroupResponse]]:
+        """Deletes a group's position in one topic, to which no member may subscribe. A share group must have no members."""
 
 def add_GroupsServicer_to_server(servicer: GroupsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

@@ -2493,6 +2493,7 @@ class GroupState(_message.Message):
     SHARE_FIELD_NUMBER: _builtins.int
     JOINED_HOUR_FIELD_NUMBER: _builtins.int
     IS_KEPT_FIELD_NUMBER: _builtins.int
+    SELF_ASSIGNED_HOUR_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     group_epoch: _builtins.int
@@ -2505,6 +2506,8 @@ class GroupState(_message.Message):
     """of its first member; from level 14"""
     is_kept: _builtins.bool
     """never a throw-away group; from level 14"""
+    self_assigned_hour: _builtins.int
+    """see Group.self_assigned_hour; from level 14"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]: ...
     @_builtins.property
@@ -2531,15 +2534,21 @@ class GroupState(_message.Message):
         share: _builtins.bool = ...,
         joined_hour: _builtins.int | None = ...,
         is_kept: _builtins.bool = ...,
+        self_assigned_hour: _builtins.int | None = ...,
         missed: _abc.Iterable[Global___MissedRecords] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "classic", b"classic", "joined_hour", b"joined_hour"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "classic", b"classic", "joined_hour", b"joined_hour", "self_assigned_hour", b"self_assigned_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "missed", b"missed", "offsets", b"offsets", "share", b"share", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "missed", b"missed", "offsets", b"offsets", "self_assigned_hour", b"self_assigned_hour", "share", b"share", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__joined_hour: _TypeAlias = _typing.Literal["joined_hour"]  # noqa: Y015
     _WhichOneofArgType__joined_hour: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour"]  # noqa: Y015
+    _WhichOneofReturnType__self_assigned_hour: _TypeAlias = _typing.Literal["self_assigned_hour"]  # noqa: Y015
+    _WhichOneofArgType__self_assigned_hour: _TypeAlias = _typing.Literal["_self_assigned_hour", b"_self_assigned_hour"]  # noqa: Y015
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__joined_hour) -> _WhichOneofReturnType__joined_hour | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__self_assigned_hour) -> _WhichOneofReturnType__self_assigned_hour | None: ...
 
 Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
 

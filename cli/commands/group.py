@@ -44,6 +44,7 @@ def group(parser: argparse.ArgumentParser) -> None:
 
     delete = verbs.add_parser("delete", help="delete a group and its offsets; the group must have no members")
     delete.add_argument("group", help="consumer group name")
+    delete.add_argument("-t", "--topic", help="delete only its offsets in this topic; members may read other topics")
     delete.set_defaults(run=run_delete)
 
     for verb in (listing, describe, reset, delete):
@@ -145,11 +146,14 @@ def resolve_offsets(
 def run_delete(arguments: argparse.Namespace) -> int:
     """Delete a group."""
     with open_client(arguments) as client:
-        client.groups.delete(arguments.group, timeout=arguments.timeout)
+        client.groups.delete(arguments.group, topic=arguments.topic, timeout=arguments.timeout)
     if arguments.output == "json":
-        print_json({"group": arguments.group, "deleted": True})
-    else:
+        only = {} if arguments.topic is None else {"topic": arguments.topic}
+        print_json({"group": arguments.group, **only, "deleted": True})
+    elif arguments.topic is None:
         print(f"group {printable(arguments.group)} deleted")
+    else:
+        print(f"offsets of group {printable(arguments.group)} in topic {arguments.topic} deleted")
     return 0
 
 

@@ -15,6 +15,7 @@ from quorumlog.core.refusals import needing
 from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
 from quorumlog.errors import TopicExists, UnknownTopic
 from quorumlog.proto.findings.replication import two_replicas_finding
+from quorumlog.sync import Client
 from quorumlog.tools.forms.descriptions import holders_json, topic_json
 from quorumlog.util.clock import monotonic
 
@@ -67,6 +68,7 @@ def topic(parser: argparse.ArgumentParser) -> None:
     delete = verbs.add_parser("delete", help="permanently delete a topic and its records")
     delete.add_argument("name", help="topic name")
     delete.add_argument("--if-exists", action="store_true", help="succeed if the topic does not exist")
+    delete.add_argument("--unread-too", action="store_true", help="even if its attached queues have unsettled messages")
     delete.set_defaults(run=run_delete)
 
     trim = verbs.add_parser("delete-records", help="permanently delete the oldest records of a topic")
@@ -244,6 +246,8 @@ def run_delete(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
         deleted = True
         try:
+            if not arguments.unread_too:
+                _refuse_open_jobs(client, arguments)
             client.topics.delete(arguments.name, timeout=arguments.timeout)
         except UnknownTopic:
             if not arguments.if_exists:
@@ -254,6 +258,21 @@ def run_delete(arguments: argparse.Namespace) -> int:
     else:
         print(f"topic {arguments.name} {'deleted' if deleted else 'does not exist'}")
     return 0
+
+
+def _refuse_open_jobs(client: Client, arguments: argparse.Namespace) -> None:
+    """A topic takes its attached queues with it, and whoever deletes it may not know of them."""
+    busy = []
+    for queue in client.queues.list(timeout=arguments.timeout):
+        if queue.topic == arguments.name and queue.attached and queue.group is None:
+            counts = client.queues.describe(queue.name, timeout=arguments.timeout)
+            if jobs := counts.ready + counts.leased + counts.delayed:
+                busy.append(f"{queue.name} ({jobs:,})")
+    if busy:
+        raise CommandFailed(
+            f"queues on topic {arguments.name} have unsettled messages: {first_few(busy)}",
+            "let their workers finish, or delete them too with --unread-too",
+        )
 
 
 def run_delete_records(arguments: argparse.Namespace) -> int:

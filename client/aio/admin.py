@@ -373,11 +373,13 @@ async def _find_holders(cluster: Cluster, name: str, deadline: Deadline) -> Topi
     for answer in filter(None, answers.values()):
         for hold in answer.holds:
             by_reader.setdefault((hold.reader.kind, hold.reader.name), []).append(hold)
-    holders = sorted(map(_holder, by_reader.values()), key=lambda one: one.size_bytes, reverse=True)
+    holders = sorted(
+        (_holder(name, holds) for holds in by_reader.values()), key=lambda one: one.size_bytes, reverse=True
+    )
     return TopicHolders(tuple(holders), tuple(unknown))
 
 
-def _holder(holds: list[pb.Hold]) -> TopicHolder:
+def _holder(topic: str, holds: list[pb.Hold]) -> TopicHolder:
     reader = holds[0].reader
     return TopicHolder(
         kind=KIND_NAMES[reader.kind],
@@ -388,5 +390,5 @@ def _holder(holds: list[pb.Hold]) -> TopicHolder:
         size_bytes=sum(hold.size_bytes for hold in holds),
         oldest_ms=min(hold.oldest_ms for hold in holds),
         stops_writes=any(hold.stops_writes for hold in holds),
-        release_command=release_command(reader.kind, reader.name),
+        release_command=release_command(reader.kind, reader.name, topic),
     )

@@ -424,6 +424,13 @@ class ClientApi:
         with self.serving(context, "delete_group", request.group) as broker:
             broker.parts.share_groups.delete_group(request, reply)
 
+    def delete_offsets(
+        self, context: RequestContext, request: pb.DeleteOffsetsRequest, reply: Reply[pb.DeleteGroupResponse]
+    ) -> None:
+        """Delete a group's position in one topic."""
+        with self.serving(context, "delete_offsets", request.group) as broker:
+            broker.answer(pb.DeleteGroupResponse, broker.parts.share_groups.delete_offsets(request), reply)
+
     def remove_node(
         self, context: RequestContext, request: pb.RemoveNodeRequest, reply: Reply[pb.RemoveNodeResponse]
     ) -> None:

@@ -32,9 +32,8 @@ from quorumlog.proto.errors import make_error
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.raft import EntryKind
 
-_COMMITS = ("commit_offsets", "kafka_commit")
 _CHANGE_MEMBERS = ("add_member", "set_classic", "remove_members")
-_CREATE_GROUPS = ("add_member", "set_classic", "ensure_empty_share_group", *_COMMITS)
+_CREATE_GROUPS = ("add_member", "set_classic", "ensure_empty_share_group", "commit_offsets", "kafka_commit")
 
 
 class CatalogueTopics:
@@ -150,10 +149,8 @@ class GroupsHandler(Service):
             on_result(too_many)
             return
         if catalogue.feature_level >= FeatureLevel.READER_FLOOR:
-            is_from_outside = not (
-                command.commit_offsets.member_id or command.kafka_commit.member_id or command.transaction.producer_id
-            )
-            if kind in _CHANGE_MEMBERS or (kind in _COMMITS and is_from_outside):
+            is_from_outside = not (command.kafka_commit.member_id or command.transaction.producer_id)
+            if kind in _CHANGE_MEMBERS or (kind == "kafka_commit" and is_from_outside):
                 command.notes_use = True
         elif kind == "delete_group":  # a node of release 0.7 would stop at these fields
             command.delete_group.ClearField("last_active_hour")

@@ -13,6 +13,11 @@ from quorumlog.proto import internal_pb2
 UNIFORM: Final = "uniform"
 RANGE: Final = "range"
 
+PROOF_HOURS: Final = 24
+"""A consumer that has committed for this long has a commit in each of its partitions that has older records."""
+PAUSE_HOURS: Final = 72
+"""After this long without a commit it may be down, while a partition of its own gets a first record."""
+
 
 @dataclass(slots=True)
 class Member:
@@ -87,17 +92,33 @@ class Group:
     """When its first member joined; None if none has since feature level 14."""
     is_kept: bool = False
     """Whether it is never taken for a throw-away group, as after a member has resumed from its commits."""
+    self_assigned_hour: int | None = None
+    """Since when Kafka consumers that assign their own partitions have committed without a pause. A member ends it."""
     missed: dict[TopicPartition, internal_pb2.MissedRecords] = field(default_factory=dict)
     """The partitions whose records were deleted before it had committed them."""
 
     def note_member(self, hour: int, *, is_new_group: bool) -> None:
         """Call before a member joins, changes or leaves."""
+        self.self_assigned_hour = None
         if self.size:
             self.is_kept |= self.joined_hour is None  # its members are from before this was recorded
         elif self.offsets or (self.share and not is_new_group):
             self.is_kept = True
         else:
             self.joined_hour = hour
+
+    def note_outside_commit(self, hour: int) -> None:
+        """Call before a Kafka client commits that is no member."""
+        if self.joined_hour is not None:
+            self.is_kept = True  # an operator has reset it
+        elif self.self_assigned_hour is None or hour - self.last_active_hour > PAUSE_HOURS:
+            self.self_assigned_hour = hour
+
+    def reads_only_committed(self, hour: int) -> bool:
+        """Whether its consumers choose their own partitions, and have run for long enough to show which."""
+        if self.self_assigned_hour is None or hour - self.last_active_hour > PAUSE_HOURS:
+            return False
+        return self.last_active_hour - self.self_assigned_hour >= PROOF_HOURS
 
     def has_expired(self, hours: int, retention_hours: int) -> bool:
         """Whether it has been unused for longer than the retention. It is deleted then, unless it has a backlog."""
@@ -193,6 +214,7 @@ class Group:
             share=self.share,
             joined_hour=self.joined_hour,
             is_kept=self.is_kept,
+            self_assigned_hour=self.self_assigned_hour,
             missed=[self.missed[partition] for partition in sorted(self.missed)],
             transactions=self.transactions.stored(),
         )
@@ -205,6 +227,7 @@ class Group:
         group.share = state.share
         group.joined_hour = state.joined_hour if state.HasField("joined_hour") else None
         group.is_kept = state.is_kept
+        group.self_assigned_hour = state.self_assigned_hour if state.HasField("self_assigned_hour") else None
         group.missed = {TopicPartition.of(one.partition): one for one in state.missed}
         group.transactions = Participant(state.transactions)
         for stored in state.members:

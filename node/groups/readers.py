@@ -20,7 +20,7 @@ class _Row(NamedTuple):
 
 
 def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) -> ReadersAnswer:
-    """Answer a query. A group that reads a topic needs all of a partition in which it has no commit."""
+    """Answer a query. A group needs all of a partition in which it has no commit, unless it evidently reads others."""
     asked = {
         topic.topic_id: [TopicPartition(topic.topic_id, number) for number in topic.partitions]
         for topic in query.topics
@@ -34,11 +34,14 @@ def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) 
         # An archiver leaves its own group out, so that one must not stand for others.
         alone = group.name if query.every or is_archive_group(group.name) else ""
         is_passed_over = standing is Standing.THROW_AWAY and group.size > 0  # on a filling disk
+        reads_only_committed = group.reads_only_committed(state.hours)
         for topic_id in sorted(topic_ids):
             is_copy = subscribed.is_copy(group, topic_id)
             rows = lowest.setdefault((alone, is_passed_over, standing, is_copy), {})
             for partition in asked[topic_id]:
                 committed = group.offsets.get(partition)
+                if committed is None and reads_only_committed:
+                    continue
                 offset = _needed_from(group, committed)
                 if partition not in rows or offset < rows[partition].offset:
                     rows[partition] = _Row(offset, group, committed)

@@ -387,7 +387,7 @@ class GroupsState:
                 return unknown_group(name)
             group = Group(name)
             self.groups[name] = group
-        if notes_use and not forgets and not commit.offsets[0].mirrored:
+        if notes_use:
             group.is_kept = True  # an operator has reset it
         for stored in commit.offsets:
             partition = TopicPartition.of(stored.partition)
@@ -407,9 +407,8 @@ class GroupsState:
         if fenced := fence(self.groups.get(command.group), sender):
             return GroupChange(command.group, fenced=fenced)
         group = self.groups.setdefault(command.group, Group(command.group))
-        # A consumer that assigns its own partitions commits like this too. But then the group has never had a member.
-        if command.notes_use and group.joined_hour is not None:
-            group.is_kept = True
+        if command.notes_use:
+            group.note_outside_commit(self.hours)
         refused = []
         for stored in commit.offsets:
             partition = TopicPartition.of(stored.partition)

@@ -11,6 +11,8 @@ from quorumlog.proto.findings.archives import is_archive_group
 
 BRIEF_HOURS: Final = 24
 """A reader that was in use for longer is taken for a service, unless its name is generated."""
+NEARLY: Final = 6 / 7
+"""Of the offsets' retention."""
 
 _GENERATED: Final = re.compile(
     r"""
@@ -29,7 +31,7 @@ class Standing(IntEnum):
     KEPT = 0
     """They stay, and their topic refuses writes."""
     UNPROVEN = 1
-    """It has a generated name and has never resumed, but may yet. They stay, and their topic takes writes."""
+    """It looks like a throw-away one, but may yet resume. They stay, and their topic takes writes."""
     THROW_AWAY = 2
     """The reader is ended."""
 
@@ -44,11 +46,13 @@ def standing_of(group: Group, hours: int, retention_hours: int) -> Standing:
     if group.is_kept or is_archive_group(group.name):
         return Standing.KEPT
     is_generated = has_generated_part(group.name)
+    was_brief = group.joined_hour is not None and group.last_active_hour - group.joined_hour < BRIEF_HOURS
     if group.has_expired(hours, retention_hours):
-        was_brief = group.joined_hour is not None and group.last_active_hour - group.joined_hour < BRIEF_HOURS
         return Standing.THROW_AWAY if is_generated or was_brief else Standing.KEPT
     if not is_generated:
-        return Standing.KEPT
+        # The groups' clock loses time at each change of coordinator, so records are overdue before their group expires.
+        is_nearly_expired = group.has_expired(hours, int(NEARLY * retention_hours))
+        return Standing.UNPROVEN if was_brief and is_nearly_expired else Standing.KEPT
     is_long_running = group.joined_hour is not None and hours - group.joined_hour > BRIEF_HOURS
     # Members that never commit keep their position to themselves. Such a group would hold everything while it runs.
     never_commits = group.size > 0 and is_long_running and not (group.offsets or group.share)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from quorumlog.node.groups.commits import prepare_commit
+from quorumlog.node.groups.commits import forget_command, prepare_commit
 from quorumlog.node.groups.freshness import CatchUp
-from quorumlog.node.groups.queries import describe_group, fetch_offsets, list_groups
+from quorumlog.node.groups.queries import describe_group, describe_members, fetch_offsets, list_groups
 from quorumlog.node.groups.requests import refuse_group_name, refuse_size
 from quorumlog.node.groups.settings import GroupSettings
-from quorumlog.node.groups.state import GroupsState, Result
+from quorumlog.node.groups.state import GroupsState, Result, unknown_group
 from quorumlog.node.groups.targets import unheard_of
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve
 from quorumlog.proto import client_pb2 as pb
@@ -85,9 +85,9 @@ class UnaryCalls:
         else:
             for offset in command.offsets:
                 offset.mirrored = mirrored
-            self._propose_raw(
-                internal_pb2.GroupCommand(group=request.group, commit_offsets=command, transaction=transaction), answer
-            )
+            proposal = internal_pb2.GroupCommand(group=request.group, commit_offsets=command, transaction=transaction)
+            proposal.notes_use = transaction is None and not mirrored and not request.is_restore
+            self._propose_raw(proposal, answer)
 
     def mirror_offsets(
         self, request: pb.CommitOffsetsRequest, reply: Callable[[pb.CommitOffsetsResponse], None]
@@ -146,6 +146,23 @@ class UnaryCalls:
             lambda result: reply(pb.DeleteGroupResponse(error=result if isinstance(result, pb.Error) else None)),
         )
 
+    def delete_offsets(self, request: pb.DeleteOffsetsRequest, done: Callable[[pb.Error | None], None]) -> None:
+        """Forget a group's commits in one topic. Its members may go on with other topics."""
+        group = self.state.groups.get(request.group)
+        if group is None:
+            done(self._refuse(request.group) or unknown_group(request.group))
+            return
+        topic = self._topics.by_name(request.topic)
+        committed = [one for one in group.offsets if topic is not None and one.topic_id == topic.topic_id]
+        if any(request.topic in member.topics for member in describe_members(group, self._topics)):
+            message = f"group {group.name!r} has members that subscribe to topic {request.topic!r}"
+            done(make_error(pb.GROUP_NOT_EMPTY, message, hint="stop them first"))
+        elif not committed:
+            done(no_position(group.name, request.topic))
+        else:
+            command = internal_pb2.GroupCommand(group=group.name, commit_offsets=forget_command(committed))
+            self._propose_raw(command, lambda result: done(result if isinstance(result, pb.Error) else None))
+
     def _partitions_of(self, name: str) -> set[TopicPartition]:
         group = self.state.groups.get(name)
         return group.offsets.keys() | group.owners.keys() if group is not None else set()
@@ -178,6 +195,12 @@ class UnaryCalls:
         # Kafka clients may create groups under any name.
         invalid = None if group in self.state.groups else refuse_group_name(group)
         return invalid or (None if self._leading else not_coordinator(group))
+
+
+def no_position(group: str, topic: str) -> pb.Error:
+    """Return the error for deleting offsets that are not there."""
+    message = f"group {group!r} has no position in topic {topic!r}"
+    return make_error(pb.UNKNOWN_GROUP, message, hint="see its topics with quorumlog group describe")
 
 
 def not_coordinator(group: str) -> pb.Error:

@@ -29,7 +29,7 @@ _HOW_TO_FREE: Final = {
     "partitions": "delete topics or queues",
     "producers": "reuse producers instead of creating new ones",
     "transactional_ids": "reuse transactional ids, lower transactional_id_retention_seconds",
-    STORED_BYTES: "consume, purge or delete some",
+    STORED_BYTES: "consume, purge or delete some (quorumlog topic describe names a reader that holds records)",
     CONNECTIONS: "close some",
 }
 

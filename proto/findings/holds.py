@@ -34,22 +34,25 @@ def reader_named(kind: pb.ReaderKind.ValueType, name: str) -> str:
     return f"{KIND_NAMES[kind]} {name!r}" if name else f"some {KIND_NAMES[kind]}, which this user may not describe,"
 
 
-def release_command(kind: pb.ReaderKind.ValueType, name: str) -> str:
-    """The command that gives up what a reader has not read; empty without a name."""
+def release_command(kind: pb.ReaderKind.ValueType, name: str, topic: str) -> str:
+    """The command that gives up what a reader has not read of a topic; empty without a name."""
     if not name:
         return ""
     if kind == pb.READER_MQTT_SESSION:
         return end_command(name)
     verbs = {pb.READER_QUEUE: "queue delete", pb.READER_MQTT_SHARE: "queue purge"}.get(kind, "group delete")
-    return f"quorumlog {verbs} {'-- ' if name.startswith('-') else ''}{shlex.quote(name)}"
+    # A group may be at work on other topics, in which it must keep its position.
+    options = [f"--topic={topic}"] if kind in (pb.READER_GROUP, pb.READER_SHARE_GROUP) else []
+    arguments = [*options, "--", name] if name.startswith("-") else [name, *options]
+    return f"quorumlog {verbs} {shlex.join(arguments)}"
 
 
 def ways_out(kind: pb.ReaderKind.ValueType, name: str, cause: pb.HoldCause.ValueType, topic: str) -> str:
     """What ends a hold."""
-    command = release_command(kind, name) or "ask an administrator to remove it"
+    command = release_command(kind, name, topic) or "ask an administrator to remove it"
     ways = f"let it read on; or give up its backlog: {command}"
     if cause == pb.HELD_FROM_AGE:
         return f"{ways}; or set a retention, which no reader holds: quorumlog topic alter {topic} -c retention.ms=7d"
     if cause == pb.HELD_FROM_MIRROR:
         return ways
-    return f"{ways}; or move it forward with quorumlog group reset. No retention applies to this topic"
+    return f"{ways}. No retention applies to this topic"

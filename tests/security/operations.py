@@ -46,6 +46,7 @@ GRPC = {
     "FetchOffsets": (G | {"partitions": [T]}, "describe group g", "describe topic t"),
     "ListGroups": ({}, "describe group g"),
     "DescribeGroup": (G, "describe group g"),
+    "DeleteOffsets": ({"group": "old", "topic": "t"}, "delete group old"),
     "DeleteGroup": ({"group": "old"}, "delete group old"),
     "CreateTopic": ({"name": "new"}, "create topic new"),
     "AlterTopic": ({"name": "t", "reset": ["retention.ms"]}, "alter-configs topic t"),

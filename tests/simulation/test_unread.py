@@ -2,6 +2,8 @@
 
 import pytest
 
+from quorumlog.chaos.sim.clients.members import SimMember
+from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
@@ -12,7 +14,7 @@ from tests.simulation.consumers import Reader, call
 from tests.simulation.helpers import compaction
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.queues import Worker, transfer, with_queue, work
-from tests.simulation.helpers.unread import commit, delete_group, fill, log_start, pass_days
+from tests.simulation.helpers.unread import at_coordinator, commit, delete_group, fill, log_start, pass_days
 from tests.simulation.scenes import founded, leader, replica_of, with_topic
 
 pytestmark = pytest.mark.slow
@@ -47,6 +49,36 @@ def test_a_group_needs_all_of_a_partition_in_which_it_has_no_commit():
     commit(world, "billing", 3, partition=0)
     pass_days(world, 8)
     assert (log_start(world, 0), log_start(world, 1)) == (3, 0)
+
+
+def delete_offsets(world, group, topic):
+    return at_coordinator(world, group, "delete_offsets", pb.DeleteOffsetsRequest(group=group, topic=topic)).error.code
+
+
+def test_a_group_that_has_moved_to_another_topic_can_give_up_the_old_one_while_it_runs():
+    world, _ = with_topic()
+    create_topic(world, "new", 1)
+    fill(world, 3)
+    commit(world, "billing", 1)
+    fill(world, 3, topic="new")
+    commit(world, "billing", 1, topic="new")
+    Reader(world, leader(world), group="packing").opened().close()
+    member = SimMember(world, 1, "billing", ["new"], [])
+    pass_days(world, 8, seconds=20)
+    assert [delete_offsets(world, "billing", topic) for topic in ("new", "typo")] == [
+        pb.GROUP_NOT_EMPTY,
+        pb.UNKNOWN_GROUP,
+    ]
+    for group, start in ("packing", 1), ("billing", 3):
+        assert delete_offsets(world, group, "t") == pb.OK
+        world.run(2)
+        assert log_start(world) == start
+        assert delete_offsets(world, group, "t") == pb.UNKNOWN_GROUP
+    member.leave()
+    world.run(1)
+    fill(world, 2, topic="new")
+    pass_days(world, 16)
+    assert log_start(world, topic="new") == 3
 
 
 def test_a_set_retention_is_an_order_and_a_set_size_does_not_make_the_default_age_one():

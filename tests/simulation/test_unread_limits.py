@@ -7,15 +7,19 @@ import pytest
 
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.api.context import RequestContext
 from quorumlog.node.groups.throw_away import BRIEF_HOURS
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.simulation.consumers import Reader, call
 from tests.simulation.helpers.findings import reported
+from tests.simulation.helpers.queues import Worker, with_queue, work
+from tests.simulation.helpers.security import change_security
 from tests.simulation.helpers.topics import controller
 from tests.simulation.helpers.unread import (
     HOUR_SECONDS,
@@ -30,7 +34,8 @@ from tests.simulation.helpers.unread import (
     set_space,
     visit,
 )
-from tests.simulation.scenes import answer, batch, leader, others, produce, restart, with_topic
+from tests.simulation.permission_scene import ROLES
+from tests.simulation.scenes import answer, batch, founded, leader, others, produce, restart, with_topic
 
 pytestmark = pytest.mark.slow
 
@@ -116,6 +121,31 @@ def test_a_random_name_that_is_not_yet_known_to_be_gone_keeps_its_records_and_st
     assert (group_names(world), log_start(world), write_error(world).code) == ({RANDOM}, 2, pb.OK)
 
 
+def test_a_restore_does_not_make_a_service_of_a_random_name():
+    world = scene()
+    for name in RANDOM, "billing":
+        commit(world, name, 0, is_restore=True)
+    set_space(leader(world), is_low=True)
+    pass_days(world, 8, AWAY_SECONDS + 2)
+    assert group_names(world) == {"billing"}
+
+
+def test_a_refused_write_names_the_reader_only_to_who_may_describe_it():
+    world = scene()
+    commit(world, "billing", 0)
+    hidden = Acl.for_role("ann", "admin")[0]._replace(resource_type="group", name="billing", operation="all", deny=True)
+    change_security(world, {"acls": [*ROLES, acl_to_wire(hidden)]})
+    node = leader(world)
+    set_space(node, is_low=True)
+    pass_days(world, 8)
+    for user in "ann", "bob":
+        results = []
+        request = pb.ProduceRequest(batches=[{"topic": "t", "rows": {"records": [{"value": b"x"}]}}])
+        node.api.produce(RequestContext("grpc", user), request, results.append)
+        error = answer(world, results).error
+        assert (error.code, "billing" in str(error)) == (pb.STORAGE_FULL, user == "bob")
+
+
 def test_a_running_group_with_a_random_name_that_never_commits_is_passed_over(monkeypatch):
     world = scene()
     monkeypatch.setattr("quorumlog.node.groups.commits.PreparedCommit.command", lambda *_: None)
@@ -194,3 +224,16 @@ def test_held_bytes_count_against_the_limit_of_the_readers_team_on_every_node():
     commit(world, "billing.reader", 12)
     world.run(3)
     assert write_error(world, "billing.out").code == pb.OK
+
+
+def test_settled_jobs_that_a_team_holds_of_its_own_queue_count_against_its_limit():
+    world = with_queue(founded())
+    set_quotas(world, pb.QuotaSettings(teams=[{"scope": "prefix", "name": "t", "limits": {"stored_bytes": 10**6}}]))
+    commit(world, "tracing", 0)
+    fill(world, 10)
+    worker = Worker(world, 1, prefetch=10)
+    work(world, worker)
+    for job in worker.jobs:
+        job.ack()
+    work(world, worker, seconds=4)
+    assert 1000 < leader(world).broker.context.stored_bytes.totals[Team("prefix", "t")] < 2500

@@ -64,7 +64,7 @@ async def standing_of(source: Source, store: Store, group: ArchiveGroup, name: s
             hold = await lowest_reader(source, log, group.name)
             # A hold matters only if it keeps records that are archived, and that the cluster still has.
             if hold is not None and max(hold.offset, partition.local.start) < archiver.position.offset:
-                partition.held_by = why_held(hold)
+                partition.held_by = why_held(hold, log.topic)
         except QuorumlogError as error:
             standing.problems.append(error)
 

@@ -11,9 +11,9 @@ from quorumlog.records import Offset
 from quorumlog.tools.archiver.source import Log, Source, end_of
 
 
-def why_held(reader: pb.PartitionReader) -> str:
+def why_held(reader: pb.PartitionReader, topic: str) -> str:
     """For the operator. It completes "archived records stay in the cluster, because ...", so "them" are the records."""
-    command = release_command(reader.kind, reader.name)
+    command = release_command(reader.kind, reader.name, topic)
     if reader.kind == pb.READER_ARCHIVE:
         advice = f"; if it was moved or is no longer wanted, run {command}" if command else ""
         return f"an archive in another place has not stored them{advice}"

@@ -63,7 +63,8 @@ class Trimmer:
             appended_before_ms = None if self._local_ms == 0 else wall_ms() - self._local_ms
             end = await work.archiver.trimmable_end(appended_before_ms)
             if (holder := await work.archiver.trim(end, self._own_group)) is not None:
-                self._tell_once(f"{work.log.topic}: archived records stay in the cluster, because {why_held(holder)}")
+                reason = why_held(holder, work.log.topic)
+                self._tell_once(f"{work.log.topic}: archived records stay in the cluster, because {reason}")
 
 
 class Expirer:
@@ -97,7 +98,8 @@ class Expirer:
     async def _needed_from(self, log: Log) -> int | None:
         if (reader := await reader_of_files(self._source, log)) is None:
             return None
-        self._tell_once(f"{log.topic}: some records stay in the archive despite --keep, because {why_held(reader)}")
+        reason = why_held(reader, log.topic)
+        self._tell_once(f"{log.topic}: some records stay in the archive despite --keep, because {reason}")
         return reader.offset
 
 

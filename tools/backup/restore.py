@@ -227,7 +227,7 @@ class RestoreRun:
 
         async def commit(connection: Connection, seconds: float) -> None:
             for some in _slices(offsets):
-                request = pb.CommitOffsetsRequest(group=saved.group, offsets=some)
+                request = pb.CommitOffsetsRequest(group=saved.group, offsets=some, is_restore=True)
                 for result in (await connection.groups.CommitOffsets(request, timeout=seconds)).results:
                     if result.error.code:
                         raise from_wire(result.error)

@@ -180,17 +180,24 @@ class Groups:
             await self._ask(group, call, deadline)
         return {partition: at.offset for partition, at in offsets.items()}
 
-    async def delete(self, group: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
+    async def delete(self, group: str, *, topic: str | None = None, timeout: Timeout = DEFAULT_TIMEOUT) -> None:
         """Delete a group and its committed offsets.
 
+        Args:
+            group: the group's name.
+            topic: delete only its offsets in this topic. A consumer group's members may go on reading other topics.
+            timeout: for the whole call.
+
         Raises:
-            UnknownGroup: the group does not exist.
+            UnknownGroup: the group does not exist, or has no offsets in `topic`.
             GroupNotEmpty: the group has members. Stop them first.
         """
-        request = pb.DeleteGroupRequest(group=group)
 
         async def call(connection: Connection, seconds: float) -> pb.DeleteGroupResponse:
-            return await connection.groups.DeleteGroup(request, timeout=seconds)
+            if topic is None:
+                return await connection.groups.DeleteGroup(pb.DeleteGroupRequest(group=group), timeout=seconds)
+            request = pb.DeleteOffsetsRequest(group=group, topic=topic)
+            return await connection.groups.DeleteOffsets(request, timeout=seconds)
 
         try:
             with needing("delete"):

@@ -28,6 +28,7 @@ from quorumlog.node.groups.kafka.heartbeats import INTERVAL_MS, RECONCILING_INTE
 from quorumlog.node.groups.kafka.messages import Heartbeat, HeartbeatResult
 from quorumlog.node.groups.missed import describe_missed
 from quorumlog.node.groups.topics import TopicPartition
+from quorumlog.node.groups.unary import no_position
 from quorumlog.node.metadata import share_groups as shares
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
@@ -289,6 +290,20 @@ class ShareGroupsHandler(Service):
         else:
             delete = partial(self._delete_with_queues, request)
             self._while_empty(at, request.group, delete, lambda error: reply(pb.DeleteGroupResponse(error=error)))
+
+    async def delete_offsets(self, request: pb.DeleteOffsetsRequest) -> pb.DeleteGroupResponse:
+        """Delete the position of a group of any type in one topic."""
+        await self._context.metadata.current()
+        at = self._groups.coordinator_of(request.group)
+        if isinstance(at, pb.Error):
+            raise Refused(at)
+        if not at.is_share_group(request.group):
+            check(await tasks.Callback[pb.Error | None](partial(at.delete_offsets, request)))
+        elif any(queue.topic == request.topic for queue in shares.all_queues(self._catalogue, request.group)):
+            check(await tasks.Callback[pb.Error | None](partial(self.forget, at, request.group, [request.topic])))
+        else:
+            raise Refused(no_position(request.group, request.topic))
+        return pb.DeleteGroupResponse()
 
     async def _delete_with_queues(self, request: pb.DeleteGroupRequest) -> None:
         await self._delete_queues(request.group, None)

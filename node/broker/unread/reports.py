@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from quorumlog.common.text import first_few, size
+from quorumlog.node.broker.core.cluster.stored_bytes import HeldPartition
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.readers.floor import Floor
@@ -120,11 +121,12 @@ class HoldReports(Service):
         is_refused = hold.leader.replica.group_id in self._context.gate.held_partitions
         return is_refused and overdue.reader.standing is Standing.KEPT
 
-    def _held_by_readers(self) -> Iterable[tuple[int, str, int]]:
+    def _held_by_readers(self) -> Iterable[HeldPartition]:
         for hold in self._holds.by_leader.values():
             overdue = hold.overdue[0]
             if overdue.reader.kind in (pb.READER_GROUP, pb.READER_SHARE_GROUP, pb.READER_QUEUE):
-                yield hold.leader.replica.group_id, overdue.reader.name, overdue.size_bytes
+                are_settled = hold.deletion.cause == pb.HELD_FROM_QUEUE
+                yield HeldPartition(hold.leader.replica.group_id, overdue.reader.name, overdue.size_bytes, are_settled)
 
 
 def _age(age_ms: int) -> str:

@@ -68,6 +68,7 @@ def unary_calls(api: ClientApi) -> dict[str, dict[str, ApiMethod[Any, Any]]]:
             "ListGroups": api.list_groups,
             "DescribeGroup": api.describe_group,
             "DeleteGroup": api.delete_group,
+            "DeleteOffsets": api.delete_offsets,
         },
         "Log": {
             "Metadata": api.metadata,

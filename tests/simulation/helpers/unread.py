@@ -80,9 +80,9 @@ def at_coordinator(world, group, method, request):
     return call(world, lambda api: getattr(api, method), request, node)
 
 
-def commit(world, group, offset, partition=0, topic="t"):
+def commit(world, group, offset, partition=0, topic="t", **fields):
     """Commit without membership, as an operator's reset does."""
-    request = pb.CommitOffsetsRequest(group=group)
+    request = pb.CommitOffsetsRequest(group=group, **fields)
     request.offsets.add(partition=pb.TopicPartition(topic=topic, partition=partition), offset=offset)
     response = at_coordinator(world, group, "commit_offsets", request)
     assert not response.error.code

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.leader import Leaders
 from quorumlog.node.broker.core.peers.liveness import Liveness
@@ -43,6 +43,16 @@ OVERDRAFT_FACTOR: Final = 2
 If the team stores N bytes at the first such write, these writes too are refused once it stores OVERDRAFT_FACTOR * N.
 Otherwise a dead-letter cycle could multiply messages without end.
 """
+
+
+class HeldPartition(NamedTuple):
+    """The overdue records of one partition, and the reader that is furthest behind."""
+
+    group_id: int
+    reader: str
+    size_bytes: int
+    are_settled: bool
+    """Whether they are in a queue's own topic."""
 
 
 class StoredBytes(Service):
@@ -76,8 +86,8 @@ class StoredBytes(Service):
         self._spilled: dict[int, tuple[int, list[Team]]] = {}
         """By the id of a transient queue, until it is deleted."""
         self._spilled_totals: Counter[Team] = Counter()
-        self.held_by_readers: Callable[[], Iterable[tuple[int, str, int]]] = tuple
-        """For each held partition that is led here: its Raft group id, the holder's name, and the overdue bytes."""
+        self.held_by_readers: Callable[[], Iterable[HeldPartition]] = tuple
+        """Of the partitions that are led here."""
         self._held: dict[int, Counter[Team]] = {}
         """By the id of the node that has reported it."""
         self._ceilings: dict[Team, int] = {}
@@ -146,9 +156,11 @@ class StoredBytes(Service):
     def _report_held(self) -> None:
         """Count what readers hold here, and tell the other nodes. A node that is gone leads nothing."""
         report = HeldBytes()
-        for group_id, reader, size_bytes in self.held_by_readers() if self.limited else ():
+        for group_id, reader, size_bytes, are_settled in self.held_by_readers() if self.limited else ():
+            # A partition's own size includes overdue records, but no settled messages.
+            counted = [] if are_settled else self._teams_of(group_id)
             for team in self._catalogue.quotas.teams_of(reader, DEFAULT_VHOST):
-                if team.scope == "prefix" and team in self.limited and team not in self._teams_of(group_id):
+                if team.scope == "prefix" and team in self.limited and team not in counted:
                     report.by_prefix[team.name] += size_bytes
         self._set_held(self._node_id, report)
         for node_id in self._held.keys() - {self._node_id}:
