@@ -159,6 +159,18 @@ def test_a_running_group_with_a_random_name_that_never_commits_is_passed_over(mo
     assert reported(world, "", Metric.RELEASED_READERS).total == 1
 
 
+def test_a_running_group_without_a_commit_does_not_stop_the_write_that_it_waits_for(monkeypatch):
+    world = scene()
+    monkeypatch.setattr("quorumlog.node.groups.commits.PreparedCommit.command", lambda *_: None)
+    SimMember(world, 1, "billing", ["t"], [])
+    world.run(1)
+    set_space(leader(world), is_low=True)
+    pass_days(world, 8)
+    assert (log_start(world), write_error(world).code) == (0, pb.OK)
+    world.run(2)
+    assert write_error(world).code == pb.STORAGE_FULL  # it has not committed that record either
+
+
 def test_the_topic_with_the_most_overdue_bytes_refuses_first():
     world = scene()
     create_topic(world, "large", 1)

@@ -100,8 +100,7 @@ def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
                 "GROUP_NO_MEMBERS",
                 f"group {name}",
                 f"has no members, and a lag of {group.lag}",
-                "start its consumers before retention deletes the records; "
-                f"if unused: quorumlog group delete {shlex.quote(name)}",
+                f"start its consumers; if unused: quorumlog group delete {shlex.quote(name)}",
             )
 
 

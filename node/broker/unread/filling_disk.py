@@ -101,7 +101,7 @@ class FillingDisk(Service):
         largest: dict[str, tuple[Hold, Overdue]] = {}
         for hold in holds:
             overdue = hold.of(Standing.KEPT)
-            if overdue is None or not overdue.is_lasting(now_ms):
+            if overdue is None or not overdue.is_lasting(now_ms) or _awaits_a_write(hold, overdue.reader):
                 continue
             if overdue.reader.needs_only_some and overdue.size_bytes < SESSION_BYTES_MIN:
                 continue
@@ -130,3 +130,11 @@ class FillingDisk(Service):
             f"{reader_named(reader.kind, name)} has not read {size(size_bytes)} of records {DELETERS[cause]}",
             hint=ways_out(reader.kind, name, cause, topic),
         )
+
+
+def _awaits_a_write(hold: Hold, reader: Reader) -> bool:
+    """Whether this may be a group that began at the end of a quiet partition. Only a write lets it commit there."""
+    is_quiet = (
+        hold.deletion.cause == pb.HELD_FROM_AGE and hold.deletion.before_offset >= hold.leader.replica.readable_end
+    )
+    return is_quiet and reader.kind == pb.READER_GROUP and reader.is_connected and reader.offset == 0
