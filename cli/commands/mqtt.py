@@ -1,6 +1,7 @@
 """`quorumlog mqtt`: lists and ends MQTT sessions, and lists and clears retained messages."""
 
 import argparse
+import time
 from collections.abc import Callable
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -111,6 +112,8 @@ def _session_row(session: MqttSession) -> list[Cell]:
         expires = "never"
     elif session.offline_since is None:
         expires = f"{session.expiry_seconds} s after it leaves"
+    elif session.offline_since + session.expiry_seconds <= time.time():
+        expires = "once it is owed nothing"
     else:
         expires = _iso_time(session.offline_since + session.expiry_seconds)
     offline_since = _iso_time(session.offline_since)

@@ -53,6 +53,6 @@ def ways_out(kind: pb.ReaderKind.ValueType, name: str, cause: pb.HoldCause.Value
     ways = f"let it read on; or give up its backlog: {command}"
     if cause == pb.HELD_FROM_AGE:
         return f"{ways}; or set a retention, which no reader holds: quorumlog topic alter {topic} -c retention.ms=7d"
-    if cause == pb.HELD_FROM_MIRROR:
+    if cause == pb.HELD_FROM_MIRROR or kind in (pb.READER_MQTT_SESSION, pb.READER_MQTT_SHARE):
         return ways
     return f"{ways}. No retention applies to this topic"

@@ -124,6 +124,8 @@ def test_at_the_limit_a_shared_subscription_of_only_throw_away_sessions_gives_wa
     device = fleet.client(1, version=4).connect("next")
     assert subscribe_all(device, [b"$share/first/a"]) == [1]
     assert keys(fleet) == ["next", "valve", "w", "x"]
+    releases = fleet.keeper.broker.parts.releases
+    assert (releases.readers, releases.records) == (2, 1)
     assert subscribe_all(device, [b"$share/second/a"]) == [1]
     assert subscribe_all(device, [b"$share/third/a"]) == [0x80]
     assert keys(fleet) == ["next", "valve", "x"]
@@ -154,6 +156,7 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     fleet.client(0).resume("valve", **MONTH).subscribe("valves/#").disconnect()
     stuck = fleet.client(1, acks=False).resume("stuck").subscribe("other")
     fleet.produce(pb.Record(key=b"valves/7", value=b"close"))
+    first_ms = fleet.replica.partition.last_append_time_ms
     for turn in range(6):
         fleet.produce(*noise(500))
         stuck.take_payloads()
@@ -175,6 +178,7 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     session, group = hold.overdue
     assert (session.reader.name, session.reader.unread_max) == ("ANONYMOUS/valve", 1)
     assert session.size_bytes < 10_000
+    assert session.oldest_ms == first_ms
     assert hold.of(Standing.KEPT) == group  # it is the one to blame if a disk fills
     commit(fleet.world, "billing", 3001, topic="mqtt")
     fleet.world.run(60)

@@ -6,6 +6,7 @@ fills, or when a new session or shared subscription needs its place.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 
@@ -58,7 +59,7 @@ class SessionReaders(LocalReaders):
             await pause()
             names, self._chosen = self._chosen, set()
             chosen = [one for one in review.survey.behind if _name_of(one) in names]
-            await self._release(review.keeper, chosen, FOR_SPACE)
+            await self._release(review, chosen, FOR_SPACE)
 
         self._chosen.add(reader.name)
         review.keeper.part.run(review.keeper.context.tasks.spawn, release_chosen())
@@ -77,13 +78,13 @@ class SessionReaders(LocalReaders):
                 chosen.append(oldest)
         chosen = chosen or _oldest_shares(review, keeper.state.missing_shares(step))
         if chosen:
-            keeper.context.tasks.spawn(self._release(keeper, chosen, FOR_LIMIT))
+            keeper.context.tasks.spawn(self._release(review, chosen, FOR_LIMIT))
         return bool(chosen)
 
-    async def _release(self, keeper: Keeper, chosen: list[Behind], reason: str) -> None:
+    async def _release(self, review: SessionReview, chosen: list[Behind], reason: str) -> None:
         """End those of these sessions whose clients have not returned, and report what each has lost."""
-        sessions = keeper.state.by_key
-        lost = {one: keeper.matcher.count_owed(sessions[one.key]) for one in chosen if _is_still_away(keeper, one)}
+        keeper = review.keeper
+        lost = _count_lost(review, [one for one in dict.fromkeys(chosen) if _is_still_away(keeper, one)])
         if not lost:
             return
         with suppress(Refused):  # the next review finds them again
@@ -91,6 +92,21 @@ class SessionReaders(LocalReaders):
             for one, records in lost.items():
                 if (session := keeper.state.by_key.get(one.key)) is None or not session.was_resumed:
                     self._releases.report(pb.READER_MQTT_SESSION, _name_of(one), records, reason)
+
+
+def _count_lost(review: SessionReview, ending: list[Behind]) -> dict[Behind, int]:
+    """The messages that go with each session. Those of a shared subscription go with its last."""
+    keeper = review.keeper
+    lost = {}
+    leaving = Counter[bytes]()
+    for one in ending:
+        session = keeper.state.by_key[one.key]
+        lost[one] = keeper.matcher.count_owed(session)
+        for name in review.shares_of(session):
+            leaving[name] += 1
+            if leaving[name] == keeper.state.shares[name].sessions:
+                lost[one] += review.count_shared(name)
+    return lost
 
 
 def _oldest_shares(review: SessionReview, count: int) -> list[Behind]:

@@ -18,7 +18,9 @@ from quorumlog.node.mqtt.expiry import is_past_default_expiry, standing_of
 from quorumlog.node.mqtt.owed import first_owed
 from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.node.mqtt.usage import user_of
+from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.util.tasks import Refused, pause
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.mqtt_shares import share_queue_name
 
@@ -113,7 +115,7 @@ class SessionReview:
                     endings.append(ending)
                 elif found is not None and found.standing is Standing.THROW_AWAY:
                     throw_aways.append(found)
-                    for name in filter(keeper.state.shares.__contains__, session.filters):
+                    for name in self.shares_of(session):
                         throw_aways_by_share[name].append(found)
             behind = {standing: nsmallest(LISTED_MAX[standing], found) for standing, found in behind.items()}
             await self._end(endings)
@@ -137,7 +139,28 @@ class SessionReview:
 
     def _counted(self, behind: Behind) -> Behind:
         session = self.keeper.state.by_key.get(behind.key)
-        return behind if session is None else behind._replace(unread_max=self.keeper.matcher.count_owed(session))
+        if session is None:
+            return behind
+        shared_count = sum(map(self.count_shared, self.shares_of(session)))
+        return behind._replace(unread_max=self.keeper.matcher.count_owed(session) + shared_count)
+
+    def shares_of(self, session: StoredSession) -> Iterator[bytes]:
+        """The names of a session's shared subscriptions."""
+        return filter(self.keeper.state.shares.__contains__, session.filters)
+
+    def count_shared(self, name: bytes) -> int:
+        """How many messages a shared subscription has not delivered."""
+        queue = self._queue_of(name)
+        state = None if queue is None else self._queue_states.get(queue.queue_id)
+        return 0 if state is None else state.count_unsettled()
+
+    def _queue_of(self, name: bytes) -> pb.Queue | None:
+        return self.keeper.context.catalogue.queues.get(share_queue_name(name, self.keeper.state.shares[name].since))
+
+    @property
+    def _queue_states(self) -> dict[int, QueueState]:
+        assert self.keeper.leader.replica.partition is not None
+        return self.keeper.leader.replica.partition.queues.by_id
 
     async def _end(self, endings: list[mq.Ending]) -> None:
         try:
@@ -162,14 +185,10 @@ class SessionReview:
 
     def _share_floors(self, session: StoredSession) -> Iterator[int]:
         """For each of a session's shared subscriptions, the lowest offset that it may not have delivered."""
-        keeper = self.keeper
-        partition = keeper.leader.replica.partition
-        assert partition is not None
-        for name in session.filters.keys() & keeper.state.shares.keys():
-            since = keeper.state.shares[name].since
-            if (queue := keeper.context.catalogue.queues.get(share_queue_name(name, since))) is not None:
-                state = partition.queues.by_id.get(queue.queue_id)
-                yield since if state is None else state.floor()
+        for name in self.shares_of(session):
+            if (queue := self._queue_of(name)) is not None:
+                state = self._queue_states.get(queue.queue_id)
+                yield self.keeper.state.shares[name].since if state is None else state.floor()
 
     def _ending_of(self, session: StoredSession, now_ms: int, expiry_offset: int | None) -> mq.Ending | None:
         """The request to end a session, with the condition that must still hold when it is applied; None to keep it."""

@@ -218,7 +218,7 @@ class Floor(Service):
                 standing = Standing(share_standings.get(queue.group, Standing.KEPT))
                 yield Reader(pb.READER_SHARE_GROUP, queue.group, offset, standing, is_connected)
             elif is_share_queue(queue):
-                unread = None if state is None else len(state.open) + sum(one.count for one in state.backlogs.values())
+                unread = None if state is None else state.count_unsettled()
                 yield Reader(pb.READER_MQTT_SHARE, queue.name, offset, Standing.KEPT, is_connected, unread_max=unread)
             else:
                 yield Reader(pb.READER_QUEUE, queue.name, offset, Standing.KEPT, is_connected)

@@ -17,8 +17,10 @@ from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.replica.records import Extent, dirty_bytes, extent_of
 from quorumlog.node.replica.searches import Missed
 from quorumlog.node.storage.log.entry import decode_header
+from quorumlog.node.storage.log.reads import unpack_segment
 from quorumlog.node.storage.log.view import LogView
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.raft import LogIndex
 
 LAG_MS_MAX: Final = 15 * 60_000
 LAG_BYTES_MAX: Final = 64 << 20
@@ -224,7 +226,10 @@ def _size_of(log: LogView, extent: Extent, offsets: range) -> _Size:
         size_bytes += segment.size_bytes
         if segment.end_offset >= offsets.stop:
             break
-    if segments:
-        return _Size(size_bytes, segments[0].append_time_ms)
+    if segments:  # a segment's own time is that of its newest record
+        first = LogIndex(segments[0].index)
+        headers = (header for header, _ in unpack_segment(log.entries(first, first, 0)[0]))
+        times_ms = (header.append_time_ms for header in headers if header.next_offset > offsets.start)
+        return _Size(size_bytes, next(times_ms, segments[0].append_time_ms))
     index = log.locate(offsets.start) or log.last_index()
     return _Size(size_bytes, decode_header(log.entries(index, index, 0)[0].data).append_time_ms)

@@ -103,6 +103,10 @@ class QueueState:
         self.recent_dead = RecentLetters()
         """Its latest dead letters, counted by minute."""
 
+    def count_unsettled(self) -> int:
+        """The open and the waiting messages, without packed ones and records that are not scanned yet."""
+        return len(self.open) + sum(backlog.count for backlog in self.backlogs.values())
+
     def floor(self) -> int:
         """The lowest offset that may be unsettled."""
         cursors = (backlog.cursor for backlog in self.backlogs.values() if backlog.count)
