@@ -8,7 +8,6 @@ import random
 import secrets
 import socket
 import threading
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import PackageNotFoundError, version
@@ -30,8 +29,6 @@ from quorumlog.node.config.listeners import TCP_LISTENERS
 from quorumlog.node.config.loopback import loopback_findings
 from quorumlog.node.config.oidc import shared_settings
 from quorumlog.node.config.settings import NodeConfig
-from quorumlog.node.coordination.plane import CoordinationPlane
-from quorumlog.node.coordination.view import CoordinationView, NoCoordination
 from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.amqp.connection import amqp_connections
 from quorumlog.node.listeners.grpc.servers import Servers
@@ -45,7 +42,7 @@ from quorumlog.node.net.transport import Transport
 from quorumlog.node.peer.codec import has_work
 from quorumlog.node.peer.handshake import KnownPeers, PeerHandshake
 from quorumlog.node.peer.links import PeerLink, PeerLinks
-from quorumlog.node.runtime.coordination_driver import CoordinationDriver
+from quorumlog.node.runtime.coordination_planes import CoordinationPlanes
 from quorumlog.node.runtime.disk_monitor import DiskMonitor
 from quorumlog.node.runtime.driver import Driver
 from quorumlog.node.runtime.file_modes import mode_findings
@@ -149,6 +146,7 @@ class NodeServer:
             key_rings,
             self._security_io.audit_file,
         )
+        self._planes = CoordinationPlanes(config, self._clock, self._session_id, _new_rng)
         self._tasks: list[asyncio.Task[None]] = []
         self._opened: Opened | None = None
         self._loopback: list[client_pb2.Finding] = []
@@ -164,11 +162,6 @@ class NodeServer:
         self._links: PeerLinks | None = None
         self._admission: NodeJoin | None = None
         self._known_peers: KnownPeers | None = None
-        self._plane: CoordinationPlane | None = None
-        self._coordination_driver: CoordinationDriver | None = None
-        self._planes_made = 0
-        self._sessions: dict[int, int] = {}
-        """By peer: the session id of the process at the other end of this node's streams."""
 
     @property
     def broker(self) -> Broker | None:
@@ -293,7 +286,7 @@ class NodeServer:
             transport=self._transport,
             queue_bytes_max=budgets_of(self.config).lane_bytes,
             hello=lambda peer, lane: self._handshake.hello(broker, peer, lane),
-            on_up=self._on_peer_up,
+            on_up=self._planes.on_peer_up,
             on_down=self._on_peer_down,
             on_waiting_peer=self._on_waiting_peer,
             on_older_copy=driver.end_older_copy,
@@ -306,8 +299,8 @@ class NodeServer:
             session_id=self._session_id,
             clock=self._clock,
             timers=driver.timers,
-            rng=random.Random(secrets.randbits(64)),
-            coordination=self._make_plane([node.node_id for node in founding.nodes]),
+            rng=_new_rng(),
+            coordination=self._planes.make(node.node_id for node in founding.nodes),
             syncer=self.telemetry.timed(driver.syncer),
             cold_reader=driver.cold_reader,
             quarantine=self._scratch_copies,
@@ -315,7 +308,7 @@ class NodeServer:
             reclaim=driver.reclaim,
             on_synced=driver.on_synced,
             on_nodes_changed=self._on_nodes_changed,
-            on_coordination=self._on_coordination,
+            on_coordination=self._planes.on_message,
             options=ComponentOptions(observer=self.telemetry.observer, level_required=self._level_required),
             endpoints=(self._tcp.endpoints | self._servers.endpoints).items(),
         )
@@ -331,17 +324,7 @@ class NodeServer:
         assert self._links is not None
         load_addresses(opened.files, self._transport.resolver)
         self._tasks.append(asyncio.create_task(follow_names(opened.files, broker, self._links)))
-        if self._plane is not None:
-            self._coordination_driver = CoordinationDriver(
-                self._plane,
-                broker=broker,
-                clock=self._clock,
-                timers=driver.timers,
-                incarnation=opened.identity.incarnation,
-                session_id=self._session_id,
-                disk_free_bytes=lambda: self._disk.free_bytes,
-            )
-            self._coordination_driver.start()
+        self._planes.start(broker, driver.timers, opened.identity.incarnation, lambda: self._disk.free_bytes)
         self._on_nodes_changed()
         driver.carry(broker)
         driver.collect_garbage(self._disk.space, broker.config.erase_seconds)
@@ -401,8 +384,7 @@ class NodeServer:
         await self._servers.stop()
         if self._links is not None:
             await self._links.stop()
-        if self._plane is not None:
-            self._plane.stop()
+        self._planes.stop()
         await self.telemetry.stop()
         hangs = StorageFailed(f"{self.config.data}: the disk does not answer; check it (dmesg, smartctl)")
         if driver is not None and driver.failed:
@@ -529,15 +511,8 @@ class NodeServer:
             self._broker.on_disconnected(peer)
             self.wake()
 
-    def _on_peer_up(self, peer: int, session_id: int) -> None:
-        self._sessions[peer] = session_id
-        if self._plane is not None:
-            self._plane.on_peer_up(NodeId(peer), session_id)
-
     def _on_peer_down(self, peer: int) -> None:
-        self._sessions.pop(peer, None)
-        if self._plane is not None:
-            self._plane.on_peer_down(NodeId(peer))
+        self._planes.on_peer_down(peer)
         self.on_disconnected(peer)
 
     def _on_nodes_changed(self) -> None:
@@ -549,42 +524,7 @@ class NodeServer:
         self._servers.console_keys.keep_peers({peer.node_id for peer in peers})
         if self._servers.peers is not None:
             self._servers.peers.end_strangers({peer.node_id: peer.incarnation for peer in peers})
-        self._renew_plane([peer.node_id for peer in peers])
-
-    # ---------------------------------------------------------------------------------------------------- coordination
-
-    def _renew_plane(self, peers: Sequence[int]) -> None:
-        """Restart the coordination plane if the members have changed. Its state is announced again within seconds."""
-        if self._plane is None or self._coordination_driver is None or self._broker is None:
-            return
-        if self._plane.member_ids != {self.node_id, *peers}:
-            self._plane.stop()
-            self._broker.router.coordination = self._make_plane(peers)
-            for peer, session_id in self._sessions.items():
-                self._plane.on_peer_up(NodeId(peer), session_id)
-            self._coordination_driver.change(self._plane)
-
-    def _make_plane(self, node_ids: Sequence[int]) -> CoordinationView:
-        if not self.config.coordination:
-            return NoCoordination()
-        self._plane = CoordinationPlane(
-            NodeId(self.node_id),
-            sorted({NodeId(node_id) for node_id in (self.node_id, *node_ids)}),
-            self._session_id,
-            self._send_coordination,
-            random.Random(secrets.randbits(64)),
-            generation=self._planes_made,
-        )
-        self._planes_made += 1
-        return self._plane
-
-    def _send_coordination(self, peer: NodeId, payload: bytes) -> None:
-        if self._broker is not None:
-            self._broker.outbox.control(peer).coordination.append(payload)
-
-    def _on_coordination(self, peer: int, session_id: int, payload: bytes) -> None:
-        if self._plane is not None:
-            self._plane.on_message(NodeId(peer), session_id, payload, self._clock.now())
+        self._planes.set_peers({peer.node_id for peer in peers})
 
     # ---------------------------------------------------------------------------------------------------------- status
 
@@ -627,6 +567,10 @@ class NodeServer:
         response.storage.disk_free_bytes = free_bytes
         response.storage.uptime_seconds = self._clock.now() - self._started_at
         return response
+
+
+def _new_rng() -> random.Random:
+    return random.Random(secrets.randbits(64))
 
 
 def _version() -> str:
