@@ -179,6 +179,8 @@ def test_a_host_below_level_13_is_upgraded_only_with_migrate(setup, machine, whe
     assert host.run_own_installer("upgrade", wheel) == 1
     assert "--migrate" in capsys.readouterr().err
     assert what_runs(host) == before
+    with pytest.raises(SystemExit):  # what cannot be undone is asked for in full
+        host.run_installer("quorumlog-host", "upgrade", wheel, "--m")
     too_old = shutil.copy(wheel, wheel.name.replace(quorumlog.__version__, "0.6.0"))
     assert "too old" in refused(host, capsys, "upgrade", too_old, "--migrate")
 

@@ -14,7 +14,7 @@ import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from quorumlog.common.units import UnitInvalid, parse_duration
 from quorumlog.node.setup.host.bundle import install_bundle
@@ -88,9 +88,16 @@ def _installation_lock(machine: Machine) -> Iterator[None]:
         os.umask(mask)
 
 
+class _Parser(argparse.ArgumentParser):
+    """Takes no abbreviated flags, nor do its subcommands: `--m` must not begin a migration."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(allow_abbrev=False, **settings)
+
+
 def _bundle_parser(path: Path) -> argparse.ArgumentParser:
     help_text = "Set up this host's quorumlog nodes, or renew their certificates. It is safe to repeat."
-    parser = argparse.ArgumentParser(prog=path.name, description=help_text)
+    parser = _Parser(prog=path.name, description=help_text)
     help_text = f"install this, not the software in the bundle: {_SOURCES_HELP}"
     parser.add_argument(
         "--from", dest="sources", type=Path, action="append", default=[], metavar="PATH", help=help_text
@@ -106,7 +113,7 @@ def _bundle_parser(path: Path) -> argparse.ArgumentParser:
 def _parser() -> argparse.ArgumentParser:
     """The arguments of `quorumlog-host`."""
     help_text = "Change the quorumlog release on this host. Only --migrate raises the feature level."
-    parser = argparse.ArgumentParser(prog=NAME, description=help_text)
+    parser = _Parser(prog=NAME, description=help_text)
     commands = parser.add_subparsers(dest="command", metavar="COMMAND", required=True)
     upgrading = commands.add_parser("upgrade", help="install a release, and restart the nodes when that is safe")
     repairing = commands.add_parser("repair", help="install the current release again if its Python is gone")
