@@ -1,7 +1,4 @@
-"""The record headers that queues read and write. Values are text, so a producer of any protocol can set them.
-
-They begin with `ql-`.
-"""
+"""The record headers that queues read and write. Values are text, so a producer of any protocol can set them."""
 
 from typing import Final
 

@@ -73,7 +73,6 @@ def fetch_offsets(
             response.offsets.add(partition=wire, offset=NO_OFFSET, error=unknown_topic(wire.topic))
         else:
             response.offsets.append(committed_to_wire(topics, partition, committed.get(partition)))
-    # Other programs may commit these rows again, and a node before 0.7 would refuse the unknown field.
     if group is not None and is_archive_group(group.name):
         _add_ages(response, group, now_ms)
     return response

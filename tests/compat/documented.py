@@ -21,7 +21,7 @@ IMPORT = re.compile(r"^ *(from quorumlog[\w.]* import (\([^)]*\)|.*)|import quor
 
 def manual_of(commit):
     """The text of the pages for users, and of the example programs."""
-    command = ["git", "archive", commit, "README.md", "docs", "examples", ":!docs/design"]
+    command = ["git", "archive", commit, "README.md", "docs", "examples", ":!docs/design", ":!docs/contributors"]
     with tarfile.open(fileobj=io.BytesIO(subprocess.check_output(command, cwd=HERE.parents[1]))) as archive:
         files = {
             one.name: archive.extractfile(one).read().decode() for one in archive if one.name.endswith((".md", ".py"))

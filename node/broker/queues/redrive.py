@@ -171,9 +171,8 @@ def _exemption(letter: pb.Record, topic: Topic, own: bool) -> Exempt:
     for header in letter.headers:
         if header.name == names.DEAD_SIZE_LIMIT and header.value[:20].isdigit():
             return Exempt.SIZE if int(header.value[:20]) <= size_limit(topic) else Exempt.NONE
-    return (
-        size_exemption(topic, MESSAGE_BYTES_MAX) if own else Exempt.NONE
-    )  # dead letters stored by release 0.2 lack it
+    # Dead letters stored by release 0.2 lack that header.
+    return size_exemption(topic, MESSAGE_BYTES_MAX) if own else Exempt.NONE
 
 
 def _origin(letter: pb.Record, queue: pb.Queue) -> tuple[int, pb.Lease] | None:

@@ -100,9 +100,7 @@ class Dependencies:
         package = normalized(re.split(r"[^\w.-]", requirement)[0])
         if package == "quorumlog":
             raise SetupFailed("--with is for dependencies: name a clone or a wheel of quorumlog")
-        tested = _tested_versions(self._wheel)
-        # A release before 0.7 lists no tested versions, so the name cannot be checked.
-        if tested and package not in (*tested, "shtab"):  # shtab belongs to an optional extra
+        if package not in (*_tested_versions(self._wheel), "shtab"):  # shtab belongs to an optional extra
             raise SetupFailed(f"{package} is no dependency of quorumlog: check its name")
         options = "--no-deps", f"--wheel-dir={self._patches}", *software.index_options(self._wheels)
         failure = f"cannot get {requirement}. Without an index, name its wheel in place of --with.\npip says"
@@ -164,9 +162,9 @@ class Dependencies:
 
 
 def _tested_versions(wheel: Path) -> dict[str, str]:
-    """The versions with which a wheel of quorumlog was tested, by package. Releases before 0.7 name none."""
+    """The versions with which a wheel of quorumlog was tested, by package."""
     with zipfile.ZipFile(wheel) as archive:
-        text = archive.read(_TESTED_VERSIONS_FILE).decode() if _TESTED_VERSIONS_FILE in archive.namelist() else ""
+        text = archive.read(_TESTED_VERSIONS_FILE).decode()
     return dict(re.findall(r"(?m)^([\w.-]+)==(\S+)", text))
 
 

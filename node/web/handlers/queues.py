@@ -1,7 +1,5 @@
 """Lists, creates, changes and deletes queues. A name is looked up as in `find_queue`."""
 
-import asyncio
-from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -16,9 +14,8 @@ from quorumlog.aio.queueing.names import (
     stored_as,
     unique_name,
 )
-from quorumlog.errors import QuorumlogError
 from quorumlog.node.web.accounts import TIMEOUT, Account
-from quorumlog.node.web.arguments import PAGE_ROWS, Arguments, Json, whole_number
+from quorumlog.node.web.arguments import Arguments, Json, whole_number
 from quorumlog.node.web.errors import invalid
 from quorumlog.node.web.handlers import amqp, connections
 from quorumlog.node.web.queue_rates import Rates
@@ -27,7 +24,6 @@ from quorumlog.util.clock import monotonic, wall_ms
 SETTINGS: Final = (
     "lease max_attempts backoff dead_letters ttl max_length max_bytes overflow tags rate max_running coalesce"
 )
-COUNT_SECONDS: Final = 1.0
 
 
 async def find(account: Account, arguments: Arguments, name: str, *, anywhere: bool = False) -> QueueActivity | None:
@@ -77,16 +73,6 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
         and (name not in targets or one.amqp or one.consumers or one.dead_letters)
     )
     page = arguments.page(rows, "name", "queue", "vhost")
-
-    async def count(row: Json) -> None:
-        """A leader of release 0.2 answers only for one queue at a time."""
-        with suppress(QuorumlogError):
-            counts = await account.client.queues.describe(row["queue"], timeout=COUNT_SECONDS)
-            row.update({name: getattr(counts, name) for name in count_fields(queues[row["queue"]], {})})
-
-    await asyncio.gather(
-        *(count(row) for row in page["items"][:PAGE_ROWS] if row["ready"] is None and row["stored_as"])
-    )
     return {"queues": page, "vhosts": sorted({"/", *(one.vhost for one in queues.values())})}
 
 
