@@ -31,9 +31,11 @@ _WHOLE_QUOTED: Final = re.compile(rf"({_QUOTED})\s*+")
 _MISSPELT_SIGN: Final = re.compile(r"[<>]\s*+-?\d|=|~(?!/|$)")
 """What follows the first `=` of `=>5`, `=<5`, `===` and `=~`."""
 _OTHER_SYNTAX: Final = re.compile(
-    r"""^\$?\.|\.$|\.\.|\[[\d*]*\]|[~"]|\s(?:and|or|in|like|contains)\s|&&""", re.IGNORECASE
+    r"""^\$?\.|[.:]$|\.\.|\[[\d*]*\]|[~"]|\s(?:and|or|in|like|contains)\s|&&""", re.IGNORECASE
 )
 """Names as jq, JSONPath or SQL have them, which no message would match."""
+_OTHER_SIGN: Final = re.compile(r"[:\s]")
+"""In a lone name, as in Lucene's `status:500`. It would be taken for a name that no message has."""
 _NUMBER: Final = re.compile(r"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]+)(?:[eE][-+]?[0-9]{1,6})?")
 _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _HINT: Final = "write NAME, or NAME with =, !=, <, <=, > or >= and a value; put an unusual name or value in quotes"
@@ -104,6 +106,8 @@ def _parse_first(text: str) -> tuple[Condition, str | None]:
     if not head["sign"]:
         if head.end() < len(text):
             _refuse(text, f"{text[head.end() :]!r:.20} is no comparison")
+        if not head["quoted"] and (found := _OTHER_SIGN.search(name)):
+            _refuse(text, f"{found[0]!r} is no sign")
         return Condition(name), None
     sign = "=" if head["sign"] == "==" else head["sign"]
     texts, rest = _parse_value(text, head.end())

@@ -7,7 +7,8 @@ from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
 
 VALUE = b"""{"status": 503, "price": 1.50, "id": "9007199254740993", "zip": "007", "level": "error", "ok": true,
-"title": "war and peace", "query": "a=1 and b=2", "log.level": "warn", "http": {"response.bytes": 9}, "a>b": 1,
+"title": "war and peace",
+"query": "a=1 and b=2", "log.level": "warn", "http": {"response.bytes": 9}, "a>b": 1, "dc:id": 1,
 "tags": ["a", "b"], "none": [], "items": [{"n": 1}, {"n": 12}], "at": "2026-01-31T13:00:00+02:00", "home": "~/x"}"""
 HEADERS = (("tries", b"12"), ("etag", b'"x"'), ("via", b"a"), ("via", b"b"), ("null", None), ("binary", b"\xff"))
 RECORD = Record("t", 0, 0, 0, None, VALUE, HEADERS, 1)
@@ -29,6 +30,7 @@ RECORD = Record("t", 0, 0, 0, None, VALUE, HEADERS, 1)
         ("field", "title=war and peace", "title=war"),
         ("field", 'query="a=1 and b=2" and "a>b"=1', "query=a=1 and b=2"),
         ("field", "log.level=warn and http.response.bytes<10", "log"),
+        ("field", ['"dc:id"', "dc:id=1"], '"status:503"'),
         ("field", "tags!=c and none!=c", "tags!=a"),
         ("field", "items.n>9", "items.n>12"),
         ("field", "at>=2026-01-31 and at<2026-01-31T12:00", "at>2026-01-31T11:00:00Z"),
@@ -48,7 +50,7 @@ def test_a_condition_selects(part, hit, miss):
     [
         *("=1", ">5", "!a", "a>", "a>=5xx", "a=>5", "a=<5", "a<>5", "a===5", "a=~x", "a~x", "a>nan", "1<a<5"),
         *("a=1 or a=2", "a=1||a=2", "a=1,b>2", "a=1 b!=2", "a and b=1", "a>1 and", "a in (1, 2)", '"a', '"a" b'),
-        *(".a=1", "$.a=1", "a[0].b=1", "a..b", r'a="\x"'),
+        *(".a=1", "$.a=1", "a[0].b=1", "a..b", r'a="\x"', "a:5", "a: x", "a:>=5", "a 5", "a is null"),
         pytest.param("a=" + "x" * 10_000, id="long"),
     ],
 )
