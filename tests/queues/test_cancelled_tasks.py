@@ -59,7 +59,8 @@ def test_a_consumer_commits_and_leaves(cluster, client, name, closes, caplog):
         assert list(successor) == []
 
 
-def test_a_worker_acks_what_is_done_and_releases_the_rest(cluster, client, name, caplog):
+@pytest.mark.parametrize("closes", [True, False])
+def test_a_worker_acks_what_is_done_and_releases_the_rest(cluster, client, name, closes, caplog):
     client.queues.create(name)
     send(client, name, 10)
     started = []
@@ -69,8 +70,12 @@ def test_a_worker_acks_what_is_done_and_releases_the_rest(cluster, client, name,
         await asyncio.sleep(3600 if job.offset == 7 else 0)
 
     async def program():
-        async with quorumlog.aio.connect(cluster.bootstrap) as connected, connected.worker(name, prefetch=10) as worker:
-            await worker.run(handle)
+        connected = await quorumlog.aio.connect(cluster.bootstrap)
+        try:
+            await connected.worker(name, prefetch=10).run(handle)
+        finally:
+            if closes:
+                await connected.close()
 
     run_until(program, lambda: 7 in started, caplog)
     with client.worker(name, prefetch=10) as successor:

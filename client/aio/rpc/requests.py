@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import math
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from itertools import count
 from typing import TypeVar
@@ -35,7 +35,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
-from quorumlog.util.timeouts import within
+from quorumlog.util.timeouts import InterruptedBy
 from quorumlog.waiting import SLOW_SECONDS, Causes, OnWaiting, Wait, nobody_answers, starts
 
 # The time limit for a small request to one node, before another node is tried.
@@ -459,10 +459,9 @@ class Requests:
                 wait = max(full_jitter(failures, self.rng), error.retry_after_seconds)
             await asyncio.sleep(deadline.remaining(wait))
 
-    @contextlib.asynccontextmanager
-    async def unless_succeeded(
+    def unless_succeeded(
         self, address: str, who_leads: Call[str], overdue: Callable[[], bool] = lambda: True
-    ) -> AsyncIterator[None]:
+    ) -> InterruptedBy:
         """Interrupt the block if another node becomes the leader. This is needed because a paused node, or one whose
         machine is gone, does not break its connections.
 
@@ -475,29 +474,17 @@ class Requests:
             NotLeader: another node leads. What was asked may have been done.
         """
 
-        async def watch(scope: asyncio.Timeout) -> str:
+        async def watch() -> NotLeader:
             for turn in count():
                 await asyncio.sleep(STALLED_SECONDS)
                 if overdue() and (successor := await self._successor(address, who_leads, turn)):
                     break
-            scope.reschedule(-math.inf)
-            return successor
-
-        try:
-            async with within(None) as scope:
-                watching = asyncio.ensure_future(watch(scope))
-                try:
-                    yield
-                finally:
-                    watching.cancel()
-        except TimeoutError:
-            if not scope.expired():
-                raise
             self.note(address, no_answer(address))
-            successor = watching.result()
             message = f"{address} does not answer, and {successor} leads now"
             hint = "try again, and run quorumlog doctor to check the old leader"
-            raise NotLeader(message, hint=hint, leader=successor, outcome=Outcome.UNKNOWN) from None
+            return NotLeader(message, hint=hint, leader=successor, outcome=Outcome.UNKNOWN)
+
+        return InterruptedBy(watch)
 
     async def _successor(self, address: str, who_leads: Call[str], turn: int) -> str:
         """Return the address of the leader that has replaced `address`, or "".
