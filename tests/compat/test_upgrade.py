@@ -194,6 +194,22 @@ def test_the_released_client_works_at_the_newest_level(release, make_cluster):
         reader(release, "check", name, node)
 
 
+def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_cluster, tmp_path):
+    cluster = make_cluster(nodes=1)
+    install(cluster.node(1), release)
+    with quorumlog.connect(cluster.up().bootstrap) as client:
+        client.topics.create("orders", partitions=1)
+        with client.producer() as producer:
+            producer.send("orders", b"read")
+            producer.send("orders", b"unread")
+        assert cli(cluster, "consume", "orders", "-g", "billing", "-o", "start", "-n", "1") == "read\n"
+        cli(cluster, "backup", "create", str(tmp_path / "backup"))
+        client.groups.delete("billing")
+        client.topics.delete("orders")
+    cli(cluster, "backup", "restore", str(tmp_path / "backup"))
+    assert cli(cluster, "consume", "orders", "-g", "billing", "-o", "start", "-n", "1") == "unread\n"
+
+
 @pytest.mark.parametrize("old", [1, 2], ids=["initialized by the release", "initialized by this version"])
 def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old):
     cluster = make_cluster(nodes=2)

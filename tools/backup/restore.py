@@ -3,11 +3,13 @@
 import asyncio
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from typing import TypeVar
 
 from quorumlog.aio.managing.quotas import alter_quotas
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.core.versions import OLDEST_LEVEL
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
@@ -115,7 +117,7 @@ class RestoreRun:
             self._queue_ids = {queue.queue_id: new_ids.get(queue.name, 0) for queue in saved.queues}
             created = (topic for topic in target.topics if topic.topic_id in self._topics)
             await for_each(partitions_of(created), self._restore_partition)
-            await for_each(self.backup.contents.groups, self._restore_offsets)
+            await for_each(self.backup.contents.groups, partial(self._restore_offsets, target.feature_level))
             for attached in self.attached:
                 await self._import(bp.ImportClusterRequest(attach=attached))
             await self._restore_amqp(routes)
@@ -218,7 +220,7 @@ class RestoreRun:
                     yield entry
             self._done_bytes += size_of(name)
 
-    async def _restore_offsets(self, saved: pb.CommitOffsetsRequest) -> None:
+    async def _restore_offsets(self, feature_level: int, saved: pb.CommitOffsetsRequest) -> None:
         offsets = [
             pb.OffsetAndEpoch(partition=one.partition, offset=one.offset, metadata=one.metadata)  # no old leader epoch
             for one in saved.offsets
@@ -227,7 +229,8 @@ class RestoreRun:
 
         async def commit(connection: Connection, seconds: float) -> None:
             for some in _slices(offsets):
-                request = pb.CommitOffsetsRequest(group=saved.group, offsets=some, is_restore=True)
+                request = pb.CommitOffsetsRequest(group=saved.group, offsets=some)
+                request.is_restore = feature_level > OLDEST_LEVEL  # a node of release 0.7 would refuse the field
                 for result in (await connection.groups.CommitOffsets(request, timeout=seconds)).results:
                     if result.error.code:
                         raise from_wire(result.error)
