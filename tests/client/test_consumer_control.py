@@ -77,7 +77,7 @@ def test_a_failed_list_is_not_committed_afterwards_and_comes_again(cluster, clie
         for _ in lists:
             raise OSError
     consumer.commit()
-    assert committed(cluster) is None
+    assert committed(cluster) == 0
     assert [len(items) for items in lists] == [5]
 
 
@@ -136,7 +136,7 @@ def test_a_commit_that_cannot_be_right_is_refused(cluster, client):
         consumer.commit(3)
     with pytest.raises(quorumlog.Fenced, match=r"other\[0\]: not assigned"):
         consumer.commit({("other", 0): 1})
-    assert committed(cluster) is None
+    assert committed(cluster) == 0
 
 
 @pytest.mark.parametrize("method", ["stop", "close"])

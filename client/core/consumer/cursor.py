@@ -70,6 +70,7 @@ class Reading:
 
     `looked_up` means that the position depends on what the log held when it was looked up, as with "latest". Such a
     position must be committed, because a later lookup could give a higher offset and skip the records in between.
+    That is true of "earliest" too: retention waits only for a group that has a commit or a member.
     """
 
     __slots__ = ("chosen", "last_processed", "last_taken", "looked_up", "position", "sought", "withheld")

@@ -287,10 +287,8 @@ class FetchCore:
     def _resolve(self, cursor: Cursor, start: pb.ListedOffset | None, stop: pb.ListedOffset | None) -> None:
         if start is not None and not cursor.resolved:
             first = cursor.start
-            if first == "earliest":
-                cursor.move(Offset(start.offset))
-            else:
-                cursor.move(told_position(start.offset, start), looked_up=True)
+            position = Offset(start.offset) if first == "earliest" else told_position(start.offset, start)
+            cursor.move(position, looked_up=True)
             cursor.start = first  # kept to repeat the lookup if retention deletes the offset before the first read
         if stop is None:
             return
