@@ -47,10 +47,7 @@ def column(*values):
     [
         (descriptor_pb2.UninterpretedOption(**NUMBERS), {"name": [], **NUMBERS}),
         (descriptor_pb2.FieldDescriptorProto(type="TYPE_BOOL"), {"type": "TYPE_BOOL"}),
-        (
-            pb.TopicMetadata(configs={"a": "b"}),
-            {"name": "", "topic_id": b"", "partitions": [], "configs": {"a": "b"}, "created_at_ms": 0},
-        ),
+        (pb.UserQuota(rates={"a": 1}), {"user": "", "rates": {"a": 1}}),
         (timestamp_pb2.Timestamp(seconds=1, nanos=2000), datetime(1970, 1, 1, 0, 0, 1, 2, UTC)),
         (duration_pb2.Duration(seconds=10**11), timedelta(seconds=10**11)),
         (wrappers_pb2.Int64Value(value=5), 5),

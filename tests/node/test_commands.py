@@ -29,7 +29,8 @@ class Server(server.NodeServer):
         pass
 
 server.NodeServer = Server
-sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]), insecure=False)))
+arguments = argparse.Namespace(config=Path(sys.argv[1]), insecure=False, migrate=False, newest_level=False)
+sys.exit(commands.run_node(arguments))
 """
 SALVAGES = """
 import argparse, asyncio, signal, sys
@@ -55,7 +56,8 @@ class Server:
         pass
 
 server.NodeServer = Server
-sys.exit(commands.run_node(argparse.Namespace(config=Path(sys.argv[1]), insecure=False)))
+arguments = argparse.Namespace(config=Path(sys.argv[1]), insecure=False, migrate=False, newest_level=False)
+sys.exit(commands.run_node(arguments))
 """
 
 
