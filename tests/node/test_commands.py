@@ -18,7 +18,7 @@ from quorumlog.node import commands, server
 from quorumlog.node.errors import NodeError
 
 class Server(server.NodeServer):
-    def __init__(self, config):
+    def __init__(self, config, level_required):
         self.failed = asyncio.get_running_loop().create_future()
 
     async def start(self):
@@ -39,7 +39,7 @@ from quorumlog.node import commands, server
 from quorumlog.node.storage.startup.interrupt import Interrupted
 
 class Server:
-    def __init__(self, config):
+    def __init__(self, config, level_required):
         self.failed = asyncio.get_running_loop().create_future()
         self.interrupted = asyncio.Event()
         self.interrupt = self.interrupted.set
