@@ -83,3 +83,15 @@ def test_of_two_archives_that_shared_a_group_in_0_7_the_first_keeps_it(hosts):
                 groups.append(hosts.run())
         assert groups[0] == groups[2] == shared
         assert groups[1] == groups[3] != shared
+
+
+def test_an_archive_of_0_7_keeps_its_group_while_the_cluster_waits_for_a_restore(hosts):
+    with hosts.cluster.connect() as client:
+        client.topics.create("logs")
+        send(client, "logs", [0])
+        client.groups.delete(hosts.run())
+        client.topics.delete("logs")
+    for name in ".~id", ".~own-group":
+        (hosts.lake / name).unlink()
+    group = read_identity(DiskStore(hosts.lake), hosts.lake).group
+    assert hosts.run(code=1) == hosts.run(code=1) == group

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from quorumlog.aio.managing.groups import Groups
 from quorumlog.archive.footer import damaged
 from quorumlog.archive.location import Location
+from quorumlog.archive.names import list_topics
 from quorumlog.archive.store import Store, is_archive
 from quorumlog.descriptions import TopicDescription
 from quorumlog.proto.findings.archives import GROUP_PREFIX, Report
@@ -68,7 +69,9 @@ async def choose_identity(source: Source, store: Store, location: Location, topi
     commits = await ArchiveGroup(source, stored.group).fetch()
     claims = {Report.from_metadata(commit.metadata).archive_id for commit in commits}
     is_shared = bool(claims - {"", chosen.archive_id})
-    return chosen._replace(has_own_group=is_shared or not commits)
+    # A cluster without commits may be waiting for a restore, which brings that group back.
+    has_used_group = bool(commits or stored.archive_id or await in_thread(partial(list_topics, store)))
+    return chosen._replace(has_own_group=is_shared or not has_used_group)
 
 
 async def store_identity(store: Store, identity: Identity) -> bool:
