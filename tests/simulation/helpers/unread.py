@@ -80,10 +80,11 @@ def at_coordinator(world, group, method, request):
     return call(world, lambda api: getattr(api, method), request, node)
 
 
-def commit(world, group, offset, partition=0, topic="t", **fields):
+def commit(world, group, offset, partition=0, topic="t", *, leader_epoch=None, metadata="", **fields):
     """Commit without membership, as an operator's reset does."""
     request = pb.CommitOffsetsRequest(group=group, **fields)
-    request.offsets.add(partition=pb.TopicPartition(topic=topic, partition=partition), offset=offset)
+    place = pb.TopicPartition(topic=topic, partition=partition)
+    request.offsets.add(partition=place, offset=offset, leader_epoch=leader_epoch, metadata=metadata)
     response = at_coordinator(world, group, "commit_offsets", request)
     assert not response.error.code
     assert not response.results[0].error.code
