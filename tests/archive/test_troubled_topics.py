@@ -51,6 +51,19 @@ def test_topics_that_were_deleted_or_compacted_stop_no_other_and_deleted_ones_ex
     assert archive.values("stays") == [7]
 
 
+def test_a_service_that_cannot_trim_goes_on_after_a_redo_although_no_record_arrives(client, archive):
+    client.topics.create("redone", partitions=1)
+    for number in range(3):
+        send(client, "redone", [number])
+        archive.run("redone")
+    archive.files("redone")[1].unlink()
+    with archive.service("redone", "--local", "0s", "--file-age", "1s") as process:
+        assert any("--redo" in line for line in process.stderr)
+        archive.command("continue", "redone", "--redo")
+        until(lambda: client.offsets("redone", at="earliest") == {0: 3}, "it is trimmed")
+    assert read(client, "redone", archive=archive.folder) == [0, 1, 2]
+
+
 def test_a_mirrors_copy_is_trimmed_only_after_its_promotion(node, client, make_cluster, tmp_path):
     standby = make_cluster(1).up()
     archive = Archive(standby, tmp_path / "lake")

@@ -20,7 +20,7 @@ from quorumlog.tools.archiver.duty import for_a_round
 from quorumlog.tools.archiver.partition import PartitionArchiver
 from quorumlog.tools.archiver.progress import ArchiveGroup, check_not_vanished
 from quorumlog.tools.archiver.source import Log, Source
-from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, chain_id_of, decided_lives
+from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, chain_id_of, close_if_replaced, decided_lives
 from quorumlog.util.clock import monotonic, wall_ms
 
 
@@ -154,9 +154,7 @@ class Copier:
         work.last_write_at = monotonic()
         work.owes_file = True
         with work.copying.attempt():
-            lives = await decided_lives(self._store, work.log.life)  # raises if another life has taken over meanwhile
-            if lives.stages(lives.life_of(work.log.life), work.log.partition)[0].chain != work.archiver.chain.id:
-                work.archiver = None  # `continue --redo` has begun another chain, which the next round opens
+            if await close_if_replaced(self._store, work):
                 return
             footer = await work.archiver.write_file(self._limits.size_bytes, self._large_file_lock)
             work.owes_file = False

@@ -71,7 +71,7 @@ class ArchiveRun:
         self._topics = [TopicWork(name) for name in dict.fromkeys(options.topics)]
         self._group = ArchiveGroup(source, options.group, options.archive_id)
         self._copier = Copier(source, store, self._group, options.limits, totals)
-        self._trimmer = None if options.local_ms is None else Trimmer(options.group, options.local_ms, note)
+        self._trimmer = None if options.local_ms is None else Trimmer(store, options.group, options.local_ms, note)
         self._expirer = None if options.keep_ms is None else Expirer(source, store, options.keep_ms, note)
         self._describing = Duty()
         """Asking the cluster for the topics' descriptions. Nothing is archived while that fails."""

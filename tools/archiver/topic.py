@@ -180,6 +180,18 @@ async def decided_lives(store: Store, own: ChainId) -> Lives:
     return lives
 
 
+async def close_if_replaced(store: Store, work: PartitionWork) -> bool:
+    """Leave a chain that `continue --redo` has replaced, so that the next round opens the new one. Return whether.
+
+    Raises ArchivingStopped if another life has taken over.
+    """
+    lives = await decided_lives(store, work.log.life)
+    current = lives.stages(lives.life_of(work.log.life), work.log.partition)[0].chain
+    if work.archiver is not None and work.archiver.chain.id != current:
+        work.archiver = None
+    return work.archiver is None
+
+
 def expire_other_chains(
     store: Store,
     topic: str,

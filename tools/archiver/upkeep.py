@@ -13,7 +13,7 @@ from typing import Final
 from quorumlog.archive.store import Store
 from quorumlog.tools.archiver.duty import for_a_round
 from quorumlog.tools.archiver.source import Log, Source
-from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, expire_other_chains
+from quorumlog.tools.archiver.topic import PartitionWork, TopicWork, close_if_replaced, expire_other_chains
 from quorumlog.tools.archiver.trimming import reader_of_files, why_held
 from quorumlog.util.clock import wall_ms
 from quorumlog.util.threads import in_thread
@@ -37,7 +37,8 @@ class Trimmer:
     `note` shows a message to the user.
     """
 
-    def __init__(self, own_group: str, local_ms: int, note: Callable[[str], None]) -> None:
+    def __init__(self, store: Store, own_group: str, local_ms: int, note: Callable[[str], None]) -> None:
+        self._store = store
         self._own_group = own_group
         self._local_ms = local_ms
         self._tell_once = cache(note)
@@ -62,6 +63,8 @@ class Trimmer:
             # With `--local 0`, compare no times: if our clock is behind the cluster's, that would hold records back.
             appended_before_ms = None if self._local_ms == 0 else wall_ms() - self._local_ms
             end = await work.archiver.trimmable_end(appended_before_ms)
+            if end > work.archiver.log_start and await close_if_replaced(self._store, work):
+                return  # readers no longer get these records from its files
             if (holder := await work.archiver.trim(end, self._own_group)) is not None:
                 reason = why_held(holder, work.log.topic)
                 self._tell_once(f"{work.log.topic}: archived records stay in the cluster, because {reason}")
