@@ -27,7 +27,7 @@ def add_continue(verbs: Any) -> None:
         "after it was created again. Each partition goes on at its first record that the archive lacks, which this "
         "command finds by comparing all records that both have. Readers get earlier offsets from the older files. "
         "Archived records from that offset on stay in their files, but are no longer read as part of the topic. "
-        "If nothing proves which files hold the offsets before the log's start, it asks for --chain.",
+        "If nothing proves which files hold the offsets before the log's start, it asks for --chain or --at.",
     )
     add_place(parser)
     add = parser.add_argument

@@ -47,7 +47,7 @@ def add_run(verbs: Any) -> None:
         type=argument_type(_period),
         metavar="DURATION",
         help="turn the topics' retention off, and delete records from the cluster that are archived and this old; "
-        "those that a queue, a group with members or another archive still needs stay (default: only copy)",
+        "those that a queue, a group or another archive still needs stay (default: only copy)",
     )
     add(
         "--keep",

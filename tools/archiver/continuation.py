@@ -82,7 +82,7 @@ async def plan_continuation(
 
 
 async def store_link(store: Store, planned: Continuation) -> None:
-    """Store what was planned. Running archivers notice it within seconds."""
+    """Store what was planned. Running archivers notice it before they write or trim."""
     if not await in_thread(partial(write_link, store, planned.chain, planned.link)):
         message = f"somebody has just decided otherwise about topic {planned.chain.topic!r}"
         raise ArchiveError(message, hint="see quorumlog archive status")
@@ -169,12 +169,8 @@ class _Planner:
         candidates = list(dict.fromkeys(self._lives.stages_up_to(one, log.partition) for one in reversed(chains)))
         chosen = self._choice.offsets.get(log.partition)
         match = await ancestry.proven(candidates, witness)
-        if match is None and self._named is not None:
-            match = await ancestry.match(self._lives.stages_up_to(self._named, log.partition))
-        elif match is None and (chosen == 0 or (chosen is not None and len(candidates) == 1)):
-            match = await ancestry.match(candidates[0])
-        elif match is None:
-            raise _unproven(log, start, candidates)
+        if match is None:
+            match = await ancestry.match(self._chosen_stages(log, start, candidates, witness))
         offset = _joint_offset(log, match, chosen)
         stages = (Stage(self._folder, offset, bounds.leader_epoch), *_below(offset, match.stages))
         inherited_below = min(start, offset)
@@ -187,6 +183,18 @@ class _Planner:
             older=match.stages[0].chain,
             is_related=is_witnessed or match.comparison.last_shared is not None or min(start, offset) > 0,
         )
+
+    def _chosen_stages(self, log: Log, start: int, candidates: Sequence[Stages], witness: Witness | None) -> Stages:
+        """The history that the operator has chosen for a log that begins at `start`. Raises if more must be said."""
+        named = None if self._named is None else self._lives.stages_up_to(self._named, log.partition)
+        chosen = self._choice.offsets.get(log.partition)
+        if chosen is None and witness is not None and witness.end < start and named in (None, witness.stages):
+            raise _unproven_end(log, start, witness.end)
+        if named is not None:
+            return named
+        if chosen == 0 or (chosen is not None and len(candidates) == 1):
+            return candidates[0]
+        raise _unproven(log, start, candidates)
 
     def _is_of_named_life(self, chain: ChainId) -> bool:
         return self._named is not None and self._lives.owner_of(chain) == self._lives.owner_of(self._named)
@@ -280,4 +288,14 @@ def _unproven(log: Log, log_start: int, candidates: Sequence[Stages]) -> Invalid
         f"{log} begins at offset {log_start}, and nothing proves that the archived records before that were its own",
         hint=f"name the chain that has them with --chain ({names}), take none for this partition with "
         f"--at {log.partition}=0, or add --unrelated if it is a new topic",
+    )
+
+
+def _unproven_end(log: Log, log_start: int, proven_end: int) -> InvalidRequest:
+    """The chain is known, but the records in which it may differ from the log were deleted."""
+    return InvalidRequest(
+        f"{log} begins at offset {log_start}, and nothing proves that the archived records from offset {proven_end} on "
+        "were its own",
+        hint=f"give the offset at which the restore, promotion or recovery left it, with --at {log.partition}=OFFSET; "
+        f"if you do not know that, give {proven_end}",
     )
