@@ -255,7 +255,7 @@ def test_seconds_do_not_become_a_time_in_1970(client, run):
 def test_consume_counts_matches_and_refuses_a_filter_in_a_group(client, run):
     send(client, "numbers", [json.dumps({"tens": number // 10}) for number in range(30)])
     assert run("numbers --field tens=1 -n 2 --format %o").out.split() == ["10", "11"]
-    assert run("numbers --field tens=1 --last 2 --f %o").out.split() == ["18", "19"]
+    assert run("numbers --field tens=1 --last 2 --format %o").out.split() == ["18", "19"]
     run("numbers --field tens=1 -g some", code=2)
 
 
