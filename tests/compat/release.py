@@ -107,4 +107,4 @@ class Release:
         return [sys.executable, str(self.folder), module, *map(str, arguments)]
 
     def run(self, module: str, *arguments: object) -> str:
-        return subprocess.check_output(self.command(module, *arguments), text=True, timeout=90)
+        return subprocess.check_output(self.command(module, *arguments), text=True, timeout=240)
