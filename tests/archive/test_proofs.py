@@ -1,4 +1,4 @@
-"""`archive continue` links no record that the log has dropped, even if the evidence of that was deleted meanwhile."""
+"""No record that the log has dropped stays in its history, in cases that the model test draws too rarely."""
 
 import asyncio
 
@@ -11,6 +11,7 @@ from quorumlog.tools.archiver.continuation import Choice, plan_continuation
 from quorumlog.tools.archiver.partition import PartitionArchiver
 from quorumlog.tools.archiver.progress import ChainEnd
 from quorumlog.tools.archiver.source import logs_of
+from quorumlog.tools.archiver.stops import ArchiveDiverged
 from tests.archive.model_cluster import Entry, ModelCluster, ModelGroup, ModelLog
 
 
@@ -29,11 +30,11 @@ class Scene:
     def append(self, *values, **fields):
         self.log.entries += [Entry(epoch=1, appended_ms=1, value=value, **fields) for value in values]
 
-    def archive(self):
+    def archive(self, file_bytes=1 << 20):
         log = logs_of(self.cluster.description)[0]
         archiver = PartitionArchiver(self.cluster, self.store, log, [Stage(self.chain, start=0)])
         asyncio.run(archiver.check())
-        asyncio.run(archiver.write_file(1 << 20, asyncio.Lock()))
+        asyncio.run(archiver.write_file(file_bytes, asyncio.Lock()))
         self.log.commits["own"] = ChainEnd(archiver.position, archiver.newest_path)
 
     def joint(self, **choice):
@@ -84,3 +85,14 @@ def test_a_commit_proves_nothing_if_a_record_below_it_differs(scene):
     scene.log.delete_before(1)
     with pytest.raises(InvalidRequest, match="nothing proves"):
         scene.joint()
+
+
+def test_a_recovery_that_keeps_an_archived_record_but_loses_its_commit_stops_the_archiver(scene):
+    scene.append(b"aborted after the recovery", transaction=1)
+    scene.append(b"", transaction=1, commits=True)
+    scene.archive(file_bytes=1)  # the file ends before the marker
+    scene.log.recover(end=1, now_ms=2000)
+    scene.log.entries.append(Entry(scene.log.epoch, appended_ms=2000, transaction=1, commits=False))
+    with pytest.raises(ArchiveDiverged):
+        scene.archive()
+    assert scene.joint() == 0
