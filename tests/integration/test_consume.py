@@ -2,6 +2,7 @@
 
 import itertools
 import queue
+import re
 import signal
 import threading
 import time
@@ -81,7 +82,7 @@ def test_a_held_message_is_shown_and_is_missed_if_its_record_is_deleted(make_clu
         assert client.queues.describe(consumer.queue).ready == 0
 
 
-def test_adding_partitions_names_the_ordered_groups_and_queues_that_have_a_backlog(shared, capsys):
+def test_adding_partitions_is_refused_for_the_ordered_groups_and_queues_that_have_a_backlog(shared, capsys):
     with shared.connect() as client, grpc.insecure_channel(shared.node(1).client_address) as channel:
         client.topics.create("grows", partitions=1)
         client.queues.create("ordered", topic="grows", ordered_by="key")
@@ -90,14 +91,19 @@ def test_adding_partitions_names_the_ordered_groups_and_queues_that_have_a_backl
         for group, start in (("behind", mp.START_EARLIEST), ("current", mp.START_LATEST)):
             with consuming(channel, topic="grows", group=group, start=start, stop=True) as stream:
                 assert stream.call.code() == Code.OK
-        for options, named in (
-            ("-p 1", []),  # adds no partition
-            ("-p 2 --dry-run", ["behind", "ordered"]),
-            ("-p 2", ["behind", "ordered"]),
-        ):
-            assert main(["topic", "alter", "grows", *options.split(), "--bootstrap", shared.bootstrap]) == 0
-            words = capsys.readouterr().err.split()
-            assert [one for one in ("behind", "current", "ordered", "unordered") if one in words] == named
+
+        def obstacles(options):
+            code = main(["topic", "alter", "grows", *options.split(), "--bootstrap", shared.bootstrap])
+            named = set(re.findall(r"\w+", capsys.readouterr().err)) & {"behind", "current", "ordered", "unordered"}
+            assert code == bool(named)
+            return named
+
+        assert obstacles("-p 1") == set()  # adds no partition
+        assert obstacles("-p 2 --dry-run") == obstacles("-p 2") == {"ordered"}
+        client.queues.delete("ordered")
+        assert obstacles("-p 2") == {"behind"}
+        client.groups.delete("behind")
+        assert obstacles("-p 2") == set()
 
 
 def test_a_lone_node_commits_the_acks_that_come_while_it_stops(make_cluster):

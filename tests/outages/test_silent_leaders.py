@@ -307,6 +307,7 @@ def test_members_do_not_wait_one_after_the_other_to_say_farewell_to_nobody(dead:
     async def act(scene: Scene) -> None:
         for number in range(3):
             await assigned(scene.client.consumer("t", group=f"g{number}"), 2)
+        await asyncio.sleep(6.0)  # they commit their start, so that only the farewell is left
         for machine in scene.site.machines[:dead]:
             machine.kill()
         await asyncio.sleep(1.0)
