@@ -183,6 +183,7 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
         check_the_release_is_refused(release, cluster, client)
 
 
+@pytest.mark.timeout(400)  # the whole sample, four times
 def test_the_released_client_works_at_the_newest_level(release, make_cluster):
     cluster = make_cluster(nodes=1)
     (node,) = cluster.processes
@@ -211,6 +212,7 @@ def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_c
 
 
 @pytest.mark.parametrize("old", [1, 2], ids=["initialized by the release", "initialized by this version"])
+@pytest.mark.timeout(300)
 def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old):
     cluster = make_cluster(nodes=2)
     for node in cluster.processes:
