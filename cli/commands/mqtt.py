@@ -1,7 +1,6 @@
 """`quorumlog mqtt`: lists and ends MQTT sessions, and lists and clears retained messages."""
 
 import argparse
-import time
 from collections.abc import Callable
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -18,6 +17,7 @@ from quorumlog.sync import Client
 from quorumlog.tools.forms.mqtt import parse_user, retained_json
 from quorumlog.tools.forms.numbers import parse_whole
 from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.util.clock import wall_seconds
 
 FILTERS_SHOWN: Final = 3
 YEAR_9999: Final = 253_370_764_800
@@ -112,7 +112,7 @@ def _session_row(session: MqttSession) -> list[Cell]:
         expires = "never"
     elif session.offline_since is None:
         expires = f"{session.expiry_seconds} s after it leaves"
-    elif session.offline_since + session.expiry_seconds <= time.time():
+    elif session.offline_since + session.expiry_seconds <= wall_seconds():
         expires = "once it is owed nothing"
     else:
         expires = _iso_time(session.offline_since + session.expiry_seconds)

@@ -84,6 +84,7 @@ def call(caller, server, address):
 
 def test_gets_share_the_commits_of_their_acks(cost):
     world, client, _ = two_clients()
+    world.faults.delay_min = world.faults.delay_max  # as over TCP; a reordered packet would cost a pause of heartbeats
     client.publish(*NUMBERS)
     bodies = []
     each = cost(lambda: bodies.append(client.ack(client.get())), 59)

@@ -13,7 +13,7 @@ from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.consuming import served_queue
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.fetch import list_offsets
-from quorumlog.node.broker.queues import service as queue_service
+from quorumlog.node.broker.queues import letter_routes
 from quorumlog.node.broker.scheduling import runner
 from quorumlog.node.compaction.cleaner import Cleaner
 from quorumlog.node.listeners.amqp.codec import Method
@@ -62,7 +62,7 @@ def stays_contained(world, caplog, seconds=20):
 def test_a_bug_in_dead_lettering_costs_one_queue_of_the_topic(caplog, remedy):
     world = with_queue(with_topic(configs={"retention.ms": "1000"})[0], topic="t", ttl_ms=100)
     call(world, leader(world), "change_queue", pb.CreateQueueRequest(name="sibling", topic="t"))
-    with bug(queue_service, "dead_letter"):
+    with bug(letter_routes, "dead_letter"):
         send(world, b"a")
         stays_contained(world, caplog)
         sibling = pb.ReceiveRequest(source=pb.QueuePartition(queue="sibling"))
@@ -79,7 +79,7 @@ def test_a_bug_in_dead_lettering_costs_one_queue_of_the_topic(caplog, remedy):
 
 def test_deleting_a_queue_just_after_a_single_failure_keeps_its_dead_letters():
     world = with_queue(founded(), ttl_ms=100)
-    with bug(queue_service, "dead_letter"):
+    with bug(letter_routes, "dead_letter"):
         send(world, b"a")
         world.run_until(lambda: bool(failures(world)), 5, "the bug is not reached")
     assert not call(world, leader(world), "change_queue", pb.DeleteQueueRequest(name="t")).error.code

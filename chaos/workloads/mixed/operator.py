@@ -17,7 +17,7 @@ from quorumlog.errors import InvalidRequest, QuorumlogError
 PAUSE_SECONDS = 0.8
 PARTITIONS_MAX = 3
 REJECTS = layout.NARROW_LENGTH + 4
-ORIGINALS_GONE = "deleted the original records"
+ORIGINALS_GONE = "deleted their original records"
 """In the error of a redrive that ran to its end, and left only the letters that have no original."""
 
 

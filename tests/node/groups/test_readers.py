@@ -5,7 +5,7 @@ from quorumlog.node.groups.readers import find_readers
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.throw_away import Standing, standing_of
 from quorumlog.proto.internal_pb2 import GroupCommand, ReadersQuery
-from tests.node.groups.test_state import ORDERS, P0, Script
+from tests.node.groups.script import ORDERS, P0, Script
 
 WEEK_HOURS = 168
 

@@ -16,6 +16,7 @@ from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.log.reads import read_entries, read_records
 from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, put_row, spanned_rows
+from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto.batch import header_of, pack_stored
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind
@@ -83,7 +84,8 @@ class Partition:
         """The first offset from `offset` on whose timestamp is at least `time_ms`; `end` if there is none before it."""
         found_ms = None
         while found_ms is None and offset < end:
-            offset, found_ms = _search_slice(self.storage, self.log.plan_read(offset, end, SLICE_BYTES), time_ms)
+            plan = self.log.plan_read(offset, end, SLICE_BYTES)
+            offset, found_ms = _search_slice(self.storage, plan, time_ms, AbortedRanges())
         return offset
 
     def largest(self, offset, end):
