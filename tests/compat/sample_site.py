@@ -50,7 +50,7 @@ def read(client, topic):
 def first_time(client, alias):
     topic = client.topics.create(f"{alias}-inbox", partitions=1).name
     with client.producer() as producer:
-        producer.send(topic, "noted", headers={"ql-id": b"0" * 32})
+        producer.send(topic, "noted", headers={"ql-id": "0" * 32})
     with transaction.atomic(using=alias):
         return sql.first_time(connections[alias], read(client, topic)[0], name="sample")
 

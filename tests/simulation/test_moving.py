@@ -210,7 +210,8 @@ def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_who
     monkeypatch.setattr(
         "quorumlog.node.broker.controller.reassignment.FIRST_LOOK_SECONDS", MOVE_SECONDS
     )  # rounds alone
-    world = world_of(5)
+    # With most seeds, the cut below costs `__cluster` its leader before the wish is taken back.
+    world = world_of(5, seed=8)
     settled(world)
     deciding = decider(world)
     first, second, third, spare = (node_id for node_id in world.nodes if node_id != deciding.node_id)

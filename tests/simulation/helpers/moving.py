@@ -18,9 +18,9 @@ GROUPS_MAX = 8
 """How many Raft groups the cluster moves at once."""
 
 
-def world_of(nodes: int) -> World:
+def world_of(nodes: int, seed: int = 1) -> World:
     """A founded cluster with a topic `t` of one partition and three replicas."""
-    world = World(seed=1, nodes=nodes, pace=FAST)
+    world = World(seed=seed, nodes=nodes, pace=FAST)
     world.found()
     create_topic(world, "t", 1)
     leader(world)
