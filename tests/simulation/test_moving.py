@@ -210,7 +210,7 @@ def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_who
     monkeypatch.setattr(
         "quorumlog.node.broker.controller.reassignment.FIRST_LOOK_SECONDS", MOVE_SECONDS
     )  # rounds alone
-    # With most seeds, the cut below costs `__cluster` its leader before the wish is taken back.
+    # With most seeds, the cut below costs `__cluster` its leader before the target assignment is undone.
     world = world_of(5, seed=8)
     settled(world)
     deciding = decider(world)
