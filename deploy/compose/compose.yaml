@@ -2,7 +2,7 @@
 name: quorumlog
 
 x-quorumlog: &quorumlog
-  image: quorumlog:0.8.0
+  image: quorumlog:0.9.0
   pull_policy: never # it is built here: an image of that name in a registry is somebody else's
   read_only: true
   cap_drop: [ALL]

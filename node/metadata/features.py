@@ -58,6 +58,8 @@ class FeatureLevel(IntEnum):
     READER_FLOOR = 14
     """Leaders ask coordinators which records their groups still need. A group records whether it has ever resumed."""
 
+    RELEASE_0_9 = 15
+
 
 NEWEST: Final = max(FeatureLevel)
 """The highest level that this version supports."""

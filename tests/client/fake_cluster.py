@@ -18,7 +18,7 @@ from quorumlog.proto import client_pb2_grpc as pb_grpc
 from quorumlog.proto.errors import make_error
 from tests.client.model_log import ModelPartition, columns_of
 
-VERSION = "0.8.0"
+VERSION = "0.9.0"
 
 
 class FakeGroup:
