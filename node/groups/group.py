@@ -95,6 +95,15 @@ class Group:
     missed: dict[TopicPartition, internal_pb2.MissedRecords] = field(default_factory=dict)
     """The partitions whose records were deleted before it had committed them."""
 
+    def position(self, partition: TopicPartition) -> int | None:
+        """The offset from which it goes on in a partition; None if its consumers would choose one."""
+        committed = self.offsets.get(partition)
+        return None if committed is None or committed.offset < 0 else committed.offset
+
+    def topic_ids(self) -> set[bytes]:
+        """The topics that it is known to read, with or without members. Some may be deleted."""
+        return {partition.topic_id for partition in self.offsets}
+
     def note_member(self, hour: int, *, is_new_group: bool) -> None:
         """Call before a member joins, changes or leaves."""
         self.self_assigned_hour = None

@@ -37,8 +37,8 @@ def find_overtaken(groups: Iterable[Group], deleted: DeletedRecords) -> Iterator
                 continue
             for one in topic.partitions:
                 partition = TopicPartition(topic.topic_id, one.partition)
-                committed = group.offsets.get(partition)
-                start = one.start if committed is None or committed.offset < 0 else committed.offset
+                position = group.position(partition)
+                start = one.start if position is None else position
                 if partition in group.missed:
                     start = max(start, group.missed[partition].end)
                 if start < one.end:

@@ -8,7 +8,7 @@ from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, de
 
 def topics_of(group: Group, ids_by_name: Mapping[str, bytes]) -> set[bytes]:
     """The topics in which a group has a commit, and those of `ids_by_name` to which a member subscribes."""
-    topic_ids = {partition.topic_id for partition in group.offsets}
+    topic_ids = group.topic_ids()
     if group.transactions.open:
         topic_ids.update(partition.topic_id for partition in group.unstable())
     if group.size:

@@ -26,7 +26,7 @@ _GENERATED: Final = re.compile(
 class Standing(IntEnum):
     """What a filling disk may do about a reader's overdue records. The numbers are sent to peers."""
 
-    KEPT = 0
+    FIRM = 0
     """They stay, and their topic refuses writes."""
     UNPROVEN = 1
     """It looks like a throw-away one, but may yet resume. They stay, and their topic takes writes."""
@@ -42,15 +42,15 @@ def has_generated_part(name: str) -> bool:
 def standing_of(group: Group, hours: int, retention_hours: int) -> Standing:
     """Judge a group. `hours` is the clock of `GroupsState`, and `retention_hours` the retention of offsets."""
     if group.is_kept or is_archive_group(group.name):
-        return Standing.KEPT
+        return Standing.FIRM
     is_generated = has_generated_part(group.name)
     was_brief = group.joined_hour is not None and group.last_active_hour - group.joined_hour < BRIEF_HOURS
     if group.has_expired(hours, retention_hours):
-        return Standing.THROW_AWAY if is_generated or was_brief else Standing.KEPT
+        return Standing.THROW_AWAY if is_generated or was_brief else Standing.FIRM
     if not is_generated:
         # The groups' clock loses time at each change of coordinator, so records are overdue before their group expires.
         is_nearly_expired = group.has_expired(hours, int(NEARLY * retention_hours))
-        return Standing.UNPROVEN if was_brief and is_nearly_expired else Standing.KEPT
+        return Standing.UNPROVEN if was_brief and is_nearly_expired else Standing.FIRM
     is_long_running = group.joined_hour is not None and hours - group.joined_hour > BRIEF_HOURS
     # Members that never commit keep their position to themselves. Such a group would hold everything while it runs.
     never_commits = group.size > 0 and is_long_running and not (group.offsets or group.share)

@@ -58,9 +58,9 @@ def is_past_default_expiry(session: StoredSession, now_ms: int) -> bool:
 def standing_of(session: StoredSession, now_ms: int) -> Standing:
     """Judge a session by the rule for consumer groups. An expiry that a client or an operator has chosen is kept."""
     if session.was_resumed or not session.has_default_expiry:
-        return Standing.KEPT
+        return Standing.FIRM
     is_generated = has_generated_part(client_id_of(session.key).decode())
     if not is_past_default_expiry(session, now_ms):
-        return Standing.UNPROVEN if is_generated else Standing.KEPT
+        return Standing.UNPROVEN if is_generated else Standing.FIRM
     was_brief = session.left_ms - session.began_ms < BRIEF_HOURS * 3_600_000
-    return Standing.THROW_AWAY if is_generated or was_brief else Standing.KEPT
+    return Standing.THROW_AWAY if is_generated or was_brief else Standing.FIRM

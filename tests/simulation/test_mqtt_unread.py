@@ -179,7 +179,7 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     assert (session.reader.name, session.reader.unread_max) == ("ANONYMOUS/valve", 1)
     assert session.size_bytes < 10_000
     assert session.oldest_ms == first_ms
-    assert hold.of(Standing.KEPT) == group  # it is the one to blame if a disk fills
+    assert hold.of(Standing.FIRM) == group  # it is the one to blame if a disk fills
     commit(fleet.world, "billing", 3001, topic="mqtt")
     fleet.world.run(60)
     assert stored_offsets(fleet.world, "mqtt") == [0, 1, 3000]

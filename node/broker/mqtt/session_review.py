@@ -27,7 +27,7 @@ SESSIONS_PER_SECOND: Final = 5000
 """A review looks at all sessions. The pause after it keeps the average below this rate."""
 SESSIONS_PER_SLICE: Final = 512
 """How many sessions are examined before yielding to the event loop."""
-LISTED_MAX: Final = {Standing.KEPT: 3, Standing.UNPROVEN: 3, Standing.THROW_AWAY: SESSIONS_PER_STEP}
+LISTED_MAX: Final = {Standing.FIRM: 3, Standing.UNPROVEN: 3, Standing.THROW_AWAY: SESSIONS_PER_STEP}
 """How many of the sessions that are furthest behind a survey lists, by their standing."""
 
 
@@ -174,7 +174,7 @@ class SessionReview:
         offset = first_owed(state, session, self.keeper.leader.replica.log_start_offset)
         if offset is None and not is_past_default_expiry(session, now_ms):
             return None
-        standing = standing_of(session, now_ms) if state.keeps_backlogs else Standing.KEPT
+        standing = standing_of(session, now_ms) if state.keeps_backlogs else Standing.FIRM
         offsets = [] if offset is None else [offset]
         # A shared subscription's queue holds the log by itself, but only the end of its sessions releases it.
         if standing is Standing.THROW_AWAY:

@@ -213,13 +213,13 @@ class Floor(Service):
             offset = 0 if state is None else state.floor()
             is_connected = state is not None and bool(state.workers)
             if queue.group_type == SHARE:
-                standing = Standing(share_standings.get(queue.group, Standing.KEPT))
+                standing = Standing(share_standings.get(queue.group, Standing.FIRM))
                 yield Reader(pb.READER_SHARE_GROUP, queue.group, offset, standing, is_connected)
             elif is_share_queue(queue):
                 unread = None if state is None else state.count_unsettled()
-                yield Reader(pb.READER_MQTT_SHARE, queue.name, offset, Standing.KEPT, is_connected, unread_max=unread)
+                yield Reader(pb.READER_MQTT_SHARE, queue.name, offset, Standing.FIRM, is_connected, unread_max=unread)
             else:
-                yield Reader(pb.READER_QUEUE, queue.name, offset, Standing.KEPT, is_connected)
+                yield Reader(pb.READER_QUEUE, queue.name, offset, Standing.FIRM, is_connected)
 
 
 def _lowest(readers: Iterable[Reader], ignores: Callable[[Reader], bool] | None, end_offset: int) -> int:

@@ -16,7 +16,7 @@ class Reader(NamedTuple):
     name: str
     offset: int
     """It needs the records from here on. This may be below the log start."""
-    standing: Standing = Standing.KEPT
+    standing: Standing = Standing.FIRM
     is_connected: bool = False
     """Whether it may be reading just now, so that a short lag is normal."""
     is_copy: bool = False

@@ -31,7 +31,7 @@ class GroupBacklogs:
         """
         if group.share:
             return await self._unsettled(group.name)
-        topic_ids = sorted({partition.topic_id for partition in group.offsets})
+        topic_ids = sorted(group.topic_ids())
         is_remembered = any(topic_id in self._offsets for topic_id in topic_ids)
         records = await self._lag(group, topic_ids, with_deleted)
         if records == 0 and is_remembered:
@@ -54,8 +54,8 @@ class GroupBacklogs:
             if topic.topic_id not in self._offsets:
                 self._offsets[topic.topic_id] = await self._ask(topic)
             for number, offsets in enumerate(self._offsets[topic.topic_id]):
-                committed = group.offsets.get(TopicPartition(topic.topic_id, number))
-                position = offsets.start if committed is None or committed.offset < 0 else committed.offset
+                if (position := group.position(TopicPartition(topic.topic_id, number))) is None:
+                    position = offsets.start
                 records += max(0, offsets.stop - (position if with_deleted else max(position, offsets.start)))
         return records
 

@@ -98,7 +98,7 @@ class FillingDisk(Service):
         sizes = Counter[str]()
         largest: dict[str, tuple[Hold, Overdue]] = {}
         for hold in holds:
-            overdue = hold.of(Standing.KEPT)
+            overdue = hold.of(Standing.FIRM)
             if overdue is None or not overdue.is_lasting(now_ms) or _awaits_a_write(hold, overdue.reader):
                 continue
             if overdue.reader.needs_only_some and overdue.size_bytes < SESSION_BYTES_MIN:

@@ -122,7 +122,7 @@ class HoldReports(Service):
 
     def _stops_writes(self, hold: Hold, overdue: Overdue) -> bool:
         is_refused = hold.leader.replica.group_id in self._context.gate.held_partitions
-        return is_refused and overdue.reader.standing is Standing.KEPT
+        return is_refused and overdue.reader.standing is Standing.FIRM
 
     def _held_by_readers(self) -> Iterable[HeldPartition]:
         for hold in self._holds.by_leader.values():

@@ -57,4 +57,4 @@ def test_a_brief_group_stops_no_topic_just_before_it_is_a_throw_away_one():
     for hours in WEEK_HOURS // 2, WEEK_HOURS // 2 - 2, 3:
         pass_hours(script, hours)
         standings.append(standing_of(script.group, script.state.hours, WEEK_HOURS))
-    assert standings == [Standing.KEPT, Standing.UNPROVEN, Standing.THROW_AWAY]
+    assert standings == [Standing.FIRM, Standing.UNPROVEN, Standing.THROW_AWAY]
