@@ -66,7 +66,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--insecure", action="store_true", help="allow listening on non-loopback addresses without TLS")
     parser.add_argument(
-        "--migrate", action="store_true", help="accept data below feature level 13; stop all nodes first; no way back"
+        "--migrate", action="store_true", help="accept data below feature level 14; stop all nodes first; no way back"
     )
 
 

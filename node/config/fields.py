@@ -250,7 +250,7 @@ class NodeFields:
         example='"00112233445566778899aabbccddeeff"',
     )
     migrate: bool = _setting(
-        "Migrate a data folder that is below feature level 13, instead of refusing it. That cannot be undone. Stop all "
+        "Migrate a data folder that is below feature level 14, instead of refusing it. That cannot be undone. Stop all "
         "nodes first. It has no effect on other folders.",
         False,
     )

@@ -63,11 +63,11 @@ class FeatureLevel(IntEnum):
 
 NEWEST: Final = max(FeatureLevel)
 """The highest level that this version supports."""
-OLDEST_SERVED: Final = FeatureLevel.RELEASE_0_7
+OLDEST_SERVED: Final = FeatureLevel.RELEASE_0_8
 """The lowest level at which this version serves. Data of a lower one is migrated: see `controller/migration.py`."""
 MIGRATION_FIX: Final = (
     "start a majority of the nodes with this release and --migrate, and stop those of older releases; "
-    "or, if the others run 0.7, run `quorumlog cluster upgrade --to 13`"
+    "or, if the others run 0.8, run `quorumlog cluster upgrade --to 14`"
 )
 _PREFIX: Final = "level="
 ADVERTISED: Final = (f"{_PREFIX}{NEWEST}",)

@@ -10,7 +10,6 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata import share_groups as shares
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterCommand
@@ -184,19 +183,6 @@ def test_a_dead_letter_exchange_comes_first_unless_no_queue_takes_the_letter():
     assert letters(world) == [b"unroutable", b"refused"]
     assert other.declare("parked", arguments=full_at_one).message_count == 1
     assert dropped(world, Drop.DEAD_LETTER_UNROUTABLE) == dropped(world, Drop.DEAD_LETTER_REFUSED) == 0
-
-
-def test_below_its_feature_level_a_letter_waits():
-    world, client, other = with_queue(arguments=ONE_ATTEMPT)
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = FeatureLevel.EXHAUSTED_LETTERS - 1
-    client.consume()
-    fail(client, b"poison")
-    world.run(3)
-    assert (list(client.broker.catalogue.queues), other.declare(arguments=ONE_ATTEMPT).message_count) == (["t"], 0)
-    for node in world.nodes.values():
-        node.broker.catalogue.feature_level = FeatureLevel.EXHAUSTED_LETTERS
-    assert letters(world) == [b"poison"]
 
 
 @pytest.mark.sweep(quick=3)

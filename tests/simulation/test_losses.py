@@ -5,14 +5,14 @@ import random
 import pytest
 
 from quorumlog.aio.managing import losses as calls
-from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.consumers import call, change_queue, store
 from tests.simulation.helpers import backup, compaction, queues
 from tests.simulation.helpers.losses import preview
 from tests.simulation.helpers.mirror import append, change, mirrored, sparse
 from tests.simulation.helpers.unread import commit, fill, log_start, pass_days
-from tests.simulation.scenes import founded, leader, with_topic
+from tests.simulation.scenes import founded, leader, others, with_topic
 
 pytestmark = pytest.mark.slow
 
@@ -191,10 +191,12 @@ def test_a_purge_spares_retrying_jobs_also_for_the_next_leader(seed):
 
 
 def test_a_leader_that_cannot_be_asked_is_unknown_and_not_nothing():
-    world, _ = with_topic()
+    world = founded()
+    create_topic(world, "t", 1, replicas=1)
     fill(world, 3)
-    for broker in world.brokers().values():
-        broker.catalogue.feature_level = FeatureLevel.RELEASE_0_7
-    assert preview(world, calls.delete_topic("t"), leader(world))["records", "t"] == 3
-    assert preview(world, calls.delete_topic("t")) == {("unknown", "t"): None}
-    assert preview(world, calls.alter_topic("t", {"retention.ms": "-1"}, [])) == {}
+    asked = others(world, leader(world))[0]
+    assert preview(world, calls.delete_topic("t"), asked)["records", "t"] == 3
+    leader(world).crash()
+    world.run(5)
+    assert preview(world, calls.delete_topic("t"), asked) == {("unknown", "t"): None}
+    assert preview(world, calls.alter_topic("t", {"retention.ms": "-1"}, []), asked) == {}

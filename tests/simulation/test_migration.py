@@ -1,4 +1,4 @@
-"""A cluster below feature level 13 raises it with a log entry, and serves and decides nothing before."""
+"""A cluster below feature level 14 raises it with a log entry, and serves and decides nothing before."""
 
 import random
 
@@ -19,7 +19,7 @@ VALUES = [b"early", b"late"]
 
 
 def start_as_old_release(node: SimNode) -> None:
-    """Start a node that serves at any level, as releases up to 0.7 did."""
+    """Start a node that serves at any level, like the release that had that level."""
     node.start()
     assert node.broker is not None
     node.broker.catalogue.level_required = FeatureLevel.BASE

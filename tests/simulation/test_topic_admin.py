@@ -170,9 +170,9 @@ def test_an_upgrade_waits_until_every_node_supports_it():
         return ask(world, controller(world), "upgrade_cluster", pb.UpgradeClusterRequest(**fields))
 
     old_hello = peer.hello(first)
-    old_hello.features[:] = ["level=13"]
+    old_hello.features[:] = [f"level={OLDEST_SERVED}"]
     first.broker.parts.upgrades.on_hello(old_hello)
-    assert f"node {peer.node_id} supports only level 13" in upgrade().error.message
+    assert f"node {peer.node_id} supports only level {OLDEST_SERVED}" in upgrade().error.message
     peer.crash()
     world.run(3.0)
     assert f"node {peer.node_id} is down" in upgrade().error.message
@@ -180,9 +180,9 @@ def test_an_upgrade_waits_until_every_node_supports_it():
     world.run(3.0)
     assert upgrade(feature_level=NEWEST + 1).error.code == pb.UNSUPPORTED_VERSION
     assert upgrade(validate_only=True).feature_level == NEWEST
-    assert [upgrade().previous_feature_level for _ in range(2)] == [13, NEWEST]
-    assert upgrade(feature_level=13).error.code == pb.INVALID_REQUEST
-    assert "supports only feature level 13" in first.refuse(old_hello).message
+    assert [upgrade().previous_feature_level for _ in range(2)] == [OLDEST_SERVED, NEWEST]
+    assert upgrade(feature_level=OLDEST_SERVED).error.code == pb.INVALID_REQUEST
+    assert f"supports only feature level {OLDEST_SERVED}" in first.refuse(old_hello).message
     restored = Catalogue()
     restored.restore(first.broker.catalogue.snapshot())
     assert restored.feature_level == NEWEST

@@ -120,7 +120,7 @@ def _parser() -> argparse.ArgumentParser:
         command.add_argument("sources", type=Path, nargs="*", metavar="PATH", help=help_text)
         _add_version_options(command)
         _add_timeout_and_force(command)
-    help_text = "for data below feature level 13: the cluster stops until most hosts have run this; no way back"
+    help_text = "for data below feature level 14: the cluster stops until most hosts have run this; no way back"
     upgrading.add_argument("--migrate", action="store_true", help=help_text)
     _add_timeout_and_force(commands.add_parser("rollback", help="go back to the release from before the last upgrade"))
     return parser

@@ -39,7 +39,7 @@ def upgrade(machine: Machine, choice: SoftwareChoice, options: RunOptions) -> No
 
 
 def migrate(machine: Machine, choice: SoftwareChoice, options: RunOptions) -> None:
-    """Like `upgrade`, for data below feature level 13. It waits for no other host, and cannot be undone."""
+    """Like `upgrade`, for data below feature level 14. It waits for no other host, and cannot be undone."""
     releases = Releases(machine)
     nodes = _installed_nodes(machine)
     release = _install(machine, choice)

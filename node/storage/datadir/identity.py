@@ -33,7 +33,7 @@ from quorumlog.raft.types import NodeId
 
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 3
-READABLE_VERSION = 16
+READABLE_VERSION = 17
 """The newest format that this release opens. Cluster feature level N requires format N + 2, for N above 1."""
 OLDEST_VERSION = 1
 OLDEST_VERSION_ADMITTED = 3

@@ -1,7 +1,7 @@
 """The first step of migrating stored data: a data folder gets a format that older programs refuse to open.
 
 A cluster keeps its feature level until that is raised, so a folder may be at any level. This version serves only from
-level 13 on. Raising the level is final, so the operator has to ask for it. The new format records that request: a node
+level 14 on. Raising the level is final, so the operator has to ask for it. The new format records that request: a node
 that is killed half-way goes on at its next start. The second step is in `broker/controller/migration.py`.
 """
 
@@ -19,8 +19,8 @@ from quorumlog.node.storage.datadir.identity import (
 )
 from quorumlog.raft.types import NodeId
 
-MIGRATED_FORMAT: Final = 15
-"""The data format of feature level 13, which only 0.7 and later releases open."""
+MIGRATED_FORMAT: Final = 16
+"""The data format of feature level 14, which only 0.8 and later releases open."""
 
 
 class MigrationNeeded(NodeError):
@@ -28,9 +28,9 @@ class MigrationNeeded(NodeError):
 
     def __init__(self, folder: str) -> None:
         super().__init__(
-            f"data folder {folder} is below feature level 13, and was not changed. To migrate it, which cannot be "
+            f"data folder {folder} is below feature level 14, and was not changed. To migrate it, which cannot be "
             "undone, stop all nodes, and start each with --migrate or QUORUMLOG_MIGRATE=true; on hosts, run "
-            "`deploy/quorumlog-host upgrade . --migrate` in the new clone. With release 0.7, you can instead run "
+            "`deploy/quorumlog-host upgrade . --migrate` in the new clone. With release 0.8, you can instead run "
             "`quorumlog cluster upgrade` first, and then upgrade without a stop"
         )
 
