@@ -8,7 +8,6 @@ from typing import Any, Final
 from quorumlog.node.config.issuers import Issuer
 from quorumlog.node.config.listeners import TCP_LISTENERS, WEB_LISTENERS
 
-MQTT_SESSION_EXPIRY_SECONDS: Final = 7 * 24 * 3600
 DISK_FREE_BYTES_MIN: Final = 640 << 20
 """Free disk space that covers the database's working needs: the output of a running compaction, memtables being
 flushed, and the write-ahead log.
@@ -545,13 +544,14 @@ class NodeFields:
         between=(1, 16_384),
     )
     mqtt_session_expiry_seconds: int = _setting(
-        "How long the persistent session of an MQTT 3.1.1 client is kept while the client is offline. A client of "
-        "MQTT 5 chooses that itself. With the default, a session also stays while it is owed messages. "
-        "Lowering it also ends stored sessions. Use the same value on all nodes.",
-        MQTT_SESSION_EXPIRY_SECONDS,
+        "The persistent session of an MQTT 3.1.1 client ends after this long offline, with the messages that it is "
+        "owed. A client of MQTT 5 chooses that itself. Setting or lowering it also ends stored sessions. Use the same "
+        "value on all nodes.",
+        0,
         unit="seconds",
         deletes=True,
         between=(1, 315_360_000),
+        zero="lets only throw-away sessions expire",
     )
     mqtt_session_expiry_seconds_max: int = _setting(
         "The longest session expiry that a client of MQTT 5 gets; CONNACK tells it. Lowering it also ends stored "

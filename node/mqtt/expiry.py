@@ -1,15 +1,15 @@
 """How long an offline session is kept, beyond what the replicated state decides by itself.
 
-The node's settings apply to stored sessions too, so lowering one ends existing sessions. A session with the default
-expiry is treated like a consumer group: it stays while it is owed messages, unless it is thrown away for lack of room.
+A session of MQTT 3.1.1 is *throw-away* if its client id is generated and no client has resumed it. All others are
+*lasting*. By default only a throw-away one expires, and only once it is owed nothing.
+The node's settings apply to stored sessions too, so lowering one ends existing sessions.
 """
 
 from typing import Final, NamedTuple
 
-from quorumlog.node.config.fields import MQTT_SESSION_EXPIRY_SECONDS
 from quorumlog.node.config.settings import NodeConfig
-from quorumlog.node.groups.throw_away import BRIEF_HOURS, Standing, has_generated_part
-from quorumlog.node.mqtt.session import NEVER, StoredSession
+from quorumlog.node.groups.throw_away import has_generated_part
+from quorumlog.node.mqtt.session import DEFAULT_EXPIRY_SECONDS, NEVER, StoredSession
 from quorumlog.node.mqtt.usage import client_id_of
 from quorumlog.node.mqtt.wire import V5
 
@@ -18,7 +18,7 @@ PROTOCOL_UNKNOWN: Final = 0
 
 
 class ExpiryLimits(NamedTuple):
-    """The longest time that a session may stay offline, in seconds or NEVER."""
+    """The longest time that the operator lets a session stay offline, in seconds or NEVER."""
 
     before_v5: int
     """For clients of MQTT 3.1 and 3.1.1, which cannot ask for a time."""
@@ -27,40 +27,38 @@ class ExpiryLimits(NamedTuple):
 
     @classmethod
     def of(cls, config: NodeConfig) -> ExpiryLimits:
-        before_v5 = config.mqtt_session_expiry_seconds
-        if not config.mqtt_address and before_v5 == MQTT_SESSION_EXPIRY_SECONDS:
-            # This node serves no MQTT clients and has the default, but may still lead the sessions. The operator may
-            # have raised the setting only on the other nodes, so the default must not end sessions.
-            before_v5 = NEVER
-        return cls(before_v5, config.mqtt_session_expiry_seconds_max or NEVER)
+        return cls(config.mqtt_session_expiry_seconds or NEVER, config.mqtt_session_expiry_seconds_max or NEVER)
 
     def seconds_for(self, session: StoredSession) -> int:
-        """How long a session is kept while it is offline; NEVER for ever."""
+        """How long a session is kept while it is offline, whatever it is owed; NEVER for ever."""
+        own_seconds = NEVER if session.has_default_expiry else session.expiry_seconds
         if session.protocol == PROTOCOL_UNKNOWN:
-            return session.expiry_seconds
+            return own_seconds
         # NEVER is the largest value, so any limit wins over it.
-        return min(session.expiry_seconds, self.v5 if session.protocol == V5 else self.before_v5)
+        return min(own_seconds, self.v5 if session.protocol == V5 else self.before_v5)
 
     def has_expired(self, session: StoredSession, now_ms: int) -> bool:
-        """Whether the session is offline, and has been for longer than it is kept whatever it is owed."""
+        """Whether the session is offline, and has been for longer than `seconds_for`."""
         seconds = self.seconds_for(session)
-        if session.has_default_expiry and seconds == session.expiry_seconds:
-            return False
         is_offline = not session.hub  # no node's hub has a connection for it
         return is_offline and seconds != NEVER and session.left_ms + 1000 * seconds <= now_ms
 
+    def expires_by_default(self, session: StoredSession) -> bool:
+        """Whether it ends after DEFAULT_EXPIRY_SECONDS offline, once it is owed nothing."""
+        return session.has_default_expiry and self.before_v5 == NEVER and is_throw_away(session)
 
-def is_past_default_expiry(session: StoredSession, now_ms: int) -> bool:
-    """Whether only the messages that it is owed can keep a session any longer."""
-    return session.has_default_expiry and not session.hub and session.ends_ms <= now_ms
+
+def expiry_before_v5(config: NodeConfig) -> int:
+    """The expiry that a persistent session of MQTT 3.1.1 stores."""
+    seconds = config.mqtt_session_expiry_seconds
+    if seconds == DEFAULT_EXPIRY_SECONDS:
+        return seconds + 1  # stored exactly, it would mean that none is set
+    return seconds or DEFAULT_EXPIRY_SECONDS
 
 
-def standing_of(session: StoredSession, now_ms: int) -> Standing:
-    """Judge a session by the rule for consumer groups. An expiry that a client or an operator has chosen is kept."""
-    if session.was_resumed or not session.has_default_expiry:
-        return Standing.FIRM
-    is_generated = has_generated_part(client_id_of(session.key).decode())
-    if not is_past_default_expiry(session, now_ms):
-        return Standing.UNPROVEN if is_generated else Standing.FIRM
-    was_brief = session.left_ms - session.began_ms < BRIEF_HOURS * 3_600_000
-    return Standing.THROW_AWAY if is_generated or was_brief else Standing.FIRM
+def is_throw_away(session: StoredSession) -> bool:
+    """Whether its program seems to take a new client id at each start."""
+    may_have_resumed = session.was_resumed or not session.began_ms  # older releases noted neither
+    if may_have_resumed or session.protocol == V5:
+        return False
+    return has_generated_part(client_id_of(session.key).decode())

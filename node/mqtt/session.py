@@ -16,7 +16,7 @@ from quorumlog.proto import mqtt_pb2 as mq
 NEVER: Final = 0xFFFF_FFFF
 """The expiry, in seconds, that MQTT uses for a session that never expires."""
 DEFAULT_EXPIRY_SECONDS: Final = 7 * 24 * 3600
-"""The default of `mqtt_session_expiry_seconds`. Replicas decide by it, so it must never change."""
+"""Stored for MQTT 3.1.1 unless `mqtt_session_expiry_seconds` is set. Replicas decide by it, so it must never change."""
 
 # Estimates of memory. They decide which sessions and filters are refused, so all replicas must use the same.
 SESSION_BYTES: Final = 1000
@@ -194,7 +194,7 @@ class StoredSession:
 
     @property
     def has_default_expiry(self) -> bool:
-        """Whether neither its client nor an operator has chosen its expiry. Then it stays while it is owed messages."""
+        """Whether neither its client nor an operator has chosen its expiry. Then only the leader ends it."""
         return self.protocol != V5 and self.expiry_seconds == DEFAULT_EXPIRY_SECONDS
 
     @property

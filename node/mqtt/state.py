@@ -154,12 +154,12 @@ class StoredSessions:
         """The session that a connection owns."""
         return None if (key := hub.connections.get(connection)) is None else self.by_key[key]
 
-    def missing_room(self, step: mq.Step) -> int:
-        """About how many sessions must end, so that the limits on sessions refuse no call of a hub's next step."""
+    def missing_room(self, step: mq.Step) -> Counter[bytes]:
+        """By user: about how many sessions must end, so that their limits refuse no call of a hub's next step."""
         hub = self.hubs.get(step.hub)
         added_bytes = 0
         count = 0
-        missing = 0
+        missing = Counter[bytes]()
         for call in step.calls:
             session = None if hub is None else self.session_of(hub, call.connection)
             if call.HasField("claim") and call.claim.key not in self.by_key:
@@ -172,21 +172,21 @@ class StoredSessions:
                 continue
             added_bytes += size_bytes
             if not self.usage.has_room(key, added_bytes, count):
-                missing += max(1, size_bytes // SESSION_BYTES)
+                missing[user_of(key)] += max(1, size_bytes // SESSION_BYTES)
         return missing
 
-    def missing_shares(self, step: mq.Step) -> int:
-        """About how many shared subscriptions must end, so that their limit refuses no call of a hub's next step."""
+    def missing_shares(self, step: mq.Step) -> list[bytes]:
+        """The users for whom the limit on shared subscriptions would refuse a call of a hub's next step."""
         hub = self.hubs.get(step.hub)
         begun: set[bytes] = set()
-        missing = 0
+        missing: dict[bytes, None] = {}
         for call in step.calls:
             session = None if hub is None else self.session_of(hub, call.connection)
             if session is not None and (names := self._new_shares(call.change_filters) - begun):
                 begun |= names
                 if not self._may_begin_shares(user_of(session.key), len(begun)):
-                    missing += 1
-        return missing
+                    missing[user_of(session.key)] = None
+        return list(missing)
 
     def largest_sharers(self, count: int) -> list[UserShare]:
         """The users who have begun most shared subscriptions, the largest first."""
@@ -212,7 +212,13 @@ class StoredSessions:
         keys: list[bytes] = []
         while self._deadlines and self._deadlines[0][0] <= now_ms and len(keys) < count:
             due_ms, key = heapq.heappop(self._deadlines)
-            if (session := self.by_key.get(key)) is not None and session.deadline_ms == due_ms:
+            session = self.by_key.get(key)
+            # The default expiry ends no session by itself; see `_apply_deadline`.
+            if (
+                session is not None
+                and session.deadline_ms == due_ms
+                and (session.will or not session.has_default_expiry)
+            ):
                 keys.append(key)
         return keys
 
@@ -530,7 +536,7 @@ class StoredSessions:
             session.will_is_due = True
             self.due_wills[session.key] = None
         elif session.deadline_ms <= now_ms:
-            # Only the leader knows whether one with the default expiry is owed anything. If not, it sends an ending.
+            # The leader judges one with the default expiry (expiry.py), and may send an ending.
             if not (self.keeps_backlogs and session.has_default_expiry):
                 self._remove(session)
         elif self._deadlines is not None and len(self._deadlines) > 2 * len(self.by_key) + 64:

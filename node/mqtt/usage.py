@@ -73,6 +73,9 @@ class Usage:
         if not self._counts[user]:
             del self._counts[user], self._sizes[user]
 
+    def count_of(self, user: bytes) -> int:
+        return self._counts.get(user, 0)
+
     def has_own_limit(self, user: bytes) -> bool:
         """Whether the user must leave a reserve for others.
 

@@ -195,7 +195,7 @@ def test_lowered_limits_end_the_stored_sessions_whose_protocol_is_known(fleet):
             stored[key].protocol = PROTOCOL_UNKNOWN
     fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=5, v5=15)
     # In the order new-v3, new-v5, old-v3, old-v5.
-    assert [one.expiry_seconds for one in sessions(fleet)] == [5, 15, 7 * 24 * 3600, 3600]
+    assert [one.expiry_seconds for one in sessions(fleet)] == [5, 15, 0, 3600]  # 0: none
     for sessions_left in 3, 2:
         fleet.world.run(10)
         assert len(fleet.keeper.broker.parts.mqtt.keeper.state.by_key) == sessions_left

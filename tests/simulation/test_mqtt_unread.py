@@ -1,5 +1,6 @@
 """On default settings, a persistent session gets all that it is owed, however late, and holds little else on disk."""
 
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -19,7 +20,12 @@ from tests.simulation.scenes import fetch, fetched, restart
 pytestmark = pytest.mark.slow
 
 MONTH = {"SessionExpiryInterval": 30 * DAY_SECONDS}
-RANDOM_ID = "probe-3f9a1c2e77d0"
+RANDOM = "3f9a1c2e77d0"
+
+
+def generated(*prefixes):
+    """Client ids as a program makes them up."""
+    return [f"{prefix}-{RANDOM}" for prefix in prefixes]
 
 
 def keys(fleet):
@@ -70,18 +76,33 @@ def test_a_session_gets_its_messages_after_three_weeks_and_then_holds_nothing(fl
     assert holders(fleet) == []
 
 
-def test_a_session_ends_when_it_is_owed_nothing_or_when_a_chosen_expiry_says(fleet):
-    old_device(fleet, "idle").subscribe("quiet").subscribe("$share/g/quiet").disconnect()
-    old_device(fleet, "owed").subscribe("a").disconnect()
+def test_by_default_only_a_throw_away_session_expires_and_only_once_it_is_owed_nothing(fleet):
+    for name in "idle", *generated("idle"), *generated("resumed", "resumed"):
+        old_device(fleet, name).subscribe("quiet").subscribe("$share/g/quiet").disconnect()
+    old_device(fleet, f"owed-{RANDOM}").subscribe("a").disconnect()
     fleet.client(0).resume("week", SessionExpiryInterval=7 * DAY_SECONDS).subscribe("a").disconnect()
     fleet.client(0).resume("month", **MONTH).subscribe("a").disconnect()
     fleet.produce(pb.Record(key=b"a", value=b"x"))
+    pass_days(fleet.world, 6, seconds=5)
+    assert len(keys(fleet)) == 6
     pass_days(fleet.world, 8, seconds=40)
-    assert keys(fleet) == ["month", "owed"]
-    pass_days(fleet.world, 31, seconds=5)
-    assert keys(fleet) == ["owed"]
-    fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=DAY_SECONDS, v5=NEVER)
-    fleet.world.run_until(lambda: fleet.replica.log_start_offset == 1, 30, "the log is still held")
+    assert keys(fleet) == ["idle", "month", *generated("owed", "resumed")]
+    pass_days(fleet.world, 400, seconds=5)
+    assert keys(fleet) == ["idle", *generated("owed", "resumed")]
+
+
+@pytest.mark.parametrize("days", [1, 7, 30])
+def test_a_set_expiry_ends_every_session_on_time(fleet, days):
+    for name in "before", f"before-{RANDOM}":
+        old_device(fleet, name).subscribe("a").disconnect()
+    for node in fleet.nodes:
+        node.broker.config = replace(node.broker.config, mqtt_session_expiry_seconds=days * DAY_SECONDS)
+    old_device(fleet, "after").subscribe("a").disconnect()
+    fleet.produce(pb.Record(key=b"a", value=b"x"))
+    fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits.of(fleet.keeper.broker.config)
+    pass_days(fleet.world, days - 0.1, seconds=5)
+    assert len(keys(fleet)) == 3
+    pass_days(fleet.world, days + 0.1, seconds=5)
     assert keys(fleet) == []
 
 
@@ -93,59 +114,68 @@ def test_a_connected_client_holds_nothing_that_it_is_not_sent(fleet):
     fleet.world.run_until(lambda: fleet.replica.log_start_offset == 1, 30, "the log is still held")
 
 
-def test_at_the_limit_the_oldest_throw_away_session_gives_way(fleet, monkeypatch):
-    monkeypatch.setattr(usage, "SESSIONS_MAX", 4)
-    for name in "valve", "valve", "service", RANDOM_ID, "brief":
-        device = old_device(fleet, name).subscribe("a")
-        if name == "service":  # it runs for two days, from its first start to its first outage
-            pass_days(fleet.world, 2)
-        device.disconnect()
+def test_at_the_limit_throw_away_sessions_make_room_and_then_those_that_are_owed_nothing(fleet, monkeypatch):
+    monkeypatch.setattr(usage, "SESSIONS_MAX", 6)
+    fleet.client(0).resume("v5").disconnect()
+    for name in "owed", "retired", "asleep", *generated("old", "new"):
+        old_device(fleet, name).subscribe("quiet" if name in ("retired", "asleep") else "a").disconnect()
         fleet.world.run(0.1)
     fleet.produce(pb.Record(key=b"a", value=b"x"))
-    fleet.world.run(6)
-    assert fleet.client(1).try_connect("too early") == Reason.QUOTA_EXCEEDED
-    pass_days(fleet.world, 10, seconds=5)
-    fleet.client(1).connect("first")
-    assert keys(fleet) == ["brief", "first", "service", "valve"]
-    fleet.client(1).connect("second")
-    assert fleet.client(1).try_connect("third") == Reason.QUOTA_EXCEEDED
-    assert keys(fleet) == ["first", "second", "service", "valve"]
-    assert old_device(fleet, "service").take_payloads() == [b"x"]
-
-
-def test_at_the_limit_a_shared_subscription_of_only_throw_away_sessions_gives_way(fleet, monkeypatch):
-    monkeypatch.setattr(state, "SHARES_MAX", 3)
-    for name, group in ("valve", "kept"), ("valve", "kept"), ("x", "kept"), ("y", "old"), ("z", "old"), ("w", "new"):
-        old_device(fleet, name).subscribe(f"$share/{group}/a").disconnect()
-        fleet.world.run(0.1)
-    fleet.produce(pb.Record(key=b"a", value=b"x"))
-    fleet.world.run(6)
-    pass_days(fleet.world, 8, seconds=5)
-    device = fleet.client(1, version=4).connect("next")
-    assert subscribe_all(device, [b"$share/first/a"]) == [1]
-    assert keys(fleet) == ["next", "valve", "w", "x"]
+    fleet.world.run(3)
+    for number, name in enumerate([*generated("old", "new"), "retired", "asleep"]):
+        before = set(keys(fleet))
+        fleet.client(1).connect(f"newcomer {number}")
+        assert before - set(keys(fleet)) == {name}
+    assert fleet.client(1).try_connect("too many") == Reason.QUOTA_EXCEEDED
     releases = fleet.keeper.broker.parts.releases
-    assert (releases.readers, releases.records) == (2, 1)
-    assert subscribe_all(device, [b"$share/second/a"]) == [1]
-    assert subscribe_all(device, [b"$share/third/a"]) == [0x80]
-    assert keys(fleet) == ["next", "valve", "x"]
+    assert (releases.readers, releases.records) == (4, 2)
+    assert old_device(fleet, "owed").take_payloads() == [b"x"]
+
+
+def test_a_user_at_its_limit_ends_no_lasting_session_of_a_smaller_user(fleet, monkeypatch):
+    monkeypatch.setattr(usage, "SESSIONS_MAX", 6)
+    fleet.client(0, version=4, user="ann").connect("valve", clean=False).subscribe("a").disconnect()
+    fleet.world.run(3)
+    codes = [fleet.client(1, user="faulty").try_connect(str(number)) for number in range(6)]
+    assert codes[-1] == Reason.QUOTA_EXCEEDED
+    assert "ann\0valve" in keys(fleet)
+
+
+def test_at_the_limit_a_shared_subscription_makes_room_if_all_its_sessions_do(fleet, monkeypatch):
+    monkeypatch.setattr(state, "SHARES_MAX", 4)
+    w, x, y, z = generated("w", "x", "y", "z")
+    members = {"kept/a": ["valve", x], "retired/quiet": ["retired"], "old/a": [y, z], "new/a": [w]}
+    for share, names in members.items():
+        for name in names:
+            old_device(fleet, name).subscribe(f"$share/{share}").disconnect()
+            fleet.world.run(0.1)
+    fleet.produce(pb.Record(key=b"a", value=b"x"))
+    fleet.world.run(3)
+    device = fleet.client(1, version=4).connect("next")
+    for share in "old/a", "new/a", "retired/quiet":
+        before = set(keys(fleet))
+        assert subscribe_all(device, [f"$share/for-{share}".encode()]) == [1]
+        assert before - set(keys(fleet)) == set(members[share])
+    assert subscribe_all(device, [b"$share/too-many/a"]) == [0x80]
+    releases = fleet.keeper.broker.parts.releases
+    assert (releases.readers, releases.records) == (4, 2)
     assert old_device(fleet, "valve").take_payloads(2) == [b"x"]
 
 
-def test_on_a_filling_disk_a_throw_away_session_goes_and_a_known_one_stops_writes_until_it_has_read(fleet):
-    for name in RANDOM_ID, "service", "service":
-        old_device(fleet, name).subscribe("other").disconnect()
+def fill_disks(fleet, seconds):
+    for node in fleet.nodes:
+        set_space(node, is_low=True)
+    fleet.world.run(seconds)
+
+
+@pytest.mark.parametrize("name", ["other", "$share/g/other"])
+def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_it_has_read(fleet, name):
+    old_device(fleet, "service").subscribe(name).disconnect()
     for _ in range(3):
         fleet.produce(*noise(500))
     fleet.world.run(6)
     pass_days(fleet.world, 8, seconds=15)
-    assert keys(fleet) == [RANDOM_ID, "service"]
-    for node in fleet.nodes:
-        set_space(node, is_low=True)
-    fleet.world.run(10)
-    assert keys(fleet) == ["service"]
-    assert fleet.keeper.broker.parts.releases.records == 1500
-    assert "READERS_RELEASED" in fleet.findings()
+    fill_disks(fleet, seconds=10)
     sender = fleet.client(1).connect()
     assert sender.publish("a", b"x") == Reason.QUOTA_EXCEEDED
     assert len(old_device(fleet, "service").take_payloads(15)) == 1500

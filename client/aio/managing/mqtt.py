@@ -22,7 +22,7 @@ class MqttSession:
     """What the cluster keeps of one MQTT client. `user` is empty for a client without a login.
 
     While it is online, `node` has its connection; otherwise `offline_since` is the Unix time at which it left.
-    It is kept for `expiry_seconds` from then, or with None for ever. With the default of MQTT 3.1.1, it also stays
+    It is kept for `expiry_seconds` from then, or with None for ever. By default, a throw-away session also stays
     while it is owed messages. `filters` has at most the first 100 of `filter_count`.
     `backlog` is the most messages that it may be owed, without those of shared subscriptions.
     """

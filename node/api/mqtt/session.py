@@ -24,6 +24,7 @@ from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.mqtt import packets
+from quorumlog.node.mqtt.expiry import expiry_before_v5
 from quorumlog.node.mqtt.filter_memory import FREE_FILTERS, FilterRoom
 from quorumlog.node.mqtt.messages import sender_tag, to_record
 from quorumlog.node.mqtt.packets import (
@@ -84,7 +85,7 @@ async def prepare(api: ClientApi, context: RequestContext, connect: Connect, wak
     if connect.version == V5:
         expiry_seconds = _capped_expiry(connect.properties.get(Property.SESSION_EXPIRY, 0), broker.config)
     else:
-        expiry_seconds = 0 if connect.clean else broker.config.mqtt_session_expiry_seconds
+        expiry_seconds = 0 if connect.clean else expiry_before_v5(broker.config)
     encoder = Encoder(connect.version, connect.properties)
     access = TopicAccess(api, context, client_id.decode())
     is_persistent = expiry_seconds > 0

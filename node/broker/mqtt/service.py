@@ -111,7 +111,7 @@ class MqttService(Service):
         self._delete_unused_at = 0.0
         """When unused queues are next deleted, in seconds of the monotonic clock."""
         self._missed_count = 0
-        """At most how many messages retention has deleted before this node's subscribers got them."""
+        """At most how many messages retention has deleted before their subscribers got them, as counted here."""
         self._missed_at = -inf
         """When `_missed_count` last grew, on the same clock."""
         servers = context.relay.servers
@@ -262,9 +262,9 @@ class MqttService(Service):
             else:
                 hub.end(error)
                 self.hub = None
-            if (missed := self._context.drops[Drop.MQTT_MISSED]) != self._missed_count:
-                self._missed_count = missed
-                self._missed_at = now
+        if (missed := self._context.drops[Drop.MQTT_MISSED]) != self._missed_count:
+            self._missed_count = missed
+            self._missed_at = now
         if (keeper := self.keeper) is not None:
             keeper.part.run(keeper.tick, now)
             if self._review is not None:
@@ -375,7 +375,10 @@ class MqttService(Service):
         subject = self._context.node_id
         if self._context.clock.now() < self._missed_at + MISSED_WARNING_SECONDS:
             text = f"retention has deleted up to {self._missed_count} messages before their MQTT subscribers got them"
-            fix = f"raise retention.ms or retention.bytes: quorumlog topic alter {MQTT_MESSAGES}"
+            fix = (
+                f"raise retention.ms or retention.bytes: quorumlog topic alter {MQTT_MESSAGES}. "
+                "If neither is set, throw-away sessions have given way to free the disk: give devices fixed client ids"
+            )
             yield finding(pb.WARNING, "MQTT_MESSAGES_MISSED", subject, text, fix)
         yield from limit_findings(subject, self.hub, self.keeper)
         if self.hub is not None:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP, Keeper
 from quorumlog.node.broker.mqtt.live_filters import FILTERS_LISTED, ask_hubs
-from quorumlog.node.mqtt.session import NEVER, StoredSession
+from quorumlog.node.mqtt.session import DEFAULT_EXPIRY_SECONDS, NEVER, StoredSession
 from quorumlog.node.mqtt.usage import client_id_of, user_of
 from quorumlog.node.util.tasks import pause
 from quorumlog.proto import client_pb2 as pb
@@ -123,7 +123,8 @@ def _is_selected(
 
 def _describe(keeper: Keeper, session: StoredSession, live: mq.LiveFilters) -> ma.SessionInfo:
     hub = keeper.state.hubs.get(session.hub)
-    expiry_seconds = keeper.expiry_limits.seconds_for(session)
+    limits = keeper.expiry_limits
+    expiry_seconds = DEFAULT_EXPIRY_SECONDS if limits.expires_by_default(session) else limits.seconds_for(session)
     return ma.SessionInfo(
         user=user_of(session.key).decode(),
         client_id=client_id_of(session.key).decode(),

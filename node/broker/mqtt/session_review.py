@@ -1,24 +1,27 @@
-"""Looks through all sessions: ends those that must end, and notes those that retention must wait for.
+"""Looks through all sessions: ends those that must end, and notes those that hold messages or may make room.
 
-A session ends here if its user was deleted, if the settings allow less than its expiry, or if it has passed the default
-expiry and is owed nothing. The replicated state applies all other expiry by itself.
+A session ends here if its user was deleted, if the settings allow less than its expiry, or if it is a throw-away one
+that has passed the default expiry and is owed nothing. The replicated state applies all other expiry by itself.
 """
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import cached_property
 from heapq import nsmallest
 from math import inf
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP, Keeper
 from quorumlog.node.groups.throw_away import Standing
-from quorumlog.node.mqtt.expiry import is_past_default_expiry, standing_of
+from quorumlog.node.mqtt.expiry import is_throw_away
 from quorumlog.node.mqtt.owed import first_owed
 from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.node.mqtt.usage import user_of
+from quorumlog.node.mqtt.wire import V5
 from quorumlog.node.queues.replicated.state import QueueState
+from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Refused, pause
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.mqtt_shares import share_queue_name
 
@@ -27,8 +30,8 @@ SESSIONS_PER_SECOND: Final = 5000
 """A review looks at all sessions. The pause after it keeps the average below this rate."""
 SESSIONS_PER_SLICE: Final = 512
 """How many sessions are examined before yielding to the event loop."""
-LISTED_MAX: Final = {Standing.FIRM: 3, Standing.UNPROVEN: 3, Standing.THROW_AWAY: SESSIONS_PER_STEP}
-"""How many of the sessions that are furthest behind a survey lists, by their standing."""
+LISTED_MAX: Final = 3
+"""How many of the sessions that are furthest behind a survey lists, of each standing."""
 
 
 class Behind(NamedTuple):
@@ -38,23 +41,44 @@ class Behind(NamedTuple):
     """The first of them."""
     key: bytes
     standing: Standing
-    left_ms: int
-    """When it went offline; 0 if it is online."""
+    is_online: bool
     unread_max: int | None = None
     """At most how many messages it is owed. They are counted only for those that a survey lists."""
 
 
-class Survey(NamedTuple):
+class Absent(NamedTuple):
+    """An offline session of MQTT 3.1.1 that may make room at a limit. These sort in the order in which they do."""
+
+    is_lasting: bool
+    """If so, it makes room only while it is owed nothing."""
+    left_ms: int
+    """When it went offline."""
+    key: bytes
+
+
+@dataclass
+class Survey:
     """What a review has found. Sessions only move on, so no session needs less than it says."""
 
-    matched: int
+    matched: int = 0
     """It says nothing of the messages from this offset on."""
-    behind: list[Behind]
+    end_offset: int = 0
+    """Where the log ended when the review began."""
+    behind: list[Behind] = field(default_factory=list)
     """The sessions that are furthest behind, of each standing."""
-    throw_aways: list[Behind]
-    """All throw-away sessions that have not been released since, the one that left first at the end."""
-    abandoned_shares: list[list[Behind]]
-    """For each shared subscription that only throw-away sessions have: those sessions. The oldest is at the end."""
+    absent: list[Absent] = field(default_factory=list)
+    """The sessions that may make room."""
+    unvisited: dict[bytes, Iterator[Absent]] = field(default_factory=dict)
+    """By user who has needed room: the rest of `absent_in_order`. So a flood of newcomers passes it only once."""
+    absent_shares: dict[bytes, list[Absent]] = field(default_factory=dict)
+    """By name, each shared subscription whose sessions are all in `absent`: those sessions. Sorted by their last."""
+    throw_away_queues: set[str] = field(default_factory=set)
+    """The queues of those of `absent_shares` that no lasting session has."""
+
+    @cached_property
+    def absent_in_order(self) -> list[Absent]:
+        """Sorting a fleet takes a while, so that waits until a limit is reached."""
+        return sorted(self.absent)
 
 
 class SessionReview:
@@ -65,7 +89,7 @@ class SessionReview:
 
     def __init__(self, keeper: Keeper, on_surveyed: Callable[[], None]) -> None:
         self.keeper = keeper
-        self.survey = Survey(matched=0, behind=[], throw_aways=[], abandoned_shares=[])
+        self.survey = Survey()
         self._on_surveyed = on_surveyed
         self._security = keeper.context.catalogue.security
         self._review_at = 0.0
@@ -89,11 +113,9 @@ class SessionReview:
         """Examine all sessions, a slice at a time. Then schedule the next review."""
         keeper = self.keeper
         clock = keeper.context.clock
-        matched = keeper.state.matched
+        survey = Survey(keeper.state.matched, keeper.leader.replica.high_watermark)
         keys = list(keeper.state.by_key)
-        behind: dict[Standing, list[Behind]] = {standing: [] for standing in Standing}
-        throw_aways: list[Behind] = []
-        throw_aways_by_share = defaultdict[bytes, list[Behind]](list)
+        absent_by_share = defaultdict[bytes, list[Absent]](list)
         expiry_offsets = {}
         for start in range(0, len(keys), SESSIONS_PER_SLICE):
             if not keeper.is_active:
@@ -102,45 +124,52 @@ class SessionReview:
             endings = []
             for session in filter(None, map(keeper.state.by_key.get, keys[start : start + SESSIONS_PER_SLICE])):
                 expiry_offset = None
-                if keeper.state.keeps_backlogs and is_past_default_expiry(session, now_ms):
+                if not session.hub and session.ends_ms <= now_ms and keeper.expiry_limits.expires_by_default(session):
                     absence = session.key, session.left_ms
                     expiry_offset = self._expiry_offsets.get(absence, keeper.leader.replica.high_watermark)
                     expiry_offsets[absence] = expiry_offset
-                found = self._as_behind(session, now_ms)
-                if found is not None:
-                    behind[found.standing].append(found)
                 if (ending := self._ending_of(session, now_ms, expiry_offset)) is not None:
                     endings.append(ending)
-                elif found is not None and found.standing is Standing.THROW_AWAY:
-                    throw_aways.append(found)
+                if (absent := self._examine(session, survey)) is not None:
+                    survey.absent.append(absent)
                     for name in self.shares_of(session):
-                        throw_aways_by_share[name].append(found)
-            behind = {standing: nsmallest(LISTED_MAX[standing], found) for standing, found in behind.items()}
+                        absent_by_share[name].append(absent)
+            survey.behind = _furthest_behind(survey.behind)
             await self._end(endings)
             await pause()
         self._expiry_offsets = expiry_offsets
-        throw_aways.sort(key=lambda one: one.left_ms, reverse=True)
-        listed = [self._counted(one) for found in behind.values() for one in found]
-        self.survey = Survey(matched, listed, throw_aways, self._abandoned(throw_aways_by_share))
+        self._complete(survey, absent_by_share)
+        self.survey = survey
         self._review_at = clock.now() + max(PAUSE_SECONDS_MIN, len(keys) / SESSIONS_PER_SECOND)
         self._on_surveyed()
 
-    def _abandoned(self, throw_aways_by_share: dict[bytes, list[Behind]]) -> list[list[Behind]]:
-        """See `Survey.abandoned_shares`."""
-        shares = self.keeper.state.shares
-        found = [
-            members
-            for name, members in throw_aways_by_share.items()
-            if name in shares and shares[name].sessions == len(members)
-        ]
-        return sorted(found, key=lambda members: max(one.left_ms for one in members), reverse=True)
+    def _examine(self, session: StoredSession, survey: Survey) -> Absent | None:
+        """Add a session to `survey.behind` if it is owed messages. Returns it if it may make room."""
+        is_online = bool(session.hub)
+        is_firm = is_online or not is_throw_away(session)
+        offset = first_owed(self.keeper.state, session, self.keeper.leader.replica.log_start_offset)
+        if offset is not None:
+            standing = Standing.FIRM if is_firm else Standing.THROW_AWAY
+            survey.behind.append(Behind(offset, session.key, standing, is_online))
+        if is_online or session.protocol == V5 or (is_firm and offset is not None):
+            return None
+        return Absent(is_firm, session.left_ms, session.key)
 
-    def _counted(self, behind: Behind) -> Behind:
-        session = self.keeper.state.by_key.get(behind.key)
-        if session is None:
-            return behind
-        shared_count = sum(map(self.count_shared, self.shares_of(session)))
-        return behind._replace(unread_max=self.keeper.matcher.count_owed(session) + shared_count)
+    def _complete(self, survey: Survey, absent_by_share: dict[bytes, list[Absent]]) -> None:
+        """Fill in what can be known only once all sessions are examined."""
+        state = self.keeper.state
+        for position, one in enumerate(survey.behind):
+            if (session := state.by_key.get(one.key)) is not None:
+                survey.behind[position] = one._replace(unread_max=self.count_owed(session))
+        for name, members in sorted(absent_by_share.items(), key=lambda item: max(item[1])):
+            if name in state.shares and state.shares[name].sessions == len(members):
+                survey.absent_shares[name] = members
+                if not any(one.is_lasting for one in members):
+                    survey.throw_away_queues.add(share_queue_name(name, state.shares[name].since))
+
+    def count_owed(self, session: StoredSession) -> int:
+        """At most how many messages wait for a session, with those of its shared subscriptions."""
+        return self.keeper.matcher.count_owed(session) + sum(map(self.count_shared, self.shares_of(session)))
 
     def shares_of(self, session: StoredSession) -> Iterator[bytes]:
         """The names of a session's shared subscriptions."""
@@ -148,45 +177,38 @@ class SessionReview:
 
     def count_shared(self, name: bytes) -> int:
         """How many messages a shared subscription has not delivered."""
-        queue = self._queue_of(name)
-        state = None if queue is None else self._queue_states.get(queue.queue_id)
+        state = self._queue_state(name)
         return 0 if state is None else state.count_unsettled()
 
-    def _queue_of(self, name: bytes) -> pb.Queue | None:
-        return self.keeper.context.catalogue.queues.get(share_queue_name(name, self.keeper.state.shares[name].since))
-
-    @property
-    def _queue_states(self) -> dict[int, QueueState]:
-        assert self.keeper.leader.replica.partition is not None
-        return self.keeper.leader.replica.partition.queues.by_id
+    def _queue_state(self, name: bytes) -> QueueState | None:
+        """That of a shared subscription's queue; None until it is created."""
+        keeper = self.keeper
+        partition = keeper.leader.replica.partition
+        assert partition is not None
+        queue = keeper.context.catalogue.queues.get(share_queue_name(name, keeper.state.shares[name].since))
+        return None if queue is None else partition.queues.by_id.get(queue.queue_id)
 
     async def _end(self, endings: list[mq.Ending]) -> None:
+        keeper = self.keeper
         try:
             # The keeper ends them with a step, one entry in its log, whose size is limited.
             for first in range(0, len(endings), SESSIONS_PER_STEP):
-                await self.keeper.end_sessions(endings[first : first + SESSIONS_PER_STEP])
+                some = endings[first : first + SESSIONS_PER_STEP]
+                missed = {one.key: self._count_missed(one.key) for one in some}
+                await keeper.end_sessions(some)
+                # A client that returns counts these as it reads on. Those of an ended session would go unnoticed.
+                ended = (key for key in missed if key not in keeper.state.by_key)
+                keeper.context.drops[Drop.MQTT_MISSED] += sum(missed[key] for key in ended)
         except Refused:
             return  # the next review finds them again
 
-    def _as_behind(self, session: StoredSession, now_ms: int) -> Behind | None:
-        """None if the session is owed nothing."""
-        state = self.keeper.state
-        offset = first_owed(state, session, self.keeper.leader.replica.log_start_offset)
-        if offset is None and not is_past_default_expiry(session, now_ms):
-            return None
-        standing = standing_of(session, now_ms) if state.keeps_backlogs else Standing.FIRM
-        offsets = [] if offset is None else [offset]
-        # A shared subscription's queue holds the log by itself, but only the end of its sessions releases it.
-        if standing is Standing.THROW_AWAY:
-            offsets += self._share_floors(session)
-        return Behind(min(offsets), session.key, standing, session.left_ms) if offsets else None
-
-    def _share_floors(self, session: StoredSession) -> Iterator[int]:
-        """For each of a session's shared subscriptions, the lowest offset that it may not have delivered."""
-        for name in self.shares_of(session):
-            if (queue := self._queue_of(name)) is not None:
-                state = self._queue_states.get(queue.queue_id)
-                yield self.keeper.state.shares[name].since if state is None else state.floor()
+    def _count_missed(self, key: bytes) -> int:
+        """At most how many of a session's messages retention has deleted."""
+        if (session := self.keeper.state.by_key.get(key)) is None:
+            return 0
+        matcher = self.keeper.matcher
+        backlog = matcher.backlog_of(session)
+        return backlog.count(backlog.cursor, self.keeper.leader.replica.log_start_offset, matched=matcher.position)
 
     def _ending_of(self, session: StoredSession, now_ms: int, expiry_offset: int | None) -> mq.Ending | None:
         """The request to end a session, with the condition that must still hold when it is applied; None to keep it."""
@@ -195,7 +217,8 @@ class SessionReview:
         if deleted_ms > session.user_deleted_ms:
             return mq.Ending(key=session.key, user_deleted_ms=deleted_ms)
         limits = self.keeper.expiry_limits
-        is_cut_short = limits.seconds_for(session) < session.expiry_seconds and limits.has_expired(session, now_ms)
+        ends_by_itself = not session.has_default_expiry and limits.seconds_for(session) == session.expiry_seconds
+        is_cut_short = not ends_by_itself and limits.has_expired(session, now_ms)
         if is_cut_short or (expiry_offset is not None and self._is_owed_nothing(session, expiry_offset)):
             # `left_ms` is when it went offline. If it comes back meanwhile, this ending has no effect.
             return mq.Ending(key=session.key, left_ms=session.left_ms)
@@ -206,5 +229,11 @@ class SessionReview:
         keeper = self.keeper
         if first_owed(keeper.state, session, keeper.leader.replica.log_start_offset) is not None:
             return False
-        is_matched = min((keeper.matcher.position, *self._share_floors(session))) >= expiry_offset
+        queues = filter(None, map(self._queue_state, self.shares_of(session)))
+        is_matched = min((keeper.matcher.position, *(one.floor() for one in queues))) >= expiry_offset
         return is_matched and not keeper.matcher.count_owed(session)
+
+
+def _furthest_behind(behind: list[Behind]) -> list[Behind]:
+    by_standing = ([one for one in behind if one.standing is standing] for standing in Standing)
+    return [one for alike in by_standing for one in nsmallest(LISTED_MAX, alike)]
