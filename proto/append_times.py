@@ -37,8 +37,8 @@ def has_event_times(batch: pb.RecordBatch) -> bool:
 def append_times_of(batch: pb.RecordBatch, *, compacted: bool) -> AppendTimes:
     """Return the range of a batch as it is stored. It is one instant, unless it is archived or may have been merged.
 
-    Once keys have moved, compaction merges no batches with event times. Those that it has merged before count with
-    their latest time, which still precedes the move.
+    In a topic with several partitions, compaction merges no batches with event times. Those that it has merged before
+    count with their latest time.
     """
     latest_ms = batch.append_time_ms
     if latest_ms == UNKNOWN_MS:

@@ -182,7 +182,7 @@ class Components:
         self.subscribing = add(SubscribeHandler(context))
         self.offsets = ListOffsetsHandler(context)
         self.indexer = add(Indexer(context, opened.storage, reclaim_index, key_indexes))
-        self.compactor.find_values = KeyCalls(context, self.indexer).with_values
+        self.compactor.find_values = KeyCalls(context, opened.storage, self.indexer).with_values
 
         self.groups = add(GroupsHandler(context, group_settings))
         self.scheduling = add(SchedulingHandler(context, appender))

@@ -46,8 +46,8 @@ class PassPlan:
     keys_max: int
     limits: BatchLimits
     scratch_bytes_max: float = inf
-    keys_moved: bool = False
-    """Whether a key may have an older value in another partition."""
+    has_other_partitions: bool = False
+    """If so, a key may have an older value in one of them."""
 
 
 class Cleaner:
@@ -72,21 +72,26 @@ class Cleaner:
 
         Raises StorageCorrupt, BatchInvalid, and OSError for the scratch file.
         """
-        if self._plan.keys_moved and self._plan.tombstones_below:
-            yield from self._check_tombstones(storage)
+        must_check = self._plan.has_other_partitions and self._plan.tombstones_below
+        if must_check and not (yield from self._check_tombstones(storage)):
+            return
         if not (yield from self._map_keys(storage)):
             yield from self._find_superseded(storage)
         if self.result.offset > self._plan.dirty.offset or self.result.tombstones_removed_below:
             yield from self._copy(storage)
 
-    def _check_tombstones(self, storage: Storage) -> Iterator[KeyQuestion | None]:
-        """A tombstone expires only after an earlier pass has copied it, so all of them are in the segments."""
+    def _check_tombstones(self, storage: Storage) -> Generator[KeyQuestion | None, None, bool]:
+        """Returns whether the pass is worth its copies. It is not if it removes no tombstone, and has to be repeated.
+
+        A tombstone expires only after an earlier pass has copied it, so all of them are in the segments.
+        """
         plan = self._plan
         clean = self._batches(storage, plan.segment_indexes, plan.dirty.offset, plan.dirty.offset)
-        below, kept = yield from find_kept(clean, plan.tombstones_below, plan.limits)
-        self.result.tombstones_removed_below = below
-        self.result.kept_tombstones.extend(kept)
-        self._kept_tombstones.update(kept)
+        checked = yield from find_kept(clean, plan.tombstones_below, plan.limits)
+        self.result.tombstones_removed_below = checked.below
+        self.result.kept_tombstones.extend(checked.kept)
+        self._kept_tombstones.update(checked.kept)
+        return checked.removable > 0 or checked.below == plan.tombstones_below
 
     def _map_keys(self, storage: Storage) -> Generator[None, None, bool]:
         """Returns whether the map holds all dirty keys."""
@@ -130,7 +135,7 @@ class Cleaner:
         plan = self._plan
         end = self.result.offset
         number = 0
-        writer = SegmentWriter(plan.span_ms, keys_moved=plan.keys_moved)
+        writer = SegmentWriter(plan.span_ms, has_other_partitions=plan.has_other_partitions)
         # Records without a key, from before the topic was compacted, are kept.
         all_mapped = self._latest.pop(None, None) is None and self._superseded is None
         survivors = sorted(self._latest.values())

@@ -1,12 +1,12 @@
 """Finds the expired tombstones that must stay, because they hide an older value of their key in another partition.
 
-After partitions are added, most keys map to another one. Their earlier values stay where they are, and would count
-again once a later tombstone was gone.
+A key gets into several partitions when partitions are added, or when producers use different partitioners. Its earlier
+value stays where it is, and would count again once a later tombstone was gone.
 """
 
 from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchLimits, offsets_of, open_batch
@@ -29,24 +29,36 @@ class KeyQuestion:
     """The answer; None if a partition has not given one."""
 
 
+class CheckedTombstones(NamedTuple):
+    """What `find_kept` has found."""
+
+    below: int
+    """The tombstones below this offset were checked."""
+    kept: list[int]
+    """The offsets of those among them that must stay."""
+    removable: int
+    """The number of the others."""
+
+
 def find_kept(
     batches: Iterable[pb.RecordBatch | None], below: int, limits: BatchLimits
-) -> Generator[KeyQuestion | None, None, tuple[int, list[int]]]:
-    """Check the tombstones before the offset `below`. Yields None between steps.
-
-    Returns the offset below which they were checked, and the offsets of those among them that must stay.
-    """
+) -> Generator[KeyQuestion | None, None, CheckedTombstones]:
+    """Check the tombstones before the offset `below`. Yields None between steps."""
     kept: list[int] = []
+    count = 0
     for question in _questions(batches, below, limits):
         if question is not None and len(kept) >= KEPT_MAX:
-            return question.offsets[0], kept
+            below = question.offsets[0]
+            break
         yield question
         if question is not None:
             if question.with_values is None:
-                return question.offsets[0], kept
+                below = question.offsets[0]
+                break
+            count += len(question.keys)
             tombstones = zip(question.keys, question.offsets, strict=True)
             kept += [offset for key, offset in tombstones if key in question.with_values]
-    return below, kept
+    return CheckedTombstones(below, kept, count - len(kept))
 
 
 def _questions(

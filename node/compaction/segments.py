@@ -47,13 +47,13 @@ class SegmentWriter:
     Args:
         span_ms: no segment covers more append time than this, so that retention can delete it whole. None: no limit.
         exact_times: each record keeps its own append time.
-        keys_moved: so does a record whose timestamp cannot stand in for it, to decide between partitions.
+        has_other_partitions: so does a record whose timestamp cannot stand in for it, to decide between them.
     """
 
-    def __init__(self, span_ms: int | None, *, exact_times: bool = False, keys_moved: bool = False) -> None:
+    def __init__(self, span_ms: int | None, *, exact_times: bool = False, has_other_partitions: bool = False) -> None:
         self.ready: list[Segment] = []
         self._span_ms = span_ms
-        self._keys_moved = keys_moved
+        self._has_other_partitions = has_other_partitions
         merged_ms = BATCH_SPAN_MS if span_ms is None else min(span_ms, EXPIRING_BATCH_SPAN_MS)
         self._batch_span_ms = 1 if exact_times else merged_ms
         self._entries: list[bytes] = []
@@ -116,7 +116,7 @@ class SegmentWriter:
 
     def _merge_key(self, batch: pb.RecordBatch) -> tuple[int, ...]:
         stamped = batch.flags & APPEND_TIME  # all records of such a batch have its append time as their timestamp
-        span_ms = 1 if stamped or (self._keys_moved and has_event_times(batch)) else self._batch_span_ms
+        span_ms = 1 if stamped or (self._has_other_partitions and has_event_times(batch)) else self._batch_span_ms
         return batch.leader_epoch, stamped, batch.append_time_ms // span_ms
 
     def _close_batch(self) -> None:

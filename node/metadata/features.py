@@ -45,8 +45,6 @@ class FeatureLevel(IntEnum):
     """The keeper asks hubs for the filters of sessions that end with their connection."""
     MANUAL_RUNS = 14
     """A schedule's last run may be one that a client has sent."""
-    KEPT_TOMBSTONES = 14
-    """Leaders ask each other for keys, and an expired tombstone stays while it hides a value in another partition."""
     LOSS_PREVIEWS = 14
     """A node asks the leaders of partitions what a call would destroy. A mirror reports its source's log starts."""
     LASTING_TRANSFERS = 14

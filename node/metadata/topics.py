@@ -171,18 +171,6 @@ class Topic:
         return self.had_codec or bool(codec_of(self.configs))
 
     @property
-    def may_have_grown(self) -> bool:
-        """Whether partitions may have been added, here or where the topic was copied from. Moves can make it true too.
-
-        The partitions of one command have consecutive Raft groups, and are placed at the same index.
-        """
-        first = self.partitions[0]
-        if len(self.partitions) > 1 and (self.mirror is not None or self.restored_at_ms):
-            return True
-        placed_at = {min((one.placed_at_index for one in part.placed), default=0) for part in self.partitions}
-        return len(placed_at) > 1 or self.partitions[-1].group_id - first.group_id != len(self.partitions) - 1
-
-    @property
     def mirrored(self) -> bool:
         """Whether the topic is still being copied from another cluster."""
         return self.mirror is not None and not self.mirror.promoted

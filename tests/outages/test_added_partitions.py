@@ -1,4 +1,4 @@
-"""The order of a key after partitions are added."""
+"""The order of a key in several partitions, as after partitions are added."""
 
 import asyncio
 import random
@@ -11,7 +11,7 @@ from quorumlog.node.compaction import kept_tombstones
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.util.clock import wall_ms
 from tests.outages.keyed import KEYS, looked_up, write
-from tests.outages.scenes import play
+from tests.outages.scenes import broker_of, play
 from tests.simulation.helpers.compaction import EAGER
 
 pytestmark = pytest.mark.slow
@@ -92,6 +92,38 @@ def test_a_tombstone_stays_only_while_it_hides_a_value_in_another_partition(seed
                 await write(client, {key: None}, partition=partition_for_key(key, 2))
             await write(client, dict.fromkeys(set(KEYS) - moved))
             assert await expired_and_left() == set()
+
+    play(act)
+
+
+@pytest.mark.parametrize(("written_by", "deleted_by"), [(1, 0), (0, 1), (1, 2), (0, 0)])
+def test_a_key_that_another_partitioner_has_written_stays_deleted(written_by, deleted_by, monkeypatch):
+    """Each partitioner puts a key so many partitions after its own."""
+    monkeypatch.setattr(kept_tombstones, "KEYS_MAX", 3)
+
+    async def act(scene):
+        client = scene.client
+
+        async def send(keys, value, shift):
+            for key in keys:
+                await write(client, {key: value}, partition=(partition_for_key(key, 3) + shift) % 3, timestamp=100.0)
+
+        await client.topics.create("users", partitions=3, configs=EAGER | {"delete.retention.ms": "1000"})
+        for first in 0, 20:  # the stray keys come after the leaders have found none
+            written = KEYS[first : first + 10]
+            await send(written, b"old", first and written_by)
+            await send(KEYS[first : first + 20], None, first and deleted_by)
+            await send([b"last-%d" % number for number in range(12)], b"", 0)  # a partition's last record stays
+            await asyncio.sleep(60)
+        async with client.consumer("users", stop="latest") as consumer:
+            tombstones = {record.key async for record in consumer if record.value is None}
+        assert tombstones == (set() if written_by == deleted_by else set(written))
+        replicas = broker_of(scene.site.machines[0]).multi.replicas.values()
+        has_index = any(one.partition.looked_up_ms for one in replicas if one.descriptor.topic == "users")
+        assert has_index == (written_by != deleted_by)
+        assert await looked_up(client) == {}
+        async with client.table("users") as table:
+            assert not table.keys() & KEYS
 
     play(act)
 

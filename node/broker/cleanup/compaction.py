@@ -27,7 +27,6 @@ from quorumlog.node.compaction.queue_cleaner import QueueCleaner, QueuePassPlan
 from quorumlog.node.compaction.segments import Segment
 from quorumlog.node.errors import EntryDamaged, StorageCorrupt
 from quorumlog.node.metadata.configs import CompactionConfig, compaction_config, is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import with_default_configs
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.queues.unsettled import keeps_unsettled
@@ -55,7 +54,7 @@ FAILURE_RETRY_SECONDS: Final = 600.0
 HELD_RETRY_SECONDS: Final = 60.0
 """The pause after a pass over a queue's topic ran out of disk space, or its copies were discarded."""
 
-FindValues = Callable[[Topic, int, Sequence[bytes]], Awaitable[set[bytes] | None]]
+FindValues = Callable[[Topic, int, Sequence[bytes], dict[int, int]], Awaitable[set[bytes] | None]]
 
 _log = logging.getLogger(__name__)
 
@@ -103,6 +102,8 @@ class _Pass:
     """Set for a pass of `copy_forward`."""
     segments: list[internal_pb2.CompactedSegment] = field(default_factory=list)
     appended_bytes: int = 0
+    without_strays: dict[int, int] = field(default_factory=dict)
+    """What `find_values` has learned about the other partitions."""
     steps: Iterator[Segment | KeyQuestion | None] | None = None
 
     def step(self, storage: Storage) -> Segment | KeyQuestion | Exception | None:
@@ -266,11 +267,6 @@ class Compactor(Service):
         topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
         return None if topic is None or topic.restoring else compaction_config(with_default_configs(topic))
 
-    def _keeps_all_tombstones(self, topic: Topic, expired_ms: int) -> bool:
-        """Whether it was only just restored, or cannot yet tell which tombstones hide values in other partitions."""
-        can_ask = self._catalogue.feature_level >= FeatureLevel.KEPT_TOMBSTONES
-        return expired_ms < topic.restored_at_ms or (not can_ask and topic.may_have_grown)
-
     def _obstacle(self, replica: Replica) -> str:
         """Why no pass by key can run now; empty if one can."""
         partition = replica.partition
@@ -330,7 +326,7 @@ class Compactor(Service):
         expired_below = partial(partition.compaction.tombstones_before, expired_ms)
         topic = self._catalogue.topic_by_id(replica.descriptor.topic_id)
         tombstones_below = expired_below() if now >= checked.expire_at else 0
-        if topic is None or (tombstones_below and self._keeps_all_tombstones(topic, expired_ms)):
+        if topic is None or expired_ms < topic.restored_at_ms:
             tombstones_below = 0
         if tombstones_below and config.keeps_unread:
             if floor is None and first_index is None and expired_below(self._floor.estimate(leader)):
@@ -364,7 +360,7 @@ class Compactor(Service):
             keys_max=self.keys_max,
             limits=OPEN_LIMITS,
             scratch_bytes_max=self._room_bytes,
-            keys_moved=topic is not None and topic.may_have_grown,
+            has_other_partitions=topic is not None and len(topic.partitions) > 1,
         )
         self._running = _Pass(leader, config, plan, Cleaner(plan))
         self._step(self._running)
@@ -481,7 +477,7 @@ class Compactor(Service):
         place = run.leader.replica.descriptor
         topic = self._catalogue.topic_by_id(place.topic_id)
         assert topic is not None, "the pass continues"
-        question.with_values = await self.find_values(topic, place.partition, question.keys)
+        question.with_values = await self.find_values(topic, place.partition, question.keys, run.without_strays)
         self._step(run)
 
     def _end_empty(self, run: _Pass) -> None:
@@ -493,6 +489,12 @@ class Compactor(Service):
             self._held[replica].decline()
         else:
             self._checked[replica].empty_below = run.plan.dirty.limit_offset if run.cleaner.reached_limit else 0
+            self._defer_unchecked(run)
+
+    def _defer_unchecked(self, run: _Pass) -> None:
+        """Wait before the next attempt at the expired tombstones that a pass could not check."""
+        if isinstance(run.plan, PassPlan) and run.cleaner.result.tombstones_removed_below < run.plan.tombstones_below:
+            self._checked[run.leader.replica].expire_at = self._clock.now() + FAILURE_RETRY_SECONDS
 
     def _commit(self, run: _Pass, up_to_date: bool) -> None:
         def finish(_: CommittedEntry) -> None:
@@ -500,11 +502,7 @@ class Compactor(Service):
             self._running = None
             checked.finished_at = self._clock.now()
             checked.retry_at = 0.0
-            if (
-                isinstance(run.plan, PassPlan)
-                and run.cleaner.result.tombstones_removed_below < run.plan.tombstones_below
-            ):
-                checked.expire_at = checked.finished_at + FAILURE_RETRY_SECONDS
+            self._defer_unchecked(run)
 
         if not self._continues(run):
             return
