@@ -2102,6 +2102,7 @@ class OffsetAndEpoch(_message.Message):
     METADATA_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     AGE_MS_FIELD_NUMBER: _builtins.int
+    IS_START_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """next one to consume"""
     leader_epoch: _builtins.int
@@ -2110,6 +2111,8 @@ class OffsetAndEpoch(_message.Message):
     """the application's own text, stored with a commit"""
     age_ms: _builtins.int
     """In FetchOffsets of an archiver's group: the commit's age by the coordinator's clock. Unset if mirrored."""
+    is_start: _builtins.bool
+    """in CommitOffsets from a backup or mirror: one of DescribeGroupResponse.starts"""
     @_builtins.property
     def partition(self) -> Global___TopicPartition: ...
     @_builtins.property
@@ -2125,10 +2128,11 @@ class OffsetAndEpoch(_message.Message):
         metadata: _builtins.str = ...,
         error: Global___Error | None = ...,
         age_ms: _builtins.int | None = ...,
+        is_start: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_leader_epoch", b"_leader_epoch", "age_ms", b"age_ms", "error", b"error", "leader_epoch", b"leader_epoch", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_leader_epoch", b"_leader_epoch", "age_ms", b"age_ms", "error", b"error", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms", "_leader_epoch", b"_leader_epoch", "age_ms", b"age_ms", "error", b"error", "is_start", b"is_start", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__age_ms: _TypeAlias = _typing.Literal["age_ms"]  # noqa: Y015
     _WhichOneofArgType__age_ms: _TypeAlias = _typing.Literal["_age_ms", b"_age_ms"]  # noqa: Y015
@@ -2564,21 +2568,27 @@ class FetchOffsetsResponse(_message.Message):
 
     ERROR_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]:
         """offset -1: none committed"""
 
+    @_builtins.property
+    def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]:
+        """if no `partitions` were named; see DescribeGroupResponse"""
+
     def __init__(
         self,
         *,
         error: Global___Error | None = ...,
         offsets: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
+        starts: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "offsets", b"offsets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "offsets", b"offsets", "starts", b"starts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2707,25 +2717,51 @@ class TopicCommits(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class StartsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     PARTITIONS_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def metadata(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def starts(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """by partition; see DescribeGroupResponse"""
+
     def __init__(
         self,
         *,
         partitions: _abc.Iterable[_builtins.int] | None = ...,
         offsets: _abc.Iterable[_builtins.int] | None = ...,
         metadata: _abc.Iterable[_builtins.str] | None = ...,
+        starts: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "offsets", b"offsets", "partitions", b"partitions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "offsets", b"offsets", "partitions", b"partitions", "starts", b"starts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2762,6 +2798,8 @@ class DescribeGroupResponse(_message.Message):
     OFFSETS_FIELD_NUMBER: _builtins.int
     BACKLOGS_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     state: _builtins.str
     group_epoch: _builtins.int
@@ -2781,6 +2819,14 @@ class DescribeGroupResponse(_message.Message):
     def missed(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMissed]:
         """of a consumer group"""
 
+    @_builtins.property
+    def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]:
+        """where it goes on in partitions without a commit, if that is known"""
+
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """those that it reads, also without a member or a commit"""
+
     def __init__(
         self,
         *,
@@ -2792,10 +2838,12 @@ class DescribeGroupResponse(_message.Message):
         offsets: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
         backlogs: _abc.Iterable[Global___ShareBacklog] | None = ...,
         missed: _abc.Iterable[Global___GroupMissed] | None = ...,
+        starts: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "error", b"error", "group", b"group", "group_epoch", b"group_epoch", "members", b"members", "missed", b"missed", "offsets", b"offsets", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "error", b"error", "group", b"group", "group_epoch", b"group_epoch", "members", b"members", "missed", b"missed", "offsets", b"offsets", "starts", b"starts", "state", b"state", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1807,6 +1807,7 @@ class CommittedOffset(_message.Message):
     COMMITTED_AT_MS_FIELD_NUMBER: _builtins.int
     KAFKA_LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     MIRRORED_FIELD_NUMBER: _builtins.int
+    IS_START_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     leader_epoch: _builtins.int
     metadata: _builtins.str
@@ -1815,6 +1816,8 @@ class CommittedOffset(_message.Message):
     """as a Kafka client committed it"""
     mirrored: _builtins.bool
     """copied from another cluster; from feature level 9"""
+    is_start: _builtins.bool
+    """in CommitOffsets: no commit, but a start from another cluster; from level 15"""
     @_builtins.property
     def partition(self) -> Global___TopicPartitionId: ...
     def __init__(
@@ -1827,10 +1830,11 @@ class CommittedOffset(_message.Message):
         committed_at_ms: _builtins.int = ...,
         kafka_leader_epoch: _builtins.int | None = ...,
         mirrored: _builtins.bool = ...,
+        is_start: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_kafka_leader_epoch", b"_kafka_leader_epoch", "_leader_epoch", b"_leader_epoch", "kafka_leader_epoch", b"kafka_leader_epoch", "leader_epoch", b"leader_epoch", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kafka_leader_epoch", b"_kafka_leader_epoch", "_leader_epoch", b"_leader_epoch", "committed_at_ms", b"committed_at_ms", "kafka_leader_epoch", b"kafka_leader_epoch", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "mirrored", b"mirrored", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_kafka_leader_epoch", b"_kafka_leader_epoch", "_leader_epoch", b"_leader_epoch", "committed_at_ms", b"committed_at_ms", "is_start", b"is_start", "kafka_leader_epoch", b"kafka_leader_epoch", "leader_epoch", b"leader_epoch", "metadata", b"metadata", "mirrored", b"mirrored", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__kafka_leader_epoch: _TypeAlias = _typing.Literal["kafka_leader_epoch"]  # noqa: Y015
     _WhichOneofArgType__kafka_leader_epoch: _TypeAlias = _typing.Literal["_kafka_leader_epoch", b"_kafka_leader_epoch"]  # noqa: Y015
@@ -1861,6 +1865,7 @@ class GroupCommand(_message.Message):
     CONVERT_CLASSIC_FIELD_NUMBER: _builtins.int
     ENSURE_EMPTY_SHARE_GROUP_FIELD_NUMBER: _builtins.int
     REVERT_TO_CLASSIC_FIELD_NUMBER: _builtins.int
+    STORE_STARTS_FIELD_NUMBER: _builtins.int
     COUNT_MISSED_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     NOTES_USE_FIELD_NUMBER: _builtins.int
@@ -1898,6 +1903,10 @@ class GroupCommand(_message.Message):
         """from level 9"""
 
     @_builtins.property
+    def store_starts(self) -> Global___StoreStarts:
+        """from level 15"""
+
+    @_builtins.property
     def count_missed(self) -> Global___DeletedRecords:
         """concerns all of the partition, `group` is empty; from level 14"""
 
@@ -1922,15 +1931,16 @@ class GroupCommand(_message.Message):
         convert_classic: Global___ConvertClassic | None = ...,
         ensure_empty_share_group: _builtins.bool = ...,
         revert_to_classic: _builtins.bool = ...,
+        store_starts: Global___StoreStarts | None = ...,
         count_missed: Global___DeletedRecords | None = ...,
         transaction: _client_pb2.ProducerIdentity | None = ...,
         notes_use: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "store_starts", b"store_starts", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "notes_use", b"notes_use", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "notes_use", b"notes_use", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "store_starts", b"store_starts", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit", "transaction_control", "convert_classic", "ensure_empty_share_group", "revert_to_classic", "count_missed"]  # noqa: Y015
+    _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit", "transaction_control", "convert_classic", "ensure_empty_share_group", "revert_to_classic", "store_starts", "count_missed"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_command) -> _WhichOneofReturnType_command | None: ...
 
@@ -2338,6 +2348,186 @@ class ReleasePartitions(_message.Message):
 Global___ReleasePartitions: _TypeAlias = ReleasePartitions  # noqa: Y015
 
 @_typing.final
+class TopicStarts(_message.Message):
+    """A topic that a consumer group reads, and where it starts in the partitions without a commit. From level 15."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class EmptyEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class ChosenEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    EMPTY_FIELD_NUMBER: _builtins.int
+    CHOSEN_FIELD_NUMBER: _builtins.int
+    MIRRORED_FIELD_NUMBER: _builtins.int
+    topic_id: _builtins.bytes
+    partitions: _builtins.int
+    """how many it had when the group began; later ones start at 0. 0: not known yet"""
+    mirrored: _builtins.bool
+    """the group reads the topic only in the cluster from which a mirror copies it"""
+    @_builtins.property
+    def empty(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """by partition: its offset while it was empty, or a start from another cluster"""
+
+    @_builtins.property
+    def chosen(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """by partition: where a member was seen to begin"""
+
+    def __init__(
+        self,
+        *,
+        topic_id: _builtins.bytes = ...,
+        partitions: _builtins.int = ...,
+        empty: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        chosen: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        mirrored: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chosen", b"chosen", "empty", b"empty", "mirrored", b"mirrored", "partitions", b"partitions", "topic_id", b"topic_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TopicStarts: _TypeAlias = TopicStarts  # noqa: Y015
+
+@_typing.final
+class StoreStarts(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPICS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicStarts]: ...
+    def __init__(
+        self,
+        *,
+        topics: _abc.Iterable[Global___TopicStarts] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoreStarts: _TypeAlias = StoreStarts  # noqa: Y015
+
+@_typing.final
+class StartQuery(_message.Message):
+    """From a group's coordinator to a partition's leader. From level 15."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    RAFT_GROUP_ID_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
+    CLIENT_ID_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    WANTS_VERDICT_FIELD_NUMBER: _builtins.int
+    raft_group_id: _builtins.int
+    member: _builtins.str
+    """if set, watch where this Kafka member begins; unique among all groups"""
+    user: _builtins.str
+    """these three are the member's"""
+    client_id: _builtins.str
+    host: _builtins.str
+    wants_verdict: _builtins.bool
+    """of the watch that an earlier query has begun"""
+    @_builtins.property
+    def partition(self) -> Global___TopicPartitionId: ...
+    def __init__(
+        self,
+        *,
+        partition: Global___TopicPartitionId | None = ...,
+        raft_group_id: _builtins.int = ...,
+        member: _builtins.str = ...,
+        user: _builtins.str = ...,
+        client_id: _builtins.str = ...,
+        host: _builtins.str = ...,
+        wants_verdict: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "host", b"host", "member", b"member", "partition", b"partition", "raft_group_id", b"raft_group_id", "user", b"user", "wants_verdict", b"wants_verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartQuery: _TypeAlias = StartQuery  # noqa: Y015
+
+@_typing.final
+class StartAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ERROR_FIELD_NUMBER: _builtins.int
+    EARLIEST_FIELD_NUMBER: _builtins.int
+    IS_EMPTY_FIELD_NUMBER: _builtins.int
+    CHOSEN_FIELD_NUMBER: _builtins.int
+    IS_PENDING_FIELD_NUMBER: _builtins.int
+    earliest: _builtins.int
+    is_empty: _builtins.bool
+    chosen: _builtins.int
+    """in a verdict: where the member has begun"""
+    is_pending: _builtins.bool
+    """in a verdict: it may not have begun yet"""
+    @_builtins.property
+    def error(self) -> _client_pb2.Error: ...
+    def __init__(
+        self,
+        *,
+        error: _client_pb2.Error | None = ...,
+        earliest: _builtins.int = ...,
+        is_empty: _builtins.bool = ...,
+        chosen: _builtins.int | None = ...,
+        is_pending: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "error", b"error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "earliest", b"earliest", "error", b"error", "is_empty", b"is_empty", "is_pending", b"is_pending"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__chosen: _TypeAlias = _typing.Literal["chosen"]  # noqa: Y015
+    _WhichOneofArgType__chosen: _TypeAlias = _typing.Literal["_chosen", b"_chosen"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__chosen) -> _WhichOneofReturnType__chosen | None: ...
+
+Global___StartAnswer: _TypeAlias = StartAnswer  # noqa: Y015
+
+@_typing.final
 class CommitOffsets(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2501,6 +2691,8 @@ class GroupState(_message.Message):
     IS_KEPT_FIELD_NUMBER: _builtins.int
     SELF_ASSIGNED_HOUR_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
+    STARTS_FIELD_NUMBER: _builtins.int
+    HAD_COMMITS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     group_epoch: _builtins.int
     target_epoch: _builtins.int
@@ -2514,6 +2706,8 @@ class GroupState(_message.Message):
     """never a throw-away group; from level 14"""
     self_assigned_hour: _builtins.int
     """see Group.self_assigned_hour; from level 14"""
+    had_commits: _builtins.bool
+    """see Group.had_commits; from level 15"""
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]: ...
     @_builtins.property
@@ -2525,6 +2719,10 @@ class GroupState(_message.Message):
     @_builtins.property
     def missed(self) -> _containers.RepeatedCompositeFieldContainer[Global___MissedRecords]:
         """from level 14"""
+
+    @_builtins.property
+    def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicStarts]:
+        """from level 15"""
 
     def __init__(
         self,
@@ -2542,10 +2740,12 @@ class GroupState(_message.Message):
         is_kept: _builtins.bool = ...,
         self_assigned_hour: _builtins.int | None = ...,
         missed: _abc.Iterable[Global___MissedRecords] | None = ...,
+        starts: _abc.Iterable[Global___TopicStarts] | None = ...,
+        had_commits: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "classic", b"classic", "joined_hour", b"joined_hour", "self_assigned_hour", b"self_assigned_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "missed", b"missed", "offsets", b"offsets", "self_assigned_hour", b"self_assigned_hour", "share", b"share", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "had_commits", b"had_commits", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "missed", b"missed", "offsets", b"offsets", "self_assigned_hour", b"self_assigned_hour", "share", b"share", "starts", b"starts", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__joined_hour: _TypeAlias = _typing.Literal["joined_hour"]  # noqa: Y015
     _WhichOneofArgType__joined_hour: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour"]  # noqa: Y015

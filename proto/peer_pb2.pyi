@@ -590,6 +590,8 @@ class Forwarded(_message.Message):
     READERS_ANSWER_FIELD_NUMBER: _builtins.int
     LOG_ENDS_QUERY_FIELD_NUMBER: _builtins.int
     LOG_ENDS_FIELD_NUMBER: _builtins.int
+    START_QUERY_FIELD_NUMBER: _builtins.int
+    START_ANSWER_FIELD_NUMBER: _builtins.int
     DELETION_REPORT_FIELD_NUMBER: _builtins.int
     DELETION_REPORT_ANSWER_FIELD_NUMBER: _builtins.int
     KEY_QUERY_FIELD_NUMBER: _builtins.int
@@ -647,6 +649,10 @@ class Forwarded(_message.Message):
     """internal.LogEndsQuery, for any node"""
     log_ends: _builtins.bytes
     """internal.LogEnds, its answer"""
+    start_query: _builtins.bytes
+    """internal.StartQuery, for the partition's leader"""
+    start_answer: _builtins.bytes
+    """internal.StartAnswer"""
     deletion_report: _builtins.bytes
     """internal.DeletionReport, for a coordinator"""
     deletion_report_answer: _builtins.bytes
@@ -733,6 +739,8 @@ class Forwarded(_message.Message):
         readers_answer: _builtins.bytes = ...,
         log_ends_query: _builtins.bytes = ...,
         log_ends: _builtins.bytes = ...,
+        start_query: _builtins.bytes = ...,
+        start_answer: _builtins.bytes = ...,
         deletion_report: _builtins.bytes = ...,
         deletion_report_answer: _builtins.bytes = ...,
         key_query: _builtins.bytes = ...,
@@ -748,9 +756,9 @@ class Forwarded(_message.Message):
         lag_report: Global___LagReport | None = ...,
         lag_confirmed: Global___LagReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive", b"archive", "archive_query", b"archive_query", "archive_report", b"archive_report", "command", b"command", "correlation_id", b"correlation_id", "deletion", b"deletion", "deletion_report", b"deletion_report", "deletion_report_answer", b"deletion_report_answer", "deletions", b"deletions", "drain", b"drain", "drained", b"drained", "held_bytes", b"held_bytes", "is_member", b"is_member", "key_answer", b"key_answer", "key_query", b"key_query", "keys", b"keys", "lag", b"lag", "lag_confirmed", b"lag_confirmed", "lag_report", b"lag_report", "leader_of", b"leader_of", "leader_term", b"leader_term", "leadership", b"leadership", "log_ends", b"log_ends", "log_ends_query", b"log_ends_query", "loss_answer", b"loss_answer", "loss_query", b"loss_query", "losses", b"losses", "member", b"member", "membership", b"membership", "permit", b"permit", "position", b"position", "position_query", b"position_query", "positions", b"positions", "readers", b"readers", "readers_answer", b"readers_answer", "readers_query", b"readers_query", "redrive", b"redrive", "release_group", b"release_group", "release_group_answer", b"release_group_answer", "releases", b"releases", "request", b"request", "settle", b"settle", "settled", b"settled", "share_members", b"share_members", "space", b"space", "space_query", b"space_query", "space_report", b"space_report", "spilled_bytes", b"spilled_bytes", "start_answer", b"start_answer", "start_query", b"start_query", "starts", b"starts", "stored_bytes", b"stored_bytes", "stream_member", b"stream_member", "stream_member_answer", b"stream_member_answer", "stream_members", b"stream_members", "transaction", b"transaction", "transfer", b"transfer", "transferred", b"transferred"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_archive: _TypeAlias = _typing.Literal["archive_query", "archive_report"]  # noqa: Y015
     _WhichOneofArgType_archive: _TypeAlias = _typing.Literal["archive", b"archive"]  # noqa: Y015
@@ -778,6 +786,8 @@ class Forwarded(_message.Message):
     _WhichOneofArgType_releases: _TypeAlias = _typing.Literal["releases", b"releases"]  # noqa: Y015
     _WhichOneofReturnType_space: _TypeAlias = _typing.Literal["space_query", "space_report"]  # noqa: Y015
     _WhichOneofArgType_space: _TypeAlias = _typing.Literal["space", b"space"]  # noqa: Y015
+    _WhichOneofReturnType_starts: _TypeAlias = _typing.Literal["start_query", "start_answer"]  # noqa: Y015
+    _WhichOneofArgType_starts: _TypeAlias = _typing.Literal["starts", b"starts"]  # noqa: Y015
     _WhichOneofReturnType_stream_members: _TypeAlias = _typing.Literal["stream_member", "stream_member_answer"]  # noqa: Y015
     _WhichOneofArgType_stream_members: _TypeAlias = _typing.Literal["stream_members", b"stream_members"]  # noqa: Y015
     @_typing.overload
@@ -806,6 +816,8 @@ class Forwarded(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_releases) -> _WhichOneofReturnType_releases | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_space) -> _WhichOneofReturnType_space | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_starts) -> _WhichOneofReturnType_starts | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType_stream_members) -> _WhichOneofReturnType_stream_members | None: ...
 

@@ -395,7 +395,8 @@ class ClientApi:
         with self.serving(context, "fetch_offsets", request.group) as broker:
             self.access.check_topics(context, "metadata", request.partitions)
             if not request.partitions:
-                reply = filtered(self.access, context, "metadata", "offsets", "partition.topic", reply)
+                for by_partition in "offsets", "starts":
+                    reply = filtered(self.access, context, "metadata", by_partition, "partition.topic", reply)
             broker.answer(pb.FetchOffsetsResponse, Callback(partial(broker.parts.groups.fetch_offsets, request)), reply)
 
     def list_groups(
@@ -413,7 +414,7 @@ class ClientApi:
         """A group with its members."""
         with self.serving(context, "describe_group", request.group) as broker:
             reply = filter_members(self.access, context, reply)
-            for by_partition in "offsets", "backlogs", "missed":
+            for by_partition in "offsets", "starts", "backlogs", "missed":
                 reply = filtered(self.access, context, "metadata", by_partition, "partition.topic", reply)
             broker.answer(pb.DescribeGroupResponse, broker.parts.share_groups.describe_group(request), reply)
 

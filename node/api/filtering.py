@@ -34,9 +34,11 @@ def filtered[T](
 def filter_members(
     access: Authorizer, context: RequestContext, reply: Reply[pb.DescribeGroupResponse]
 ) -> Reply[pb.DescribeGroupResponse]:
-    """Wrap `reply` to drop the members' topics that the caller may not describe."""
+    """Wrap `reply` to drop the group's and its members' topics that the caller may not describe."""
 
     def answer(response: pb.DescribeGroupResponse) -> None:
+        if access.enabled:
+            keep(response.topics, lambda topic: access.allows(context, "metadata", topic))
         for member in response.members if access.enabled else ():
             keep(member.topics, lambda topic: access.allows(context, "metadata", topic))
             for partitions in member.owned, member.releasing:

@@ -86,6 +86,8 @@ from quorumlog.node.broker.scheduling.service import SchedulingHandler
 from quorumlog.node.broker.share_groups.positions import PositionCalls
 from quorumlog.node.broker.share_groups.service import ShareGroupsHandler
 from quorumlog.node.broker.share_groups.start_warnings import StartWarnings
+from quorumlog.node.broker.starts.service import GroupStarts
+from quorumlog.node.broker.starts.watches import StartWatches
 from quorumlog.node.broker.transactions.participants import Participants
 from quorumlog.node.broker.transactions.service import TransactionsHandler
 from quorumlog.node.broker.unread.filling_disk import FillingDisk
@@ -185,6 +187,8 @@ class Components:
         self.compactor.find_values = KeyCalls(context, opened.storage, self.indexer).with_values
 
         self.groups = add(GroupsHandler(context, group_settings))
+        self.start_watches = add(StartWatches(context, self.offsets))
+        self.starts = add(GroupStarts(context, self.groups, self.start_watches))
         self.scheduling = add(SchedulingHandler(context, appender))
         self.inboxes = Inboxes(context.drops)
         self.transactions = add(TransactionsHandler(context, Participants(context, self.groups)))

@@ -31,6 +31,7 @@ from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.raft import EntryKind
 
 _CHANGE_MEMBERS = ("add_member", "set_classic", "remove_members")
+_REBALANCE = (*_CHANGE_MEMBERS, "set_target", "release_partitions", "convert_classic", "revert_to_classic")
 _CREATE_GROUPS = ("add_member", "set_classic", "ensure_empty_share_group", "commit_offsets", "kafka_commit")
 
 
@@ -85,6 +86,8 @@ class GroupsHandler(Service):
         self._coordinators: dict[int, KafkaCoordinator] = {}
         self._terms: dict[KafkaCoordinator, LeaderTerm] = {}
         self._supervisor = context.supervisor
+        self.on_changed: Callable[[str, bool], None] = lambda name, is_rebalance: None
+        """Called when a group that is coordinated here may have new topics or assignments."""
         context.registry.internal_topics[GROUPS_TOPIC] = lambda: CommandMachine(GroupsState())
 
     # ------------------------------------------------------------------------------------------------------ hosting
@@ -114,11 +117,8 @@ class GroupsHandler(Service):
             coordinator.on_leadership(False, self._clock.now())
 
     def _make(self, leader: LeaderTerm) -> KafkaCoordinator:
-        assert isinstance(leader.replica.machine, CommandMachine)
-        state = leader.replica.machine.state_machine
-        assert isinstance(state, GroupsState)
         return KafkaCoordinator(
-            state=state,
+            state=_state_of(leader),
             propose=partial(self._propose, leader),
             topics=self.topics,
             rng=random.Random(self._rng.getrandbits(64)),
@@ -133,6 +133,8 @@ class GroupsHandler(Service):
     ) -> None:
         def done(result: object) -> None:
             if isinstance(result, CommittedEntry):
+                if kind in _REBALANCE or _stored_count(state, command.group) != count_before:
+                    self.on_changed(command.group, kind in _REBALANCE)
                 on_result(result.value)  # type: ignore[arg-type]  # what GroupsState.apply returns
             else:
                 lost = f"the coordinator of group {command.group!r} lost leadership before the change was committed"
@@ -140,6 +142,11 @@ class GroupsHandler(Service):
 
         catalogue = self._router.catalogue
         kind = command.WhichOneof("command")
+        state = _state_of(leader)
+        count_before = _stored_count(state, command.group)
+        if kind == "commit_offsets" and catalogue.feature_level < FeatureLevel.GROUP_STARTS:
+            for offset in command.commit_offsets.offsets:
+                offset.is_start = False  # as a commit, it protects the group too
         too_many = (
             refuse_new_key(catalogue, self._multi, leader.replica, command.group) if kind in _CREATE_GROUPS else None
         )
@@ -288,7 +295,7 @@ class GroupsHandler(Service):
                 )
             if names := {one.topic_id: one.name for one in map(self._router.catalogue.topic, commits_in) if one}:
                 groups = {name: group for one in led.values() for name, group in one.state.groups.items()}
-                add_commits(response, groups, names)
+                add_commits(response, groups, names, self.topics)
             reply(response)
 
         self.confirm_all(answer)
@@ -325,10 +332,18 @@ class GroupsHandler(Service):
     def _replica_of(self, group: str) -> Replica | None:
         return self._multi.replicas.get(self.raft_group_of(group))
 
-    def coordinator_of(self, group: str) -> KafkaCoordinator | client_pb2.Error:
+    def names_in(self, leader: LeaderTerm) -> Iterable[str]:
+        """The groups in a partition of `__groups`."""
+        return _state_of(leader).groups.keys()
+
+    def coordinator_here(self, group: str) -> KafkaCoordinator | None:
         """The coordinator of a group, if it leads on this node."""
         replica = self._replica_of(group)
-        coordinator = self._coordinators.get(replica.group_id) if replica is not None else None
+        return self._coordinators.get(replica.group_id) if replica is not None else None
+
+    def coordinator_of(self, group: str) -> KafkaCoordinator | client_pb2.Error:
+        """`coordinator_here`, or the error that sends a client to the coordinator."""
+        coordinator = self.coordinator_here(group)
         return self._not_coordinator(group) if coordinator is None else coordinator
 
     def _not_coordinator(self, group: str) -> client_pb2.Error:
@@ -352,6 +367,19 @@ class GroupsHandler(Service):
 
         leader = self._terms[coordinator]
         leader.confirm(lambda leads: answer(coordinator if leads else self._not_coordinator(group)))
+
+
+def _state_of(leader: LeaderTerm) -> GroupsState:
+    assert isinstance(leader.replica.machine, CommandMachine)
+    state = leader.replica.machine.state_machine
+    assert isinstance(state, GroupsState)
+    return state
+
+
+def _stored_count(state: GroupsState, name: str) -> int:
+    """Changes when a group gets its first commit in a partition, or a start in another topic."""
+    group = state.groups.get(name)
+    return 0 if group is None else len(group.offsets) + len(group.starts)
 
 
 def _not_founded() -> client_pb2.Error:

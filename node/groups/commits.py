@@ -3,7 +3,7 @@
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 
-from quorumlog.node.groups.group import CommittedOffset, stored_offset
+from quorumlog.node.groups.group import CommittedOffset, Group, stored_offset
 from quorumlog.node.groups.requests import check_offset
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import NO_OFFSET, Result
@@ -71,6 +71,12 @@ def prepare_commit(
         wanted=tuple(offsets),
         checked=tuple(check_offset(wanted, topics, settings, owned=owned) for wanted in offsets),
     )
+
+
+def stored_partitions(group: Group) -> list[TopicPartition]:
+    """The partitions to forget so that a group reads no topic: those with a commit, and one of each other topic."""
+    uncommitted = group.starts.keys() - {one.topic_id for one in group.offsets}
+    return [*group.offsets, *(TopicPartition(topic_id, 0) for topic_id in sorted(uncommitted))]
 
 
 def forget_command(partitions: Sequence[TopicPartition]) -> internal_pb2.CommitOffsets:

@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Collection
 from typing import Final
 
-from quorumlog.node.groups.commits import forget_command, prepare_commit
+from quorumlog.node.groups.commits import forget_command, prepare_commit, stored_partitions
 from quorumlog.node.groups.freshness import CatchUp, Freshness
 from quorumlog.node.groups.group import Group, Member
 from quorumlog.node.groups.queries import assignment
@@ -526,7 +526,7 @@ class GroupCoordinator(UnaryCalls):
 
     def _forget_deleted(self, group: Group) -> None:
         """Forget what was committed for topics that are gone, once no member can commit there any more."""
-        gone = unheard_of(group.offsets, self._topics) - group.owners.keys()
+        gone = unheard_of(stored_partitions(group), self._topics) - group.owners.keys()
         if gone:
             command = internal_pb2.GroupCommand(group=group.name, commit_offsets=forget_command(sorted(gone)))
             self._propose(command, lambda result: None)

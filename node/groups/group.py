@@ -94,15 +94,41 @@ class Group:
     """Since when Kafka consumers that assign their own partitions have committed without a pause. A member ends it."""
     missed: dict[TopicPartition, internal_pb2.MissedRecords] = field(default_factory=dict)
     """The partitions whose records were deleted before it had committed them."""
+    starts: dict[bytes, internal_pb2.TopicStarts] = field(default_factory=dict)
+    """By topic id, for each topic that it has subscribed to or committed in. See `starts.py`."""
+    had_commits: bool = False
+    """Whether its starts count even without `offsets`: its commits were in a deleted topic, or in another cluster."""
 
     def position(self, partition: TopicPartition) -> int | None:
         """The offset from which it goes on in a partition; None if its consumers would choose one."""
         committed = self.offsets.get(partition)
-        return None if committed is None or committed.offset < 0 else committed.offset
+        if committed is None:
+            # Consumers that assign their own partitions may never read this one.
+            return self.start(partition) if self.self_assigned_hour is None else None
+        return None if committed.offset < 0 else committed.offset
+
+    def start(self, partition: TopicPartition) -> int | None:
+        """Where it goes on in a partition without a commit. A group that never commits keeps no position."""
+        start = None if partition in self.offsets else self.stored_start(partition)
+        return start if start is not None and self.has_committed() else None
+
+    def stored_start(self, partition: TopicPartition) -> int | None:
+        """A partition's start, whether or not it counts."""
+        starts = self.starts.get(partition.topic_id)
+        if starts is None:
+            return None
+        for offsets in starts.empty, starts.chosen:
+            if partition.partition in offsets:
+                return offsets[partition.partition]
+        return 0 if 0 < starts.partitions <= partition.partition else None
+
+    def has_committed(self) -> bool:
+        """Whether it has committed anywhere."""
+        return self.had_commits or any(one.offset >= 0 for one in self.offsets.values())
 
     def topic_ids(self) -> set[bytes]:
         """The topics that it is known to read, with or without members. Some may be deleted."""
-        return {partition.topic_id for partition in self.offsets}
+        return {partition.topic_id for partition in self.offsets}.union(self.starts)
 
     def note_member(self, hour: int, *, is_new_group: bool) -> None:
         """Call before a member joins, changes or leaves."""
@@ -223,6 +249,8 @@ class Group:
             is_kept=self.is_kept,
             self_assigned_hour=self.self_assigned_hour,
             missed=[self.missed[partition] for partition in sorted(self.missed)],
+            starts=[self.starts[topic_id] for topic_id in sorted(self.starts)],
+            had_commits=self.had_commits,
             transactions=self.transactions.stored(),
         )
 
@@ -236,6 +264,8 @@ class Group:
         group.is_kept = state.is_kept
         group.self_assigned_hour = state.self_assigned_hour if state.HasField("self_assigned_hour") else None
         group.missed = {TopicPartition.of(one.partition): one for one in state.missed}
+        group.starts = {one.topic_id: one for one in state.starts}
+        group.had_commits = state.had_commits
         group.transactions = Participant(state.transactions)
         for stored in state.members:
             member = Member(

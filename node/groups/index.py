@@ -14,11 +14,11 @@ class GroupIndex:
         self.in_use: dict[str, Group] = {}
         """The groups with members or an open transaction."""
         self.empty: OrderedDict[str, Group] = OrderedDict()
-        """First those without offsets, then the others in the order of their last use."""
+        """First those that read no topic, then the others in the order of their last use."""
         self.archives: dict[str, Group] = {}
         """Those of either kind to which archivers commit."""
         self._topic_ids: set[bytes] = set()
-        """At least the topics in which an empty group has an offset."""
+        """At least the topics that an empty group reads."""
         self._recount_above = 0
         for group in sorted(groups, key=_last_use):
             self.touch(group)
@@ -33,10 +33,10 @@ class GroupIndex:
         else:
             self.in_use.pop(group.name, None)
             self.empty[group.name] = group
-            self.empty.move_to_end(group.name, last=bool(group.offsets))
-            self._topic_ids |= _topic_ids(group)
+            self.empty.move_to_end(group.name, last=bool(group.offsets or group.starts))
+            self._topic_ids |= group.topic_ids()
             if len(self._topic_ids) > self._recount_above:  # a follower never asks which topics are deleted
-                self._topic_ids = set().union(*map(_topic_ids, self.empty.values()))
+                self._topic_ids = set().union(*map(Group.topic_ids, self.empty.values()))
                 self._recount_above = 2 * len(self._topic_ids) + len(self.empty)
 
     def remove(self, name: str) -> None:
@@ -45,17 +45,13 @@ class GroupIndex:
         self.archives.pop(name, None)
 
     def with_deleted_topics(self, exists: Callable[[bytes], object]) -> list[Group]:
-        """The groups that have an offset in a topic that no longer exists."""
-        found = [group for group in self.in_use.values() if not all(map(exists, _topic_ids(group)))]
+        """The groups that read a topic that no longer exists."""
+        found = [group for group in self.in_use.values() if not all(map(exists, group.topic_ids()))]
         if deleted := {topic_id for topic_id in self._topic_ids if not exists(topic_id)}:
-            stale = [group for group in self.empty.values() if deleted & _topic_ids(group)]
-            self._topic_ids -= deleted.difference(*map(_topic_ids, stale))
+            stale = [group for group in self.empty.values() if deleted & group.topic_ids()]
+            self._topic_ids -= deleted.difference(*map(Group.topic_ids, stale))
             found += stale
         return found
-
-
-def _topic_ids(group: Group) -> set[bytes]:
-    return {partition.topic_id for partition in group.offsets}
 
 
 def _last_use(group: Group) -> tuple[int, int]:

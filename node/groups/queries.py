@@ -6,6 +6,7 @@ from typing import Final
 from quorumlog.node.groups.group import CommittedOffset, Group, Member
 from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, decode_subscription, metadata_of
 from quorumlog.node.groups.requests import unknown_topic
+from quorumlog.node.groups.starts import valid_starts
 from quorumlog.node.groups.state import NO_OFFSET, GroupsState, unknown_group
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve, to_wire
 from quorumlog.proto import client_pb2 as pb
@@ -22,7 +23,7 @@ def assignment(group: Group, member: Member, topics: TopicDirectory) -> pb.Group
     that were deleted since the latest target are not assigned.
     """
     assigned = [
-        committed_to_wire(topics, partition, group.offsets.get(partition))
+        _assigned_to_wire(group, partition, topics)
         for partition in member.assigned()
         if topics.by_id(partition.topic_id) is not None
     ]
@@ -34,6 +35,16 @@ def assignment(group: Group, member: Member, topics: TopicDirectory) -> pb.Group
         revoked=[to_wire(topics, partition) for partition in member.releasing()],
         committed_topic_ids=[topic_id for topic_id in sorted(uncommitted) if _has_committed(group, topic_id, topics)],
     )
+
+
+def _assigned_to_wire(group: Group, partition: TopicPartition, topics: TopicDirectory) -> pb.OffsetAndEpoch:
+    """Where a Kafka member has begun, this one goes on. It needs no other start: see `committed_topic_ids`."""
+    wire = committed_to_wire(topics, partition, group.offsets.get(partition))
+    start = group.start(partition)
+    is_chosen = start is not None and partition.partition in group.starts[partition.topic_id].chosen
+    if start and is_chosen and partition not in group.missed:
+        wire.offset = start
+    return wire
 
 
 def _has_committed(group: Group, topic_id: bytes, topics: TopicDirectory) -> bool:
@@ -64,6 +75,7 @@ def fetch_offsets(
     response = pb.FetchOffsetsResponse()
     if not request.partitions:
         response.offsets.extend(all_offsets(committed, topics))
+        response.starts.extend(() if group is None else _all_starts(group, topics))
     # Deduplicate, or a small request could ask for the same metadata many times.
     for wire in {resolve(topics, wire) or (wire.topic, wire.partition): wire for wire in request.partitions}.values():
         partition = resolve(topics, wire)
@@ -93,6 +105,13 @@ def all_offsets(committed: dict[TopicPartition, CommittedOffset], topics: TopicD
     ]
 
 
+def _all_starts(group: Group, topics: TopicDirectory) -> list[pb.OffsetAndEpoch]:
+    return [
+        pb.OffsetAndEpoch(partition=to_wire(topics, partition), offset=start, is_start=True)
+        for partition, start in valid_starts(group, topics)
+    ]
+
+
 def list_groups(state: GroupsState) -> pb.ListGroupsResponse:
     """Return every group of this partition of `__groups`, by name."""
     return pb.ListGroupsResponse(
@@ -103,8 +122,10 @@ def list_groups(state: GroupsState) -> pb.ListGroupsResponse:
     )
 
 
-def add_commits(listed: pb.ListGroupsResponse, groups: Mapping[str, Group], topics: Mapping[bytes, str]) -> None:
-    """Add the commits in these topics, until the response is full."""
+def add_commits(
+    listed: pb.ListGroupsResponse, groups: Mapping[str, Group], topics: Mapping[bytes, str], directory: TopicDirectory
+) -> None:
+    """Add the commits and starts in these topics, until the response is full."""
     room_bytes = LISTED_COMMITS_BYTES
     for summary in listed.groups:
         for key, committed in groups[summary.group].offsets.items():
@@ -118,6 +139,13 @@ def add_commits(listed: pb.ListGroupsResponse, groups: Mapping[str, Group], topi
             commits.partitions.append(key.partition)
             commits.offsets.append(committed.offset)
             commits.metadata.append(committed.metadata)
+        for key, start in valid_starts(groups[summary.group], directory):
+            if (name := topics.get(key.topic_id)) is not None:
+                room_bytes -= _COMMIT_BYTES + (0 if name in summary.commits else len(name))
+                summary.commits[name].starts[key.partition] = start
+        if room_bytes < 0:
+            summary.ClearField("commits")
+            return
         summary.has_commits = True
 
 
@@ -134,6 +162,8 @@ def describe_group(
         group_epoch=group.group_epoch,
         members=describe_members(group, topics),
         offsets=all_offsets(group.offsets, topics),
+        starts=_all_starts(group, topics),
+        topics=sorted(topic.name for topic in map(topics.by_id, group.topic_ids()) if topic is not None),
     )
 
 

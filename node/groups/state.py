@@ -17,6 +17,7 @@ from quorumlog.node.groups.kafka.errors import GroupError, group_error
 from quorumlog.node.groups.kafka.fencing import fence_commit, fence_transactional_commit
 from quorumlog.node.groups.kafka.messages import Sender
 from quorumlog.node.groups.missed import count_missed, discount_processed, find_overtaken
+from quorumlog.node.groups.starts import copy_start, forget_starts, store_starts
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
@@ -105,6 +106,8 @@ class GroupsState:
             if share != group.share:
                 return wrong_type(group)
         self._stored.pop(command.group, None)
+        if kind == "store_starts":
+            return self._store_starts(command)
         self._changed.pop(command.group, None)
         handler = self._handlers[kind]
         result = self._in_transaction(handler, command) if command.HasField("transaction") else handler(command)
@@ -387,6 +390,7 @@ class GroupsState:
             self.groups[name] = group
         if notes_use:
             group.is_kept = True  # an operator has reset it
+        forget_starts(group, (TopicPartition.of(one.partition) for one in commit.offsets if one.offset == NO_OFFSET))
         for stored in commit.offsets:
             partition = TopicPartition.of(stored.partition)
             if stored.mirrored and partition in group.offsets and not group.offsets[partition].mirrored:
@@ -394,9 +398,21 @@ class GroupsState:
             if stored.offset == NO_OFFSET:
                 group.offsets.pop(partition, None)
                 group.missed.pop(partition, None)
+            elif stored.is_start:
+                copy_start(group, stored)
             else:
                 group.offsets[partition] = loaded_offset(stored)
         return GroupChange(name)
+
+    def _store_starts(self, command: internal_pb2.GroupCommand) -> Result:
+        """This is no use of the group: it neither delays its expiry, nor moves it in the index."""
+        group = self.groups.get(command.group)
+        if group is None:
+            return unknown_group(command.group)
+        store_starts(group, command.store_starts.topics)
+        self._changed[group.name] = None
+        self._encode_ahead(1 + len(group.offsets))
+        return GroupChange(group.name)
 
     def _kafka_commit(self, command: internal_pb2.GroupCommand) -> Result:
         commit = command.kafka_commit

@@ -1,8 +1,8 @@
 """The calls about groups that need no session: committed offsets, lists, descriptions, deletion."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
-from quorumlog.node.groups.commits import forget_command, prepare_commit
+from quorumlog.node.groups.commits import forget_command, prepare_commit, stored_partitions
 from quorumlog.node.groups.freshness import CatchUp
 from quorumlog.node.groups.queries import describe_group, describe_members, fetch_offsets, list_groups
 from quorumlog.node.groups.requests import refuse_group_name, refuse_size
@@ -81,8 +81,11 @@ class UnaryCalls:
         if command is None:
             answer(None)
         else:
-            for offset in command.offsets:
+            accepted = zip(prepared.wanted, prepared.checked, strict=True)
+            wanted = [one for one, checked in accepted if isinstance(checked, TopicPartition)]
+            for offset, one in zip(command.offsets, wanted, strict=True):
                 offset.mirrored = mirrored
+                offset.is_start = one.is_start and transaction is None
             proposal = internal_pb2.GroupCommand(group=request.group, commit_offsets=command, transaction=transaction)
             proposal.notes_use = transaction is None and not mirrored and not request.is_restore
             self._propose_raw(proposal, answer)
@@ -145,13 +148,13 @@ class UnaryCalls:
         )
 
     def delete_offsets(self, request: pb.DeleteOffsetsRequest, done: Callable[[pb.Error | None], None]) -> None:
-        """Forget a group's commits in one topic. Its members may go on with other topics."""
+        """Forget a group's commits and starts in one topic. Its members may go on with other topics."""
         group = self.state.groups.get(request.group)
         if group is None:
             done(self._refuse(request.group) or unknown_group(request.group))
             return
         topic = self._topics.by_name(request.topic)
-        committed = [one for one in group.offsets if topic is not None and one.topic_id == topic.topic_id]
+        committed = [one for one in stored_partitions(group) if topic is not None and one.topic_id == topic.topic_id]
         if any(request.topic in member.topics for member in describe_members(group, self._topics)):
             message = f"group {group.name!r} has members that subscribe to topic {request.topic!r}"
             done(make_error(pb.GROUP_NOT_EMPTY, message, hint="stop them first"))
@@ -161,9 +164,14 @@ class UnaryCalls:
             command = internal_pb2.GroupCommand(group=group.name, commit_offsets=forget_command(committed))
             self._propose_raw(command, lambda result: done(result if isinstance(result, pb.Error) else None))
 
+    def store_starts(self, name: str, starts: Sequence[internal_pb2.TopicStarts], done: Callable[[bool], None]) -> None:
+        """Add to a group's topics and starts. `done` is told whether that has worked."""
+        command = internal_pb2.GroupCommand(group=name, store_starts=internal_pb2.StoreStarts(topics=starts))
+        self._propose_raw(command, lambda result: done(not isinstance(result, pb.Error)))
+
     def _partitions_of(self, name: str) -> set[TopicPartition]:
         group = self.state.groups.get(name)
-        return group.offsets.keys() | group.owners.keys() if group is not None else set()
+        return {*stored_partitions(group), *group.owners} if group is not None else set()
 
     def _hear_of(
         self,

@@ -57,6 +57,8 @@ class FeatureLevel(IntEnum):
     """Leaders ask coordinators which records their groups still need. A group records whether it has ever resumed."""
 
     RELEASE_0_9 = 15
+    GROUP_STARTS = 15
+    """A consumer group stores its topics, and where it starts without a commit. Its coordinator asks their leaders."""
 
 
 NEWEST: Final = max(FeatureLevel)

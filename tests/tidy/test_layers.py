@@ -17,7 +17,7 @@ LAYERS = {
     " < dev setup < commands __main__",
     "node/storage": "kv < log < datadir < startup",
     "node/broker": "core < leadership < repair < controller < admin < produce fetch < readers < cleanup"
-    " < consuming groups lookup queues scheduling < transactions amqp backup mqtt share_groups"
+    " < consuming groups lookup queues scheduling < transactions amqp backup mqtt share_groups starts"
     " < losses mirror unread < health < components < broker",
     "node/broker/core": "resources < peers < leader outcomes < supervisor < service registry"
     " < cluster < archive < context < leader_rpc",

@@ -7,6 +7,10 @@ from functools import partial
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import AccessDenied, RequestContext
 from quorumlog.node.api.discovery import live_endpoints
+from quorumlog.node.api.fetch_session import PartitionKey
+from quorumlog.node.broker.starts.service import Asker
+from quorumlog.node.broker.starts.watches import KafkaClient
+from quorumlog.node.groups.first_reads import FirstReads
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka.coordinator import KafkaCoordinator
 from quorumlog.node.groups.kafka.errors import GroupError, group_error
@@ -29,6 +33,19 @@ from quorumlog.node.groups.visibility import visible_group
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
+
+
+def watched_partitions(
+    api: ClientApi, context: RequestContext, client_id: str, host: str
+) -> dict[PartitionKey, FirstReads]:
+    """The partitions in which this client may be a member that is about to begin, by topic id and by name."""
+    watched: dict[PartitionKey, FirstReads] = {}
+    if (broker := api.host.broker) is not None and broker.parts.start_watches.is_watching:
+        client = KafkaClient(context.principal or "", client_id, host)
+        for topic_id, name, number, reads in broker.parts.start_watches.watched(client):
+            watched[topic_id, number] = reads
+            watched[name, number] = reads
+    return watched
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +128,22 @@ class KafkaGroupsApi:
             consumed=(one.topic for one in offsets),
         )
 
-    def fetch_offsets(self, group: str, wanted: Sequence[NamedPartition] | None, reply: Reply[OffsetsResult]) -> None:
-        """Committed offsets; None asks for all."""
+    def fetch_offsets(
+        self,
+        group: str,
+        wanted: Sequence[NamedPartition] | None,
+        reply: Reply[OffsetsResult],
+        client_id: str = "",
+        host: str = "",
+        is_connected: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Commits, and starts where there are none; None asks for all commits. The other arguments tell who asks."""
+
+        def fetch(at: KafkaCoordinator, now: float) -> None:
+            assert self.api.host.broker is not None
+            asker = Asker(KafkaClient(self.context.principal or "", client_id, host), is_connected)
+            go_on = self._owned(partial(at.offset_fetch, group, wanted, self._owned(answer)))
+            self.api.host.broker.parts.starts.before_offset_fetch(at, group, wanted or (), asker, go_on)
 
         def answer(result: OffsetsResult) -> None:
             reply(replace(result, offsets=[one for one in result.offsets if self._sees(one.topic)]))
@@ -122,7 +153,7 @@ class KafkaGroupsApi:
             group,
             reply,
             OffsetsResult,
-            lambda at, _: at.offset_fetch(group, wanted, self._owned(answer)),
+            fetch,
             described=(topic for topic, _ in wanted or ()),
             reads=True,
         )

@@ -1,6 +1,6 @@
 """The coordinator that a node runs: native groups, both of Kafka's group protocols, and Kafka's offset requests."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from quorumlog.node.groups.commits import forget_command
@@ -156,7 +156,7 @@ class KafkaCoordinator(MixedCoordinator):
     def _check_offset(self, offset: Offset) -> TopicPartition | GroupError:
         if len(offset.metadata.encode()) > self._settings.metadata_size_bytes_max:
             return GroupError.OFFSET_METADATA_TOO_LARGE
-        return self._resolve(offset[:2]) or _UNKNOWN_PARTITION
+        return self.resolve(offset[:2]) or _UNKNOWN_PARTITION
 
     def _confirm_unknown(
         self, named: Sequence[NamedPartition], errors: Sequence[GroupError], reply: Callable[[BatchResult], None]
@@ -165,15 +165,26 @@ class KafkaCoordinator(MixedCoordinator):
         unknown = [one for one, error in zip(named, errors, strict=True) if error == _UNKNOWN_PARTITION]
         retry = BatchResult(GroupError.COORDINATOR_NOT_AVAILABLE)
         self._hear_of(
-            map(self._resolve, unknown),
-            lambda: reply(retry if any(map(self._resolve, unknown)) else BatchResult(GroupError.NONE, errors)),
+            map(self.resolve, unknown),
+            lambda: reply(retry if any(map(self.resolve, unknown)) else BatchResult(GroupError.NONE, errors)),
             lambda behind: reply(retry),
         )
 
     def offset_fetch(
-        self, name: str, wanted: Sequence[NamedPartition] | None, reply: Callable[[OffsetsResult], None]
+        self,
+        name: str,
+        wanted: Sequence[NamedPartition] | None,
+        reply: Callable[[OffsetsResult], None],
+        earliest: Mapping[TopicPartition, int] | None = None,
     ) -> None:
-        """OffsetFetch, of all committed partitions where `wanted` is None."""
+        """OffsetFetch, of all committed partitions where `wanted` is None.
+
+        A named partition without a commit gets its start. That is raised to the partition's `earliest` offset, because
+        a client that is out of range would jump to the end.
+        """
+        if not self._leading:
+            reply(OffsetsResult(GroupError.NOT_COORDINATOR))
+            return
         if len(wanted or ()) > self._settings.commit_partitions_max:
             reply(OffsetsResult(GroupError.INVALID_REQUEST))
             return
@@ -182,18 +193,20 @@ class KafkaCoordinator(MixedCoordinator):
             group = self.state.groups.get(name) or Group(name)
             named = sorted(self._named(group.offsets)) if wanted is None else dict.fromkeys(wanted)
             unstable = set(self._named(group.unstable()))
-            offsets = [self._committed(group, one)._replace(unstable=one in unstable) for one in named]
+            offsets = [self._position(group, one, earliest or {})._replace(unstable=one in unstable) for one in named]
             reply(OffsetsResult(GroupError.NONE, offsets))
 
         # A stale catalogue must not turn into "nothing committed", which resets the consumer's position.
-        partitions = self._partitions_of(name) if wanted is None else map(self._resolve, wanted)
+        partitions = self._partitions_of(name) if wanted is None else map(self.resolve, wanted)
         retry = OffsetsResult(GroupError.COORDINATOR_LOAD_IN_PROGRESS)  # the one error here that all clients retry
         self._hear_of(partitions, answer, lambda behind: reply(retry))
 
-    def _committed(self, group: Group, named: NamedPartition) -> Offset:
-        partition = self._resolve(named)
-        if partition is None or (committed := group.offsets.get(partition)) is None:
+    def _position(self, group: Group, named: NamedPartition, earliest: Mapping[TopicPartition, int]) -> Offset:
+        if (partition := self.resolve(named)) is None:
             return Offset(*named)
+        if (committed := group.offsets.get(partition)) is None:
+            start = group.start(partition)
+            return Offset(*named) if start is None else Offset(*named, max(start, earliest.get(partition, 0)))
         epoch = committed.kafka_leader_epoch
         return Offset(*named, committed.offset, -1 if epoch is None else epoch, committed.metadata)
 
@@ -208,7 +221,7 @@ class KafkaCoordinator(MixedCoordinator):
             return
         subscribed = {topic for member in describe_members(group, self._topics) for topic in member.topics}
         checked = [
-            GroupError.GROUP_SUBSCRIBED_TO_TOPIC if one[0] in subscribed else self._resolve(one) or _UNKNOWN_PARTITION
+            GroupError.GROUP_SUBSCRIBED_TO_TOPIC if one[0] in subscribed else self.resolve(one) or _UNKNOWN_PARTITION
             for one in named
         ]
 
@@ -222,7 +235,8 @@ class KafkaCoordinator(MixedCoordinator):
         forget = forget_command([one for one in checked if isinstance(one, TopicPartition)])
         self._propose_raw(GroupCommand(group=name, commit_offsets=forget), applied)
 
-    def _resolve(self, named: NamedPartition) -> TopicPartition | None:
+    def resolve(self, named: NamedPartition) -> TopicPartition | None:
+        """The partition of this name, if this node knows it."""
         topic = self._topics.by_name(named[0])
         return TopicPartition(topic.topic_id, named[1]) if topic and 0 <= named[1] < topic.partitions else None
 

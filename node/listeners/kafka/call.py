@@ -99,6 +99,8 @@ class ClientState:
     metadata_delayed_at: float = float("-inf")
     overdue: bool = False
     """The node is cut off, and closes the connection rather than leave the client without a leader once more."""
+    has_closed: bool = False
+    """Whether the connection has ended."""
     share_member: bool = False
     """Whether it carries a share consumer's heartbeats."""
     share_leave_number: int = 0

@@ -129,6 +129,7 @@ class KafkaConnection(BaseConnection):
         if self._listed is not None:
             contact_of(self._node.api).watchers.pop(self._on_cut_off, None)
         self._disconnected = True
+        self._client.has_closed = True
         self.wake()
 
     def _on_cut_off(self) -> None:

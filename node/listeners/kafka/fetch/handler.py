@@ -11,6 +11,7 @@ from quorumlog.node.listeners.kafka.batches import empty_batch, kafka_slices, la
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message, ProtocolError
 from quorumlog.node.listeners.kafka.errors import Code, text_of
+from quorumlog.node.listeners.kafka.fetch.first_reads import note_fetch
 from quorumlog.node.listeners.kafka.fetch.follower_reads import ReadRoute, route_of
 from quorumlog.node.listeners.kafka.fetch.sessions import KafkaFetchSession, is_full
 from quorumlog.node.listeners.kafka.partitions import check_epoch, partition_number, read_code_of
@@ -37,6 +38,7 @@ def _fetch(call: Call) -> None:
     limiter = limiter_of(call.api, call.context.principal)
     sessions = call.node.fetch_sessions
     by_id = call.version >= _TOPIC_IDS_FROM
+    note_fetch(call, by_id)
     session = sessions.begin(call.connection, call.context, call.request, by_id, call.began)
     if isinstance(session, Code):
         call.reply({"error_code": session})

@@ -8,6 +8,7 @@ from quorumlog.node.api.records import kafka_epoch_at, kafka_epoch_end
 from quorumlog.node.listeners.kafka.call import Api, Call
 from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code
+from quorumlog.node.listeners.kafka.fetch.first_reads import note_listed
 from quorumlog.node.listeners.kafka.partitions import check_epoch, partition_number, read_code_of, topic_name
 from quorumlog.node.replica.leader_epochs import kafka_epoch
 from quorumlog.proto import client_pb2 as pb
@@ -44,6 +45,8 @@ def _look_up(name: str, index: str, describe: Callable[[Call, Message, pb.Listed
     call.blocks_pipeline = len(request.partitions) > 1  # each takes kilobytes until it is answered
 
     def respond(response: pb.ListOffsetsResponse) -> Iterator[None]:
+        if describe is _offset:
+            note_listed(call, response.offsets)
         offsets = iter(response.offsets)
         topics = []
         for topic in call.request["topics"]:

@@ -5,7 +5,7 @@ its quiet partitions are not read again either.
 """
 
 from collections import OrderedDict
-from collections.abc import Hashable
+from collections.abc import Container, Hashable
 from dataclasses import replace
 from typing import Final
 
@@ -139,6 +139,11 @@ class KafkaFetchSessions:
             self._last_id = self._last_id % _INT32_MAX + 1
             session.id = self._last_id
         return session.id
+
+    def partitions_of(self, connection: Hashable) -> Container[PartitionKey]:
+        """The partitions of a connection's latest fetch."""
+        session = self._sessions.get(connection)
+        return () if session is None else session.wanted
 
     def close(self, connection: Hashable) -> None:
         """End a connection's session, if it has one."""

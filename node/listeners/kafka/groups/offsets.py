@@ -41,6 +41,7 @@ def _offset_commit(call: Call) -> None:
 
 def _offset_fetch(call: Call) -> None:
     batched = call.version >= 8
+    client = call.client
     wanted: dict[str, list[NamedPartition] | None] = {}
     for group in call.request["groups"] if batched else [call.request]:
         named = wanted.setdefault(group["group_id"], [])
@@ -64,7 +65,9 @@ def _offset_fetch(call: Call) -> None:
                 }
             )
 
-        groups_api(call).fetch_offsets(name, wanted[name], call.then(fetched))
+        groups_api(call).fetch_offsets(
+            name, wanted[name], call.then(fetched), call.client_id, call.client_host, lambda: not client.has_closed
+        )
 
     def answer(groups: dict[str, Message]) -> None:
         call.reply({"groups": [{"group_id": name, **group} for name, group in groups.items()]})

@@ -1,0 +1,1 @@
+"""Finds where consumer groups start in the partitions in which they have no commit. See `groups/starts.py`."""
