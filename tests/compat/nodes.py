@@ -1,6 +1,7 @@
 """Sets up nodes of any version."""
 
 import fcntl
+import shutil
 import subprocess
 import tempfile
 from contextlib import contextmanager
@@ -15,11 +16,17 @@ from tests.harness.waiting import until
 RECORDED = HERE / "recorded"
 # Recorded groups must not expire as the recording gets older.
 SETTINGS = {"group_retention_seconds": 1_000_000_000, "retention_check_seconds": 0.2}
-THREE_NODES = ("0.7", "0.1", "0.3", "0.6", "0.7-from-0.1", "0.7-from-0.3")
-"""The recordings of whole clusters; append to it. Those below level 13 hold sample_replicas.py, else sample_data.py.
+THREE_NODES = ("0.7", "0.1", "0.3", "0.6", "0.7-from-0.1", "0.7-from-0.3", "0.8", "0.8-from-0.7")
+"""The recordings of whole clusters; append to it.
 
-In `0.7-from-X`, release 0.7 has run a cluster that release X had created, without raising its level.
+In `Y-from-X`, release Y has run a cluster that release X had created, without raising its level.
 """
+WITH_SAMPLES = ("0.7", "0.8")
+"""Those of THREE_NODES that hold sample_data.py. The others hold sample_replicas.py."""
+SAMPLE_LISTENERS = ("kafka", "amqp", "mqtt", "schema_registry")
+"""Those that sample_data.py needs."""
+LAKE = Path("/tmp/quorumlog-test-lake")
+"""The place of a recorded archive with an Iceberg table, which holds absolute paths."""
 
 
 def listen(node, listeners, **settings):
@@ -36,9 +43,9 @@ def unpack(kind, version, folder):
 
 
 def start_on_recorded_data(node, version):
-    """Start a single node on a release's data folder. This version migrates it."""
+    """Start a single node on the data folder of a release up to 0.6, and migrate it."""
     unpack("data", version, node.folder)
-    listen(node, RELEASES[version].listeners, **({"migrate": True} if node.program is None else {}))
+    listen(node, RELEASES[version].listeners, migrate=True)
     start_with_login(node)
 
 
@@ -56,6 +63,18 @@ def start_with_login(node):
 
     node.start()
     until(serves, "the node serves")
+
+
+@contextmanager
+def at_the_lake():
+    """Reserve LAKE, which does not exist yet, and delete it afterwards."""
+    with LAKE.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        shutil.rmtree(LAKE, ignore_errors=True)
+        try:
+            yield
+        finally:
+            shutil.rmtree(LAKE, ignore_errors=True)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
     cluster    three nodes with one of everything, and their backup
     replicas   three small nodes whose snapshots differ; VERSION may be such as 0.7-from-0.3
     data       a single node with one of everything, and its backup, as recorded up to 0.6
+    lake       an archive with its Iceberg table, and the single node that serves it
     archive, setup, sql
     names      what the manual shows; record it again whenever surface.py learns to list more
 
@@ -21,7 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.compat.documented import NAMES, SURFACE_DATA, documented, manual_of
-from tests.compat.nodes import RECORDED, at_recorded_addresses, listen, start_on_recorded_data
+from tests.compat.nodes import LAKE, RECORDED, at_recorded_addresses, at_the_lake, listen, start_on_recorded_data
 from tests.compat.release import RELEASES, Release
 from tests.compat.sample_data import CLI_LOGIN, USER
 from tests.compat.sample_setup import write_set_up_folder
@@ -134,6 +135,19 @@ def record_archive(release, cluster):
     pack(cluster.folder / "archive", release.version)
 
 
+def record_lake(release, cluster):
+    (node,) = cluster.processes
+    listen(node, ("schema_registry",), archive=str(LAKE))
+    with at_the_lake():
+        LAKE.mkdir()
+        cluster.up()
+        release.run("tests.compat.sample_lake", json.dumps(node.addresses), LAKE)
+        node.kill()
+        shutil.copytree(LAKE, cluster.folder / "lake/archive")
+    shutil.copytree(node.data, cluster.folder / "lake/data")
+    pack(cluster.folder / "lake", release.version)
+
+
 def record_sql(release, cluster):
     (folder := release.folder / "sql").mkdir()
     with Postgres() as postgres, MariaDB() as mariadb:
@@ -163,6 +177,7 @@ def main(name, what):
         "archive": record_archive,
         "cluster": record_cluster,
         "data": record_data,
+        "lake": record_lake,
         "names": record_names,
         "replicas": partial(record_replicas, name=name),
         "setup": record_setup,

@@ -60,6 +60,13 @@ RELEASES = {
         ("log", "kafka", "amqp", "queue", "messaging", "mqtt"),
         has_backups=True,
     ),
+    "0.8": Facts(
+        "2e25cdaaa9b604a125de69c898f30052dee0ef32",
+        14,
+        ("http", "kafka", "amqp", "console", "management", "mqtt", "schema_registry"),
+        ("log", "kafka", "amqp", "queue", "messaging", "mqtt"),
+        has_backups=True,
+    ),
 }
 *_, PREVIOUS = RELEASES
 """The latest release. A rolling upgrade starts from it, and programs that follow its manual keep working."""
@@ -69,6 +76,10 @@ os.environ["PYTHONPATH"] = sys.path[0]  # for child processes
 sys.dont_write_bytecode = False  # or every start compiles the release again
 runpy.run_module(sys.argv.pop(1), run_name="__main__")
 """
+
+
+def git(*arguments: str) -> bytes:
+    return subprocess.check_output(["git", *arguments], cwd=HERE.parents[1])
 
 
 def in_history() -> bool:
@@ -84,15 +95,13 @@ class Release:
     def __init__(self, folder: Path, version: str) -> None:
         self.folder, self.version, self.facts = folder, version, RELEASES[version]
         self.node = (str(folder), "quorumlog.node")
-        parts = ("chaos", "node", "proto", "raft")
-        command = ["git", "archive", self.facts.commit, "pyproject.toml", "client", *parts]
-        subprocess.run(
-            ["tar", "-x"], input=subprocess.check_output(command, cwd=HERE.parents[1]), cwd=folder, check=True
-        )
-        package = (folder / "client").rename(folder / "quorumlog")
-        for part in parts:
-            (folder / part).rename(package / part)
-        project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+        pyproject = tomllib.loads(git("show", f"{self.facts.commit}:pyproject.toml").decode())
+        # Sorted, so that a package comes before those within it.
+        for package, source in sorted(pyproject["tool"]["setuptools"]["package-dir"].items()):
+            target = folder.joinpath(*package.split("."))
+            target.mkdir()
+            subprocess.run(["tar", "-x"], input=git("archive", f"{self.facts.commit}:{source}"), cwd=target, check=True)
+        project = pyproject["project"]
         info = folder / f"quorumlog-{project['version']}.dist-info"
         info.mkdir()
         (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: quorumlog\nVersion: {project['version']}\n")

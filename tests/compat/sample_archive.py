@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import quorumlog
 from quorumlog.cli.main import main
+from tests.compat.sample_part import PASSWORD, USER
 
 
 class Sent(NamedTuple):
@@ -49,6 +50,7 @@ def record(bootstrap, place):
                 producer.send(topic, partition=0, **one._asdict())
 
     with quorumlog.connect(bootstrap) as client:
+        client.users.create(USER, PASSWORD)  # record.py has the commands log in
         for topic in "odd", "gap", "linked", "expired":
             client.topics.create(topic, partitions=1)
 

@@ -25,6 +25,8 @@ from quorumlog.proto import client_pb2 as pb
 from tests.compat.sample_messaging import ConsumeGroup, GroupDeadLetter, RequestId, TemporaryGroup
 from tests.compat.sample_mqtt import MqttExactResume, MqttFleet, MqttRetained, MqttSession, MqttShare, MqttWills
 from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, USER, YEAR, Part
+from tests.compat.sample_readers import GeneratedGroups, MissedRecords, Mqtt3Sessions, NamedGroups
+from tests.compat.sample_schemas import Schemas
 from tests.harness.waiting import WAIT, until
 
 LOGIN = {} if quorumlog.__version__ == "0.1.0" else {"user": USER, "password": PASSWORD}
@@ -107,14 +109,10 @@ class Kafka(Part):
     level, suffix = 7, "-kafka"  # it logs in
     protocols = ("classic", "consumer")
 
-    def settings(self):
-        login = {"sasl.mechanism": "SCRAM-SHA-512", "sasl.username": USER, "sasl.password": PASSWORD}
-        return {"bootstrap.servers": self.addresses["kafka"], "security.protocol": "SASL_PLAINTEXT", **login}
-
     def consumer(self, protocol, name=None):
         group = {"group.id": name or f"{self.name}-{protocol}", "group.protocol": protocol, "fetch.wait.max.ms": 10}
         offsets = {"auto.offset.reset": "earliest", "enable.auto.commit": False, "check.crcs": True}
-        consumer = ck.Consumer(self.settings() | group | offsets)
+        consumer = ck.Consumer(self.kafka_settings() | group | offsets)
         consumer.subscribe([self.name])
         return consumer
 
@@ -123,7 +121,7 @@ class Kafka(Part):
         for codec in CODECS:
             # An idempotent producer is slow to start, so only one of them compresses.
             options = {"compression.type": codec or "none", "enable.idempotence": not codec or codec == "zstd"}
-            producer = ck.Producer(self.settings() | options)
+            producer = ck.Producer(self.kafka_settings() | options)
             producer.list_topics(self.name, WAIT)
             for key, value, headers in RECORDS:
                 producer.produce(self.name, value, key, headers=list(headers), timestamp=SECONDS * 1000)
@@ -449,7 +447,7 @@ class ShareGroup(Kafka):
     def accept_one(self, value):
         with self.client.producer() as producer:
             producer.send(self.name, value)
-        with ck.ShareConsumer(self.settings() | {"group.id": self.name, "fetch.wait.max.ms": 10}) as consumer:
+        with ck.ShareConsumer(self.kafka_settings() | {"group.id": self.name, "fetch.wait.max.ms": 10}) as consumer:
             consumer.subscribe([self.name])
             assert until(lambda: [message.value() for message in consumer.poll(0.1)]) == [value]
             assert not any(consumer.commit_sync(WAIT).values())
@@ -459,13 +457,13 @@ class ShareGroup(Kafka):
         entry = admin.ConfigEntry(
             "share.auto.offset.reset", "earliest", incremental_operation=admin.AlterConfigOpType.SET
         )
-        kafka = admin.AdminClient(self.settings())
+        kafka = admin.AdminClient(self.kafka_settings())
         group = admin.ConfigResource("group", self.name, incremental_configs=[entry])
         kafka.incremental_alter_configs([group])[group].result(WAIT)
         self.accept_one(b"accepted")
 
     def check(self):
-        kafka, group = admin.AdminClient(self.settings()), admin.ConfigResource("group", self.name)
+        kafka, group = admin.AdminClient(self.kafka_settings()), admin.ConfigResource("group", self.name)
         assert kafka.describe_configs([group])[group].result(WAIT)["share.auto.offset.reset"].value == "earliest"
         self.accept_one(b"next")
 
@@ -869,12 +867,77 @@ class ArchiverGroup(Part):
         assert [one.offset for one in offsets if one.topic == self.name] == [2]
 
 
+class ExhaustedLetter(Amqp):
+    """A message that has used up its attempts in a quorum queue without a dead-letter exchange."""
+
+    level = 14
+    suffix = "-exhausted"
+
+    def letters(self):
+        queues = [one.name for one in self.client.queues.list() if one.name.startswith(f"amqp.{self.name}.")]
+        return [record.value for name in queues if name.endswith(".dead") for record in self.client.queues.peek(name)]
+
+    def write(self):
+        self.client.amqp.create_vhost(self.name)
+        channel = self.channel()
+        channel.queue_declare("jobs", durable=True, arguments={"x-queue-type": "quorum", "x-delivery-limit": 0})
+        channel.basic_publish("", "jobs", b"poison")
+        channel.basic_reject(channel.basic_get("jobs")[0].delivery_tag, requeue=True)
+        until(lambda: self.letters() == [b"poison"])
+
+    def check(self):
+        assert self.letters() == [b"poison"]
+        assert self.channel().queue_declare("jobs", passive=True).method.message_count == 0
+
+
+class ManualRun(Part):
+    level = 14
+    suffix = "-manual"
+
+    def write(self):
+        self.client.topics.create(self.name, partitions=1, configs=FOREVER)
+        self.client.schedules.put("leap", self.name, "run", cron="0 3 29 2 *")
+        self.client.schedules.pause("leap", self.name)
+        self.client.schedules.run("leap", self.name)
+
+    def check(self):
+        (schedule,) = self.client.schedules.list(self.name)
+        assert schedule.last_run
+        assert self.values() == [b"run"]
+
+
+class KeptTombstone(Part):
+    """An expired tombstone that hides a value in another partition of a topic that has grown."""
+
+    level = 14
+    suffix = "-tombstone"
+
+    def records(self):
+        return {(record.partition, record.key, record.value) for record in self.read()}
+
+    def write(self):
+        prompt = {"segment.ms": "1", "delete.retention.ms": "1", "max.compaction.lag.ms": "1"}
+        self.client.topics.create(self.name, partitions=1, configs={"cleanup.policy": "compact", **prompt})
+        with self.client.producer() as producer:
+            producer.send(self.name, "hidden", key="moved").result()
+        self.client.topics.add_partitions(self.name, total=2)
+        with self.client.producer() as producer:
+            for key, value in ("moved", None), ("expired", None), ("last", "kept"):
+                producer.send(self.name, value, key=key, partition=1).result()
+        until(lambda: (1, b"expired", None) not in self.records())
+
+    def check(self):
+        assert self.records() == {(0, b"moved", b"hidden"), (1, b"moved", None), (1, b"last", b"kept")}
+
+
 PARTS = (Log, Users, HeldMessage, AlteredTopic, Kafka, Queues, AttachedQueue, Timers, Amqp, Transactions, Compacted)
 PARTS += (TeamSettings, FollowingQueue, PausedSchedule, AmqpExtensions, ShareGroup, SwitchedGroup, Mirror)
 PARTS += (LimitedQueue, CompressedTopic, Logins, Stream, Outbox)
 PARTS += (KeptRows, KeyIndex, CeleryResults, RetriedMessage, TokenUsers)
 PARTS += (RequestId, ConsumeGroup, MoveInFlight, Chord, MqttRetained, MqttSession, MqttWills, MqttShare)
 PARTS += (GroupDeadLetter, MqttExactResume, MqttFleet, WrongTimestamp, ArchiverGroup, TemporaryGroup)
+PARTS += (NamedGroups, GeneratedGroups, MissedRecords, Mqtt3Sessions, Schemas)
+PARTS += (ExhaustedLetter, ManualRun, KeptTombstone)
 
 
 def run(action, name, level, addresses, *, restored=False):

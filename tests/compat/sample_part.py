@@ -46,6 +46,11 @@ class Part:
             call = getattr(getattr(client_pb2_grpc, f"{service}Stub")(channel), method)
             return call(getattr(pb, f"{method}Request")(**fields), timeout=WAIT, metadata=GRPC_LOGIN)
 
+    def kafka_settings(self):
+        """For confluent-kafka."""
+        login = {"sasl.mechanism": "SCRAM-SHA-512", "sasl.username": USER, "sasl.password": PASSWORD}
+        return {"bootstrap.servers": self.addresses["kafka"], "security.protocol": "SASL_PLAINTEXT", **login}
+
     def committed(self, group):
         """The group's committed offsets, by partition."""
         offsets = self.client.groups.describe(group).offsets

@@ -11,6 +11,7 @@ HOSTS = ("127.0.6.1", "127.0.6.2", "127.0.6.3")
 TEN_YEARS = "--days=3650"
 """The certificates' lifetime. A recorded folder is checked years later."""
 CHOICES = {"0.7": ("--passwords", "--mqtt-client-certificates=optional", "--backup=/var/backups/quorumlog")}
+CHOICES["0.8"] = (*CHOICES["0.7"], "--schema-registry", "--archive=/mnt/quorumlog-archive")
 """By release: further options that its set-up folder remembers."""
 
 

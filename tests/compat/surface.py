@@ -28,6 +28,7 @@ from quorumlog.node.setup.host import main as host
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.node.web import app
 from quorumlog.node.web.rabbitmq.routes import ROUTES
+from quorumlog.node.web.registry import routes as registry
 from tests.compat.responses import responses
 from tests.compat.sample_data import LOGIN
 
@@ -209,13 +210,17 @@ def management_routes():
         yield from ((f"management route {path}", methods) for path in paths.split())
 
 
+def registry_routes():
+    for segments, methods in registry.ROUTES._patterns:
+        yield f"registry route {'/'.join(segments) or '/'}", methods
+
+
 def surface(addresses):
     """The facts by owner."""
     parts = (python_names(), admin_objects(addresses["client"]), commands(), protobuf(), settings(), metrics())
     found = {}
-    for owner, facts in itertools.chain(
-        *parts, programs(), console_routes(), management_routes(), responses(addresses)
-    ):
+    routes = (console_routes(), management_routes(), registry_routes())
+    for owner, facts in itertools.chain(*parts, programs(), *routes, responses(addresses)):
         found.setdefault(owner, {}).update(dict.fromkeys(facts))
     return found
 

@@ -1,4 +1,4 @@
-"""This version reads the recorded archives of format 1: an early one, and that of 0.7. See sample_archive.py."""
+"""This version reads the recorded archives of format 1: an early one, and each release's. See sample_archive.py."""
 
 import asyncio
 from datetime import UTC, datetime, timedelta
@@ -15,6 +15,7 @@ from tests.compat import sample_archive as sample
 from tests.compat.nodes import unpack
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+VERSIONS = ("format-1", "0.7", "0.8")
 LOST = "lost"
 EXPIRED = "expired"
 
@@ -48,13 +49,13 @@ def contents(place, topic):
         ("expired", {0: EXPIRED, 1: sample.NOT_EXPIRED}),
     ],
 )
-@pytest.mark.parametrize("version", ["format-1", "0.7"])
+@pytest.mark.parametrize("version", VERSIONS)
 def test_every_record_comes_back_unchanged(version, topic, expected, tmp_path):
     assert contents(unpack("archive", version, tmp_path), topic) == expected
 
 
 @pytest.mark.parametrize("topic", ["gap", "linked", "expired"])
-@pytest.mark.parametrize("version", ["format-1", "0.7"])
+@pytest.mark.parametrize("version", VERSIONS)
 def test_an_archiver_goes_on(version, topic, tmp_path):
     place = unpack("archive", version, tmp_path)
     before = contents(place, topic)

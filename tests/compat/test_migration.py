@@ -29,8 +29,8 @@ from quorumlog.node.storage.startup.open import open_node
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, GroupSnapshot
 from tests.compat import sample_replicas
-from tests.compat.nodes import THREE_NODES, listen, on_recorded_cluster
-from tests.compat.release import RELEASES, Release, in_history
+from tests.compat.nodes import THREE_NODES, WITH_SAMPLES, listen, on_recorded_cluster
+from tests.compat.release import PREVIOUS, RELEASES, Release, in_history
 from tests.harness.ports import free_dev_port
 from tests.harness.waiting import until
 
@@ -49,7 +49,7 @@ def level_of(recording):
     return RELEASES[recording.rpartition("-")[2]].level
 
 
-BELOW_LEVEL_13 = [recording for recording in THREE_NODES if level_of(recording) < OLDEST_SERVED]
+WITH_REPLICAS = [recording for recording in THREE_NODES if recording not in WITH_SAMPLES]
 
 
 def start(node, **settings):
@@ -118,7 +118,7 @@ def check_migrated(cluster, recording):
     assert topic.had_codec == (level_of(recording) >= 10)
 
 
-@pytest.mark.parametrize("recording", BELOW_LEVEL_13)
+@pytest.mark.parametrize("recording", WITH_REPLICAS)
 def test_all_replicas_have_the_same_state_after_the_migration(cluster, recording):
     recorded = [newest_snapshots(node, [CLUSTER_GROUP_ID])[CLUSTER_GROUP_ID].index for node in cluster.processes]
     assert recorded[0] > recorded[1] > recorded[2]
@@ -128,7 +128,7 @@ def test_all_replicas_have_the_same_state_after_the_migration(cluster, recording
 
 
 @pytest.mark.sweep(quick=2)
-@pytest.mark.parametrize("recording", BELOW_LEVEL_13)
+@pytest.mark.parametrize("recording", WITH_REPLICAS)
 def test_a_migration_that_is_killed_half_way_goes_on_without_the_flag(cluster, recording):
     """First with only the new format written, then once a single node knows the new level, then at any time."""
     rng = random.Random(recording)
@@ -155,7 +155,7 @@ def contents(folder):
     return {path: hashlib.sha256(path.read_bytes()).digest() for path in folder.rglob("*") if path.is_file()}
 
 
-@pytest.mark.parametrize("recording", ["0.1", "0.7-from-0.3"])
+@pytest.mark.parametrize("recording", ["0.1", "0.8-from-0.7"])
 def test_without_the_flag_a_node_changes_nothing_and_says_what_to_do(cluster):
     node = cluster.node(1)
     before = contents(node.data)
@@ -169,15 +169,15 @@ def test_without_the_flag_a_node_changes_nothing_and_says_what_to_do(cluster):
 
 
 @needs_history
-@pytest.mark.parametrize("recording", ["0.6"])
+@pytest.mark.parametrize("recording", ["0.8-from-0.7"])
 def test_old_programs_are_shut_out_first_and_no_client_is_served_until_the_level_has_risen(cluster, tmp_path):
     first, second, third = cluster.processes
     (tmp_path / "release").mkdir()
-    old = Release(tmp_path / "release", "0.6")
+    old = Release(tmp_path / "release", "0.7")
     second.program = old.node
     start(second)
     start(first, migrate=True)
-    until(lambda: "supports only feature level 12" in second.output(), "the old node is told why it is refused")
+    until(lambda: "supports only feature level 13" in second.output(), "the old node is told why it is refused")
     with pytest.raises(grpc.RpcError, match="migrated"):
         first.admin.CreateTopic(pb.CreateTopicRequest(name="early", replicas=1), timeout=10)
     assert "MIGRATING" in [finding.code for finding in first.status().findings]
@@ -185,31 +185,31 @@ def test_old_programs_are_shut_out_first_and_no_client_is_served_until_the_level
 
     start(third, migrate=True)
     until(lambda: first.status().feature_level == OLDEST_SERVED, "a majority has migrated")
-    assert second.status().feature_level == 12
+    assert second.status().feature_level == 13
     second.stop()
     second.program = None
     start(second, migrate=True)
-    check_migrated(cluster, "0.6")
+    check_migrated(cluster, "0.8-from-0.7")
 
 
 @needs_history
-@pytest.mark.parametrize("recording", ["0.7-from-0.3"])
-def test_a_node_that_joins_0_7_with_an_empty_folder_leaves_raising_the_level_to_the_operator(cluster, tmp_path):
+@pytest.mark.parametrize("recording", ["0.8-from-0.7"])
+def test_a_node_that_joins_0_8_with_an_empty_folder_leaves_raising_the_level_to_the_operator(cluster, tmp_path):
     first, second, third = cluster.processes
     (tmp_path / "release").mkdir()
-    old = Release(tmp_path / "release", "0.7")
+    old = Release(tmp_path / "release", PREVIOUS)
     third.data.rename(tmp_path / "lost")
     first.program = old.node
     second.program = old.node
     for node in cluster.processes:
         start(node)
     until(lambda: (status := third.status()) and status.state == "migrating", "it is readmitted")
-    assert first.status().feature_level == 9
-    old.run("quorumlog", "cluster", "upgrade", "--to=13", "-b", first.client_address)
+    assert first.status().feature_level == 13
+    old.run("quorumlog", "cluster", "upgrade", "--to=14", "-b", first.client_address)
     until(lambda: third.status().state == "member", "it serves")
 
 
-@pytest.mark.parametrize("version", ["0.1", "0.7"])
+@pytest.mark.parametrize("version", ["0.1", PREVIOUS])
 @needs_history
 def test_dev_migrates_its_folder_to_the_newest_level(tmp_path, version):
     def run_dev(command, program):

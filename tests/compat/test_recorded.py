@@ -14,7 +14,15 @@ from quorumlog.node.setup.host import software
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.node.storage.datadir.identity import load_identity
 from tests.compat import sample_data
-from tests.compat.nodes import listen, on_recorded_cluster, start_on_recorded_data, start_with_login, unpack
+from tests.compat.nodes import (
+    SAMPLE_LISTENERS,
+    WITH_SAMPLES,
+    listen,
+    on_recorded_cluster,
+    start_on_recorded_data,
+    start_with_login,
+    unpack,
+)
 from tests.compat.release import PREVIOUS, RELEASES
 from tests.compat.sample_messaging import RequestId
 from tests.compat.sample_setup import CHOICES, manifest_in, nodes_in
@@ -23,7 +31,7 @@ from tests.harness.waiting import until
 from tests.setup.machines import use_no_index
 
 SAMPLES = ("flushed", "unflushed")
-SINGLE_NODES = [version for version in reversed(RELEASES) if RELEASES[version].level < OLDEST_SERVED]
+SINGLE_NODES = [version for version in reversed(RELEASES) if version not in WITH_SAMPLES]
 WITH_BACKUPS = [version for version in reversed(RELEASES) if RELEASES[version].has_backups]
 
 
@@ -78,6 +86,15 @@ def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, versi
     check_samples(node, version)
 
 
+def start_three_nodes(cluster, version, **settings):
+    """Start them, and wait until all serve."""
+    for node in cluster.processes:
+        listen(node, RELEASES[version].listeners, **settings)
+        node.start()
+    with quorumlog.connect(cluster.bootstrap, **sample_data.LOGIN) as client:
+        until(lambda: all(node.state == "member" for node in client.cluster.status().nodes), "all nodes are up")
+
+
 @pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.timeout(400)
@@ -85,14 +102,22 @@ def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, versi
 def test_three_nodes_of_the_previous_release_open_without_a_flag_and_stay_whole(make_cluster, level):
     cluster = make_cluster(nodes=3)
     with on_recorded_cluster(cluster, PREVIOUS):
-        for node in cluster.processes:
-            listen(node, RELEASES[PREVIOUS].listeners)
-            node.start()
+        start_three_nodes(cluster, PREVIOUS)
         with quorumlog.connect(cluster.bootstrap, **sample_data.LOGIN) as client:
-            until(lambda: all(node.state == "member" for node in client.cluster.status().nodes), "all nodes are up")
             assert client.cluster.upgrade(to=level) == (RELEASES[PREVIOUS].level, level)
         check_samples(cluster.node(3), PREVIOUS)
         assert {oldest_reader(node) for node in cluster.processes} == {data_format(level)}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("version", [version for version in WITH_SAMPLES if version != PREVIOUS])
+def test_three_nodes_of_an_older_release_are_whole_after_their_migration(make_cluster, version):
+    cluster = make_cluster(nodes=3)
+    with on_recorded_cluster(cluster, version):
+        start_three_nodes(cluster, version, migrate=True)
+        check_samples(cluster.node(3), version)
+        assert {oldest_reader(node) for node in cluster.processes} == {data_format(OLDEST_SERVED)}
 
 
 @pytest.mark.sweep(quick=2)  # the newest releases
@@ -100,7 +125,7 @@ def test_three_nodes_of_the_previous_release_open_without_a_flag_and_stay_whole(
 @pytest.mark.parametrize("version", WITH_BACKUPS)
 def test_the_backup_is_restored_whole(cluster, version, tmp_path):
     (node,) = cluster.processes
-    listen(node, ("kafka", "amqp", "mqtt"))
+    listen(node, SAMPLE_LISTENERS)
     assert main(["backup", "restore", str(unpack("backup", version, tmp_path)), "-b", cluster.up().bootstrap]) == 0
     check_samples(node, version, restored=True)
 
@@ -118,7 +143,7 @@ def test_a_request_id_of_the_release_is_recognized(cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.6", "0.7"])
+@pytest.mark.parametrize("version", ["0.6", "0.7", "0.8"])
 def test_the_set_up_folder_keeps_its_authority_and_ids(version, tmp_path, monkeypatch):
     use_no_index(monkeypatch)
     folder = unpack("setup", version, tmp_path)
@@ -141,3 +166,6 @@ def test_the_set_up_folder_keeps_its_authority_and_ids(version, tmp_path, monkey
         settings = manifest["nodes"][0]["settings"]
         assert (settings["tls_client_certificates"], settings["mqtt_client_certificates"]) == (False, "optional")
         assert "/var/backups/quorumlog" in str(manifest["backup"])
+    if version == "0.8":
+        assert settings["archive"] == "/mnt/quorumlog-archive"
+        assert "schema_registry_address" in settings

@@ -12,7 +12,7 @@ import quorumlog
 from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST
 from tests.compat import sample_data
-from tests.compat.nodes import listen
+from tests.compat.nodes import SAMPLE_LISTENERS, listen
 from tests.compat.sample_mqtt import CONTENT_TYPE, RETAIN, RawDevice
 from tests.compat.sample_part import PASSWORD, USER
 from tests.harness.waiting import until
@@ -29,6 +29,7 @@ MIRRORED_PARTS = (
     sample_data.RequestId,
     sample_data.Chord,
     sample_data.MqttRetained,
+    sample_data.Schemas,
 )
 """Those that keep all their state in topics and offsets."""
 
@@ -40,7 +41,7 @@ def start(make_cluster):
     def start(nodes):
         cluster = make_cluster(nodes=nodes)
         for node in cluster.processes:
-            listen(node, ("kafka", "amqp", "mqtt"))
+            listen(node, SAMPLE_LISTENERS)
         with quorumlog.connect(cluster.up().bootstrap) as client:
             client.users.create(USER, PASSWORD)
         return cluster

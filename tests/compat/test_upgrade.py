@@ -10,6 +10,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import quorumlog
+from quorumlog.core.versions import OLDEST_RELEASE
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
@@ -17,7 +18,7 @@ from quorumlog.proto.mirrors.health import SILENT_SECONDS
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from tests.archive.archivers import Archive, read, send
 from tests.compat import sample_data
-from tests.compat.nodes import listen
+from tests.compat.nodes import SAMPLE_LISTENERS, listen
 from tests.compat.release import PREVIOUS, Release, in_history
 from tests.compat.workload import PARTITIONS
 from tests.harness.waiting import until
@@ -26,13 +27,19 @@ from tests.security.site import PASSWORD, acl_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")]
 
-LISTENERS = {"kafka", "amqp", "mqtt"}
+LISTENERS = set(SAMPLE_LISTENERS)
 TOPIC_WORKLOADS = {"log", "kafka"}
 
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
     return Release(tmp_path_factory.mktemp("release"), PREVIOUS)
+
+
+@pytest.fixture(scope="module")
+def oldest(tmp_path_factory):
+    """The oldest release whose nodes this client accepts."""
+    return Release(tmp_path_factory.mktemp("oldest"), ".".join(map(str, OLDEST_RELEASE)))
 
 
 def run_cli(cluster, *arguments):
@@ -198,9 +205,10 @@ def test_the_released_client_works_at_the_newest_level(release, make_cluster):
         reader(release, "check", name, node)
 
 
-def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_cluster, tmp_path):
+@pytest.mark.parametrize("old", ["release", "oldest"])
+def test_this_version_restores_a_group_into_nodes_of_an_old_release(old, request, make_cluster, tmp_path):
     cluster = make_cluster(nodes=1)
-    install(cluster.node(1), release)
+    install(cluster.node(1), request.getfixturevalue(old))
     with quorumlog.connect(cluster.up().bootstrap) as client:
         client.topics.create("orders", partitions=1)
         with client.producer() as producer:
@@ -253,9 +261,9 @@ def check_forwarded_changes(asked, name, step):
     assert asked.admin.DescribeQuotas(pb.DescribeQuotasRequest()).settings.limits["bindings"] == step
 
 
-def test_with_a_node_of_the_release_losses_are_unknown_and_a_purge_spares_retrying_jobs(release, make_cluster):
+def test_with_a_node_of_0_7_losses_are_unknown_and_a_purge_spares_retrying_jobs(oldest, make_cluster):
     cluster = make_cluster(nodes=1)
-    install(cluster.node(1), release)
+    install(cluster.node(1), oldest)
     with cluster.up().connect() as client:
         client.queues.create("jobs", backoff="1h")
         with client.producer() as producer:
@@ -269,9 +277,9 @@ def test_with_a_node_of_the_release_losses_are_unknown_and_a_purge_spares_retryi
         cli(cluster, "queue", "delete", "jobs", "--confirm", code)
 
 
-def test_options_for_served_archives_do_not_reach_a_node_of_the_release(release, make_cluster, tmp_path):
+def test_options_for_served_archives_do_not_reach_a_node_of_0_7(oldest, make_cluster, tmp_path):
     cluster = make_cluster(nodes=1)
-    install(cluster.node(1), release)
+    install(cluster.node(1), oldest)
     with cluster.up().connect() as client:
         client.topics.create("logs", partitions=1)
         send(client, "logs", range(3))
@@ -282,9 +290,9 @@ def test_options_for_served_archives_do_not_reach_a_node_of_the_release(release,
         assert client.groups.describe("slow").lag == 3
 
 
-def test_an_archiver_knows_that_it_lacks_the_schemas_of_a_node_of_the_release(release, make_cluster, tmp_path):
+def test_an_archiver_knows_that_it_lacks_the_schemas_of_a_node_of_0_7(oldest, make_cluster, tmp_path):
     cluster = make_cluster(nodes=1)
-    install(cluster.node(1), release)
+    install(cluster.node(1), oldest)
     (tmp_path / "password").write_text(PASSWORD)
     with cluster.up().connect() as client:
         for topic in ("logs", SCHEMAS_TOPIC):

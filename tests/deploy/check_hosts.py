@@ -24,8 +24,9 @@ import pytest
 
 import quorumlog
 from quorumlog.node.setup.host.program import program
+from tests.compat.release import PREVIOUS
 from tests.deploy.guides import blocks, guide
-from tests.deploy.hosts import PREVIOUS, Files, base, booted_hosts, on_each, wheels
+from tests.deploy.hosts import PREVIOUS_COMMIT, Files, base, booted_hosts, on_each, wheels
 from tests.deploy.tools import DEPLOY, ROOT, run, tool
 from tests.deploy.unit_files import settings
 from tests.harness.waiting import until
@@ -309,7 +310,7 @@ def test_hosts_by_name_without_an_index(operator, files, tmp_path):
 
 def set_up_by_hand(hosts, operator):
     """Follow the previous release's notes on the units. Returns the administrator's variables and TLS folder."""
-    by_hand, initialize = blocks(run("git", "show", f"{PREVIOUS}:deploy/README.md", cwd=ROOT), "systemd")
+    by_hand, initialize = blocks(run("git", "show", f"{PREVIOUS_COMMIT}:deploy/README.md", cwd=ROOT), "systemd")
     initialize = initialize.replace("10.77.0.", "10.0.0.")
 
     def install(host):
@@ -317,7 +318,7 @@ def set_up_by_hand(hosts, operator):
         edit = f"s/^node_id = 1/node_id = {host.number}/; /^peers/!s/10.77.0.1/{host.address}/; s/10.77.0/10.0.0/g"
         script = by_hand.replace("node-1", f"node-{host.number}")
         script = re.sub("(?m)^(?=systemctl)", f"sed -i '{edit}' /etc/quorumlog/node.toml\n", script)
-        host.run(f"cd clone && git checkout -q {PREVIOUS} && cp -r /srv/pki .\n{script}")
+        host.run(f"cd clone && git checkout -q {PREVIOUS_COMMIT} && cp -r /srv/pki .\n{script}")
 
     operator("quorumlog cert pki --node 1=10.0.0.1 --node 2=10.0.0.2 --node 3=10.0.0.3 --client admin")
     shutil.copytree("pki", "shared/pki", ignore=shutil.ignore_patterns("authority"))
@@ -328,11 +329,11 @@ def set_up_by_hand(hosts, operator):
 
 def set_up_from_bundles(hosts, operator):
     """Follow the previous release's guide, with its own command. Returns the same as `set_up_by_hand`."""
-    page = run("git", "show", f"{PREVIOUS}:docs/cluster/cluster.md", cwd=ROOT)
+    page = run("git", "show", f"{PREVIOUS_COMMIT}:docs/cluster/cluster.md", cwd=ROOT)
     create, _, finish, administer = blocks(page, "Create a cluster")
     operator(
-        f"git clone -qsn shared/git clone && cd clone && git checkout -q {PREVIOUS}\n"
-        "python3.11 -m venv ../previous && ../previous/bin/pip install --quiet '.[node]'"
+        f"git clone -qsn shared/git clone && cd clone && git checkout -q {PREVIOUS_COMMIT}\n"
+        f"{sys.executable} -m venv ../previous && ../previous/bin/pip install --quiet '.[node]'"
     )
     operator(f". previous/bin/activate\n{create}")
     on_each(hosts, run_bundle)
@@ -340,7 +341,7 @@ def set_up_from_bundles(hosts, operator):
     return administer.splitlines()[0], "prod/pki/client-admin"
 
 
-@pytest.mark.checks("run: under systemd, from 0.7 and back", "quorumlog-host")
+@pytest.mark.checks("run: under systemd, from the previous release and back", "quorumlog-host")
 @pytest.mark.parametrize("set_up", [set_up_from_bundles, set_up_by_hand])
 def test_upgrading_and_going_back(operator, files, tmp_path, set_up):
     upgrade, upgrade_from_wheels, raise_level = guide("upgrading.md", "Steps")
@@ -348,25 +349,12 @@ def test_upgrading_and_going_back(operator, files, tmp_path, set_up):
     head = run("git", "rev-parse", "HEAD", cwd=ROOT).strip()
 
     def releases():
-        """The versions of quorumlog and of Python that the nodes run."""
-        return set(on_each(hosts, lambda host: evaluate_on(host, 'version("quorumlog"), sys.version[:4]')))
+        """The versions of quorumlog that the nodes run."""
+        return set(on_each(hosts, lambda host: evaluate_on(host, 'version("quorumlog")')))
 
     def upgrade_all():
         print(*on_each(hosts, lambda host: host.run(f"cd clone\n{upgrade}")))
-        assert releases() == {f"{quorumlog.__version__} 3.14"}
-
-    def refusals_lead_to_the_fix(host):
-        before = node_pid(host)
-        if set_up is set_up_from_bundles:  # these have the command of 0.7, which stays with Python 3.11
-            print(said := host.run("cd clone; sudo quorumlog-host upgrade .", code=1))
-            assert upgrade.strip() in said
-            print(said := host.run("sudo quorumlog-host upgrade /srv/release", code=1))
-            assert f"cannot install quorumlog {quorumlog.__version__}" in said
-        host.run("mv /usr/local/bin/python3.14 .")
-        print(said := host.run(f"cd clone\n{upgrade}", code=1))
-        assert "nodes need Python 3.14, but this is 3.11" in said
-        host.run("mv python3.14 /usr/local/bin")
-        assert node_pid(host) == before
+        assert releases() == {quorumlog.__version__}
 
     def renew_with_the_previous_folder():
         certificate = hosts[0].run("cat /etc/quorumlog/tls/tls.crt")
@@ -383,16 +371,13 @@ def test_upgrading_and_going_back(operator, files, tmp_path, set_up):
         operator("git clone -q shared/git new && pip wheel --quiet --no-deps --wheel-dir shared/release ./new")
         Path("shared/release/quorumlog-host").write_bytes(program())
         with writing(BOOTSTRAP, tmp_path / tls):
-            refusals_lead_to_the_fix(hosts[0])
-            assert releases() == {"0.7.0 3.11"}
+            assert releases() == {f"{PREVIOUS}.0"}
             print(hosts[0].run(f"cd /srv/release\n{upgrade_from_wheels}"))
             upgrade_all()
 
-            # Going back also returns to Python 3.11, unless an upgrade of the system has removed that.
-            hosts[2].run("rm /usr/bin/python3.11; ln -sf /usr/local/bin/python3.14 /usr/bin/python3")
             for host in hosts:
                 print(host.run(roll_back))
-            assert releases() == {"0.7.0 3.11", "0.7.0 3.14"}
+            assert releases() == {f"{PREVIOUS}.0"}
             upgrade_all()
             operator(f"{admin}\n{raise_level}")
             if set_up is set_up_from_bundles:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorumlog.chaos.cluster.processes import spawn
-from tests.compat.release import RELEASES
+from tests.compat.release import PREVIOUS, RELEASES
 from tests.deploy.engine import skipped_if_refused
 from tests.deploy.guides import guide, install_python
 from tests.deploy.tools import FOLDER, ROOT, run, tool
@@ -26,7 +26,7 @@ MASKED = "systemd-sysctl systemd-binfmt systemd-modules-load systemd-random-seed
 VARIABLES = "HOME=/root", "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
 """The whole environment of a command on a host."""
 BOOT_SECONDS = 180
-PREVIOUS = RELEASES["0.7"].commit
+PREVIOUS_COMMIT = RELEASES[PREVIOUS].commit
 TESTED = "node/setup/tested-versions.txt"
 
 
@@ -55,13 +55,13 @@ def base():
 
 
 def wheels():
-    """What a host would get from its index: the tested versions of this release, and of 0.7 for both Pythons."""
+    """What a host would get from its index: the tested versions of this release, and of the previous one."""
     tested = (ROOT / TESTED).read_text()
-    previous = run("git", "show", f"{PREVIOUS}:{TESTED}", cwd=ROOT)
+    previous = run("git", "show", f"{PREVIOUS_COMMIT}:{TESTED}", cwd=ROOT)
     if not (folder := _cached("wheels", tested, previous)).exists():
         partial = folder.with_suffix(".partial")
-        for python, versions in (sys.executable, tested), (sys.executable, previous), ("python3.11", previous):
-            run(python, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", partial, *versions.split())
+        for versions in tested, previous:
+            run(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", partial, *versions.split())
         partial.rename(folder)
     return folder
 

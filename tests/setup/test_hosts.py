@@ -139,19 +139,18 @@ def test_upgrading_and_going_back(setup, machine, wheel, capsys):
     assert Releases(host).current == old
     assert_record_is_kept()
 
-    # The old release's own installer says that it cannot build the new clone, and installs the new wheel.
-    assert host.run_own_installer("upgrade", ROOT) == 1
-    assert "deploy/quorumlog-host upgrade ." in capsys.readouterr().err
+    # The old release's own installer installs the new wheel, and is replaced.
+    old_installer = host.installer.read_bytes()
     assert host.run_own_installer("upgrade", wheel) == 0
     assert version(Releases(host).current) == quorumlog.__version__
-    assert "--migrate" in subprocess.check_output([host.installer, "upgrade", "--help"], text=True)
+    assert host.installer.read_bytes() != old_installer
 
     # Going back is refused while the operator has a setting that the old release lacks.
     assert host.run_installer("prod/127.0.0.1.pyz") == 0
     file = host.settings / "node.toml"
     settings = file.read_text()
-    file.write_text(settings + "migrate = true\n")
-    assert "migrate" in refused(host, capsys, "rollback")
+    file.write_text(settings + "newer_setting = true\n")
+    assert "newer_setting" in refused(host, capsys, "rollback")
     file.write_text(settings)
     assert host.run_installer("quorumlog-host", "rollback") == 0
     assert Releases(host).current == old
@@ -165,15 +164,19 @@ def test_upgrading_and_going_back(setup, machine, wheel, capsys):
 
 
 @pytest.mark.skipif(not in_history(), reason="needs the git history")
-def test_a_host_below_level_13_is_upgraded_only_with_migrate(setup, machine, wheel, capsys):
+def test_a_host_below_level_14_is_upgraded_only_with_migrate(setup, machine, wheel, capsys):
     host = machine("host")
     set_up_with_previous_release(setup, host, wheel)
     (node,) = nodes_of(host)
     host.stop([UNIT])
     shutil.rmtree(node.path("data"))
     unpack("data", "0.3", Path()).rename(node.path("data"))
+    file = host.settings / "node.toml"
+    settings = file.read_text()
+    file.write_text(settings + "migrate = true\n")  # the previous release raises the level to 13
     host.start([UNIT])
     wait_until_ready(host, [node], WAIT)
+    file.write_text(settings)
 
     before = what_runs(host)
     assert "--migrate" in refused(host, capsys, "upgrade", wheel)
@@ -182,7 +185,7 @@ def test_a_host_below_level_13_is_upgraded_only_with_migrate(setup, machine, whe
     assert what_runs(host) == before
     with pytest.raises(SystemExit):  # what cannot be undone is asked for in full
         host.run_installer("quorumlog-host", "upgrade", wheel, "--m")
-    too_old = shutil.copy(wheel, wheel.name.replace(quorumlog.__version__, "0.6.0"))
+    too_old = shutil.copy(wheel, wheel.name.replace(quorumlog.__version__, "0.7.0"))
     assert "too old" in refused(host, capsys, "upgrade", too_old, "--migrate")
 
     assert host.run_installer("quorumlog-host", "upgrade", wheel, "--migrate") == 0
