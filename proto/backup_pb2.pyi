@@ -86,6 +86,9 @@ class ExportClusterResponse(_message.Message):
 
     ERROR_FIELD_NUMBER: _builtins.int
     CLUSTER_FIELD_NUMBER: _builtins.int
+    ARCHIVE_PLACE_FIELD_NUMBER: _builtins.int
+    archive_place: _builtins.str
+    """the node's setting `archive`"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     @_builtins.property
@@ -95,10 +98,11 @@ class ExportClusterResponse(_message.Message):
         *,
         error: _client_pb2.Error | None = ...,
         cluster: _internal_pb2.ClusterSnapshot | None = ...,
+        archive_place: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "error", b"error"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_place", b"archive_place", "cluster", b"cluster", "error", b"error"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

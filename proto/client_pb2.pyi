@@ -479,6 +479,7 @@ class Error(_message.Message):
     BELOW_LOG_START_FIELD_NUMBER: _builtins.int
     IN_GAP_FIELD_NUMBER: _builtins.int
     AWAITS_ARCHIVE_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     PEER_ABSENT_FIELD_NUMBER: _builtins.int
     code: Global___ErrorCode.ValueType
     message: _builtins.str
@@ -508,11 +509,13 @@ class Error(_message.Message):
     invalid_timestamp: _builtins.bool
     """BATCH_INVALID: a timestamp is outside the bounds of the topic"""
     below_log_start: _builtins.bool
-    """OUT_OF_RANGE of a fetch: the offset is too low, not too high"""
+    """OUT_OF_RANGE of a fetch: the offset is too low, not too high. Also for a start that is archived."""
     in_gap: _builtins.bool
     """with that: the offsets up to `log_start_offset` are an accepted gap of the archive"""
     awaits_archive: _builtins.bool
     """NOT_YET_AVAILABLE: the node cannot read the archive now"""
+    deleted_below: _builtins.int
+    """with `below_log_start`: as in FetchedPartition"""
     peer_absent: _builtins.bool
     """INVALID_REQUEST: nothing answers at a peer address; the node may be starting"""
     @_builtins.property
@@ -545,11 +548,12 @@ class Error(_message.Message):
         below_log_start: _builtins.bool = ...,
         in_gap: _builtins.bool = ...,
         awaits_archive: _builtins.bool = ...,
+        deleted_below: _builtins.int = ...,
         peer_absent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["denial", b"denial", "leader", b"leader"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp_reply_code", b"amqp_reply_code", "awaits_archive", b"awaits_archive", "below_log_start", b"below_log_start", "code", b"code", "denial", b"denial", "end_offset", b"end_offset", "hint", b"hint", "in_gap", b"in_gap", "invalid_timestamp", b"invalid_timestamp", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "peer_absent", b"peer_absent", "resource_type", b"resource_type", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms", "room", b"room"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amqp_reply_code", b"amqp_reply_code", "awaits_archive", b"awaits_archive", "below_log_start", b"below_log_start", "code", b"code", "deleted_below", b"deleted_below", "denial", b"denial", "end_offset", b"end_offset", "hint", b"hint", "in_gap", b"in_gap", "invalid_timestamp", b"invalid_timestamp", "leader", b"leader", "leader_epoch", b"leader_epoch", "log_end_offset", b"log_end_offset", "log_start_offset", b"log_start_offset", "message", b"message", "outcome", b"outcome", "peer_absent", b"peer_absent", "resource_type", b"resource_type", "retriable", b"retriable", "retry_after_ms", b"retry_after_ms", "room", b"room"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1555,6 +1559,7 @@ class FetchedPartition(_message.Message):
     COMPACTED_OFFSET_FIELD_NUMBER: _builtins.int
     TOMBSTONES_REMOVED_BELOW_FIELD_NUMBER: _builtins.int
     SKIPS_SETTLED_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
@@ -1571,6 +1576,8 @@ class FetchedPartition(_message.Message):
     """if this rises past a reader's position, the reader may miss deletions"""
     skips_settled: _builtins.bool
     """the read begins where a queue's own topic has kept only unsettled messages"""
+    deleted_below: _builtins.int
+    """DeleteRecords has removed the records below it, so take none from an archive"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -1593,10 +1600,11 @@ class FetchedPartition(_message.Message):
         compacted_offset: _builtins.int = ...,
         tombstones_removed_below: _builtins.int = ...,
         skips_settled: _builtins.bool = ...,
+        deleted_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "rows", b"rows"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "compacted_offset", b"compacted_offset", "error", b"error", "high_watermark", b"high_watermark", "last_stable_offset", b"last_stable_offset", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset", "partition", b"partition", "rows", b"rows", "skips_settled", b"skips_settled", "tombstones_removed_below", b"tombstones_removed_below", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "compacted_offset", b"compacted_offset", "deleted_below", b"deleted_below", "error", b"error", "high_watermark", b"high_watermark", "last_stable_offset", b"last_stable_offset", "leader_epoch", b"leader_epoch", "log_start_offset", b"log_start_offset", "partition", b"partition", "rows", b"rows", "skips_settled", b"skips_settled", "tombstones_removed_below", b"tombstones_removed_below", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1934,6 +1942,7 @@ class ListedOffset(_message.Message):
     HIGH_WATERMARK_FIELD_NUMBER: _builtins.int
     VISIBLE_END_EPOCH_FIELD_NUMBER: _builtins.int
     RETAINED_OFFSET_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.bytes
     topic: _builtins.str
     partition: _builtins.int
@@ -1948,6 +1957,8 @@ class ListedOffset(_message.Message):
     """replaces leader_epoch if the offset was moved back over markers"""
     retained_offset: _builtins.int
     """in the topic mqtt: mqtt.retained has all retained messages below it"""
+    deleted_below: _builtins.int
+    """as in FetchedPartition"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     def __init__(
@@ -1964,10 +1975,11 @@ class ListedOffset(_message.Message):
         high_watermark: _builtins.int = ...,
         visible_end_epoch: _builtins.int = ...,
         retained_offset: _builtins.int = ...,
+        deleted_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "found", b"found", "high_watermark", b"high_watermark", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "retained_offset", b"retained_offset", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id", "visible_end_epoch", b"visible_end_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_below", b"deleted_below", "error", b"error", "found", b"found", "high_watermark", b"high_watermark", "leader_epoch", b"leader_epoch", "offset", b"offset", "partition", b"partition", "retained_offset", b"retained_offset", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id", "visible_end_epoch", b"visible_end_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5836,7 +5848,9 @@ class CreateQueueRequest(_message.Message):
     topic: _builtins.str
     """attach to this topic; empty: create a topic of the queue's name"""
     partitions: _builtins.int
-    """without `topic`: as in CreateTopicRequest"""
+    """Refused if only an archive has the records from there on.
+    without `topic`: as in CreateTopicRequest
+    """
     replicas: _builtins.int
     maker: _builtins.str
     """this and the next three are set by the node"""
@@ -5851,7 +5865,7 @@ class CreateQueueRequest(_message.Message):
     def policy(self) -> Global___QueuePolicy: ...
     @_builtins.property
     def start_offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """with `topic`: by partition; missing ones start at the earliest record"""
+        """with `topic`: by partition; missing ones start at the earliest record."""
 
     @_builtins.property
     def configs(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...

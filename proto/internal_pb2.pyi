@@ -1655,8 +1655,11 @@ class MirrorDetails(_message.Message):
     LOSSES_FIELD_NUMBER: _builtins.int
     DIFFERENCES_FIELD_NUMBER: _builtins.int
     SOURCE_STARTS_FIELD_NUMBER: _builtins.int
+    ARCHIVE_ID_FIELD_NUMBER: _builtins.int
     behind_since_ms: _builtins.int
     """all that the source had at this time is copied; 0: there is no lag"""
+    archive_id: _builtins.str
+    """of the archive that the source serves; the promotion makes it a config; level 15"""
     @_builtins.property
     def overrides(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the configs that `run --config` sets, or that have yet to get the source's value back"""
@@ -1681,10 +1684,11 @@ class MirrorDetails(_message.Message):
         losses: _abc.Iterable[_builtins.str] | None = ...,
         differences: _abc.Iterable[_builtins.str] | None = ...,
         source_starts: _abc.Iterable[_builtins.int] | None = ...,
+        archive_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind_since_ms", b"behind_since_ms", "differences", b"differences", "losses", b"losses", "overrides", b"overrides", "source_starts", b"source_starts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_id", b"archive_id", "behind_since_ms", b"behind_since_ms", "differences", b"differences", "losses", b"losses", "overrides", b"overrides", "source_starts", b"source_starts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3736,19 +3740,23 @@ class LogStart(_message.Message):
 
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
     UPTO_INDEX_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     log_start_offset: _builtins.int
     """records below are gone for readers"""
     upto_index: _builtins.int
     """entries up to here (inclusive) may be dropped"""
+    deleted_below: _builtins.int
+    """level 15: by an order, so no archive may supply the records below it either"""
     def __init__(
         self,
         *,
         log_start_offset: _builtins.int = ...,
         upto_index: _builtins.int = ...,
+        deleted_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_start_offset", b"log_start_offset", "upto_index", b"upto_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_below", b"deleted_below", "log_start_offset", b"log_start_offset", "upto_index", b"upto_index"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4019,6 +4027,7 @@ class PartitionSnapshot(_message.Message):
 
     NEXT_OFFSET_FIELD_NUMBER: _builtins.int
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     PRODUCERS_FIELD_NUMBER: _builtins.int
     LAST_APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
     PRODUCER_TIME_MS_FIELD_NUMBER: _builtins.int
@@ -4035,6 +4044,8 @@ class PartitionSnapshot(_message.Message):
     MQTT_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     log_start_offset: _builtins.int
+    deleted_below: _builtins.int
+    """level 15"""
     last_append_time_ms: _builtins.int
     producer_time_ms: _builtins.int
     """the partition's own time, by which producers expire"""
@@ -4072,6 +4083,7 @@ class PartitionSnapshot(_message.Message):
         *,
         next_offset: _builtins.int = ...,
         log_start_offset: _builtins.int = ...,
+        deleted_below: _builtins.int = ...,
         producers: _abc.Iterable[_builtins.bytes] | None = ...,
         last_append_time_ms: _builtins.int = ...,
         producer_time_ms: _builtins.int = ...,
@@ -4089,7 +4101,7 @@ class PartitionSnapshot(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "mirror", b"mirror", "mqtt", b"mqtt", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "sealed", b"sealed", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max", "compaction", b"compaction", "deleted_below", b"deleted_below", "forgotten_producer_id_max", b"forgotten_producer_id_max", "last_append_time_ms", b"last_append_time_ms", "log_start_offset", b"log_start_offset", "looked_up_ms", b"looked_up_ms", "mirror", b"mirror", "mqtt", b"mqtt", "next_offset", b"next_offset", "producer_time_ms", b"producer_time_ms", "producers", b"producers", "queues", b"queues", "receipts", b"receipts", "restored", b"restored", "sealed", b"sealed", "timers", b"timers", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["forgotten_producer_id_max"]  # noqa: Y015
     _WhichOneofArgType__forgotten_producer_id_max: _TypeAlias = _typing.Literal["_forgotten_producer_id_max", b"_forgotten_producer_id_max"]  # noqa: Y015
@@ -6173,12 +6185,15 @@ class Position(_message.Message):
     UNSETTLED_FIELD_NUMBER: _builtins.int
     LEADER_EPOCH_FIELD_NUMBER: _builtins.int
     MISSED_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     offset: _builtins.int
     """of a queue: all messages below it are settled"""
     unsettled: _builtins.int
     leader_epoch: _builtins.int
     missed: _builtins.int
     """of a queue: its total"""
+    deleted_below: _builtins.int
+    """of a log; level 15"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     def __init__(
@@ -6189,10 +6204,11 @@ class Position(_message.Message):
         unsettled: _builtins.int = ...,
         leader_epoch: _builtins.int = ...,
         missed: _builtins.int = ...,
+        deleted_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "leader_epoch", b"leader_epoch", "missed", b"missed", "offset", b"offset", "unsettled", b"unsettled"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_below", b"deleted_below", "error", b"error", "leader_epoch", b"leader_epoch", "missed", b"missed", "offset", b"offset", "unsettled", b"unsettled"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -6244,6 +6260,7 @@ class ArchiveQuestion(_message.Message):
     OFFSET_FIELD_NUMBER: _builtins.int
     TIMESTAMP_MS_FIELD_NUMBER: _builtins.int
     HAS_APPEND_TIMES_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     number: _builtins.int
     """the answer repeats it"""
     kind: Global___ArchiveQuestion.Kind.ValueType
@@ -6259,6 +6276,8 @@ class ArchiveQuestion(_message.Message):
     timestamp_ms: _builtins.int
     has_append_times: _builtins.bool
     """the topic's timestamps are LogAppendTime, which files do not record"""
+    deleted_below: _builtins.int
+    """lower offsets count as expired"""
     def __init__(
         self,
         *,
@@ -6273,10 +6292,11 @@ class ArchiveQuestion(_message.Message):
         offset: _builtins.int = ...,
         timestamp_ms: _builtins.int = ...,
         has_append_times: _builtins.bool = ...,
+        deleted_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_id", b"archive_id", "below", b"below", "created_at_ms", b"created_at_ms", "has_append_times", b"has_append_times", "kind", b"kind", "number", b"number", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archive_id", b"archive_id", "below", b"below", "created_at_ms", b"created_at_ms", "deleted_below", b"deleted_below", "has_append_times", b"has_append_times", "kind", b"kind", "number", b"number", "offset", b"offset", "partition", b"partition", "timestamp_ms", b"timestamp_ms", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -28,9 +28,11 @@ class _StartEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Start.ValueType
     START_UNSPECIFIED: _Start.ValueType  # 0
     """as START_EARLIEST"""
     START_EARLIEST: _Start.ValueType  # 1
-    """at the oldest message in the cluster; see `warning` if an archive has older ones"""
+    """at the oldest message; refused if only an archive has that"""
     START_LATEST: _Start.ValueType  # 2
     """at the next message that is published"""
+    START_EARLIEST_LOCAL: _Start.ValueType  # 3
+    """at the oldest message in the cluster, even if an archive has older ones"""
 
 class Start(_Start, metaclass=_StartEnumTypeWrapper):
     """Where a new group begins. A group that exists goes on where it was."""
@@ -38,9 +40,11 @@ class Start(_Start, metaclass=_StartEnumTypeWrapper):
 START_UNSPECIFIED: Start.ValueType  # 0
 """as START_EARLIEST"""
 START_EARLIEST: Start.ValueType  # 1
-"""at the oldest message in the cluster; see `warning` if an archive has older ones"""
+"""at the oldest message; refused if only an archive has that"""
 START_LATEST: Start.ValueType  # 2
 """at the next message that is published"""
+START_EARLIEST_LOCAL: Start.ValueType  # 3
+"""at the oldest message in the cluster, even if an archive has older ones"""
 Global___Start: _TypeAlias = Start  # noqa: Y015
 
 @_typing.final
@@ -239,7 +243,7 @@ class ConsumeResponse(_message.Message):
     timestamp_ms: _builtins.int
     """its time, in milliseconds since 1970"""
     warning: _builtins.str
-    """for the log; only in the first response to the stream that has created its group"""
+    """for the log; only nodes of 0.8 send one"""
     @_builtins.property
     def message(self) -> Global___Message:
         """not set in a heartbeat"""

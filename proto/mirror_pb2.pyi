@@ -342,11 +342,14 @@ class SourceRange(_message.Message):
     BATCHES_FIELD_NUMBER: _builtins.int
     LOG_START_OFFSET_FIELD_NUMBER: _builtins.int
     EPOCH_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     from_offset: _builtins.int
     end_offset: _builtins.int
     log_start_offset: _builtins.int
     epoch: _builtins.int
     """as MirrorProgress.source_epoch"""
+    deleted_below: _builtins.int
+    """as in FetchedPartition; only if MirrorLogResponse has had that field"""
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[_client_pb2.RecordBatch]:
         """with base_offset and append_time_ms"""
@@ -359,10 +362,11 @@ class SourceRange(_message.Message):
         batches: _abc.Iterable[_client_pb2.RecordBatch] | None = ...,
         log_start_offset: _builtins.int = ...,
         epoch: _builtins.int = ...,
+        deleted_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "end_offset", b"end_offset", "epoch", b"epoch", "from_offset", b"from_offset", "log_start_offset", b"log_start_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batches", b"batches", "deleted_below", b"deleted_below", "end_offset", b"end_offset", "epoch", b"epoch", "from_offset", b"from_offset", "log_start_offset", b"log_start_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -396,8 +400,11 @@ class MirrorLogResponse(_message.Message):
     END_OFFSET_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
     KEPT_FROM_FIELD_NUMBER: _builtins.int
+    DELETED_BELOW_FIELD_NUMBER: _builtins.int
     end_offset: _builtins.int
     """of the copied records"""
+    deleted_below: _builtins.int
+    """the copy's; unset below feature level 15, which cannot store it"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     @_builtins.property
@@ -413,11 +420,14 @@ class MirrorLogResponse(_message.Message):
         end_offset: _builtins.int = ...,
         progress: _internal_pb2.MirrorProgress | None = ...,
         kept_from: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        deleted_below: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "progress", b"progress"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_deleted_below", b"_deleted_below", "deleted_below", b"deleted_below", "error", b"error", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_offset", b"end_offset", "error", b"error", "kept_from", b"kept_from", "progress", b"progress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_deleted_below", b"_deleted_below", "deleted_below", b"deleted_below", "end_offset", b"end_offset", "error", b"error", "kept_from", b"kept_from", "progress", b"progress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__deleted_below: _TypeAlias = _typing.Literal["deleted_below"]  # noqa: Y015
+    _WhichOneofArgType__deleted_below: _TypeAlias = _typing.Literal["_deleted_below", b"_deleted_below"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__deleted_below) -> _WhichOneofReturnType__deleted_below | None: ...
 
 Global___MirrorLogResponse: _TypeAlias = MirrorLogResponse  # noqa: Y015

@@ -9,6 +9,8 @@ from typing import Final
 NAME_CHARACTERS_MAX: Final = 249
 DEAD_SUFFIX: Final = ".dead"
 INTERNAL_PREFIX: Final = "__"
+EARLIEST_LOCAL: Final = "earliest-local"
+"""The start of a queue or share group at the cluster's oldest record, even if an archive has older ones."""
 ROCKETMQ_GROUP: Final = "rocketmq"
 """The `group_type` of a RocketMQ group's queues, and the `state` in its description."""
 """Queue names cannot have this prefix. Users' topics can."""

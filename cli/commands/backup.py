@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from quorumlog import aio
+from quorumlog.cli.archive.next_steps import next_steps
 from quorumlog.cli.arguments import (
     CLIENT_ID,
     add_allow_open,
@@ -279,6 +280,8 @@ def run_restore(arguments: argparse.Namespace) -> int:
                 await run.select(selection)
             keeping = Keeping(arguments.keep_mqtt_as, connect_client) if arguments.keep_mqtt_as else None
             await run.run(arguments.replicas, configs, keeping)
+            restored = [topic.name for topic in run.backup.contents.cluster.topics]
+            run.notes += await next_steps(remote.cluster, arguments, restored)
             return run
 
     with _open(arguments, write=False) as (folder, on_progress):

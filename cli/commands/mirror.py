@@ -14,6 +14,7 @@ from typing import Any
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.credentials import Credentials, password_from_file
 from quorumlog.aio.rpc.tls import ClientTls
+from quorumlog.cli.archive.next_steps import next_steps
 from quorumlog.cli.arguments import (
     CLIENT_ID,
     add_allow_open,
@@ -290,6 +291,8 @@ async def _promote(arguments: argparse.Namespace) -> int:
             if not arguments.dry_run:
                 await promote(target, proven)
             response = await target.describe()
+            promoted = [] if arguments.dry_run else [one.name for one in proven]
+            steps = await next_steps(target.cluster, arguments, promoted)
     finally:
         progress.clear()
     reports = {one.name: one.mirror.report for one in proven}
@@ -304,6 +307,8 @@ async def _promote(arguments: argparse.Namespace) -> int:
     if not all(report.HasField("details") for report in reports.values()):
         note("the comparison may be incomplete: upgrade this cluster and mirror run")
     if arguments.output == "json":
+        for step in steps:
+            note(step)
         print_json({"topics": topics})
         return 0
     for topic in topics:
@@ -315,6 +320,8 @@ async def _promote(arguments: argparse.Namespace) -> int:
         note(f"not copied: {', '.join(NOT_COPIED)}")
     else:
         print("already promoted: nothing was copied since then, and nothing was compared")
+    for step in steps:
+        note(step)
     return 0
 
 

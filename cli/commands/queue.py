@@ -41,6 +41,7 @@ from quorumlog.core.queues.settings import QueueChanges, QueueInfo
 from quorumlog.errors import QuorumlogError, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.mqtt_shares import is_share_queue
+from quorumlog.proto.names import EARLIEST_LOCAL
 from quorumlog.proto.queues.backoff import retry_seconds
 from quorumlog.sync import Client
 from quorumlog.tools.diagnosis.queue_counts import counts_of, counts_of_all
@@ -69,7 +70,11 @@ def queue(parser: argparse.ArgumentParser) -> None:
         "--tag", action="append", default=[], help="with --topic: only records with this tag; repeatable"
     )
     create.add_argument(
-        "--start", type=position, default="start", metavar="start|end|@TIME", help="with --topic (default start)"
+        "--start",
+        type=_start,
+        default="start",
+        metavar="start|earliest-local|end|@TIME",
+        help="with --topic (default start); earliest-local leaves out the records that only an archive has",
     )
     create.add_argument(
         "--follow-retention", action="store_true", help="with --topic: let a set retention delete unsettled records"
@@ -142,15 +147,20 @@ def _stored(client: Client, queue: QueueActivity | None, settings: dict[str, Any
     return session.call(with_stored_target(session.client.activity, queue, settings, timeout), None)
 
 
+def _start(text: str) -> object:
+    return text if text == EARLIEST_LOCAL else position(text)
+
+
 def _create(client: Client, arguments: argparse.Namespace) -> None:
-    if arguments.start.offset is not None:
-        raise UsageError("a queue cannot start at an offset", "use --start start, end or @TIME")
+    start = arguments.start
+    if start != EARLIEST_LOCAL and start.offset is not None:
+        raise UsageError("a queue cannot start at an offset", "use --start start, earliest-local, end or @TIME")
     flags = {name: getattr(arguments, name) for name in ("priorities", "ordered_by", "topic")}
     flags |= {"tags": arguments.tag, "follow_retention": arguments.follow_retention or None}
     info = client.queues.create(
         arguments.name,
         **{name: value for name, value in flags.items() if value is not None},
-        start=arguments.start.word or arguments.start.time,
+        start=start if start == EARLIEST_LOCAL else start.word or start.time,
         partitions=arguments.partitions,
         replicas=arguments.replicas,
         configs=pairs("--config", arguments.config),

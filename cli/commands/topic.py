@@ -7,15 +7,16 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from quorumlog.aio.archived import ASKING_SECONDS
+from quorumlog.aio.archived import ASKING_SECONDS, deletion_offsets
+from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
 from quorumlog.cli.archive.offsets import note_archived
 from quorumlog.cli.arguments import add_common, deletion_position, open_client, pair, pairs, positive_32, whole_32
-from quorumlog.cli.commands.group import resolve_offsets
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.losses import add_dry_run, add_guard, check_losses, losses_json, print_losses, report_losses
 from quorumlog.cli.output import note, plain, print_json, print_table
 from quorumlog.common.text import first_few, size
+from quorumlog.core.consumer.positions import to_start
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
 from quorumlog.errors import QuorumlogError, Retriable, TopicExists, UnknownTopic
@@ -30,6 +31,7 @@ from quorumlog.tools.forms.effects import (
     config_remarks,
 )
 from quorumlog.tools.forms.losses import Preview
+from quorumlog.tools.forms.positions import choose_offsets, look_up, lookup_for
 from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
@@ -296,11 +298,27 @@ def run_delete(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _deletion_offsets(client: Client, arguments: argparse.Namespace) -> dict[int, int]:
+    """An offset may lie before the log's start, since an archive may have those records."""
+    session = client._session
+    cluster = session.client._cluster
+    deadline = Deadline(arguments.timeout)
+    before = arguments.before
+    partitions = arguments.partition or ()
+    if before.offset is not None:
+        ends = client.offsets(arguments.topic, at="latest", timeout=arguments.timeout)
+        return choose_offsets(arguments.topic, before, partitions, dict.fromkeys(ends, 0), ends)
+    known = session.call(look_up(cluster, arguments.topic, before, deadline), None)
+    found = choose_offsets(arguments.topic, before, partitions, known, {})
+    position = to_start("--before", lookup_for(before))
+    return session.call(deletion_offsets(cluster, arguments.topic, position, found, deadline), None)
+
+
 def run_delete_records(arguments: argparse.Namespace) -> int:
     """Move the log start offsets forward."""
     with open_client(arguments) as client:
         with needing("delete"):
-            before = resolve_offsets(client, arguments, arguments.before)
+            before = _deletion_offsets(client, arguments)
         topics = client.topics.list(timeout=arguments.timeout)  # `describe` needs one more permission
         if any(one.name == arguments.topic and one.configs.get("cleanup.policy") == "compact" for one in topics):
             note(f"warning: topic {arguments.topic} is compacted: keys without a later record lose their current value")

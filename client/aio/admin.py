@@ -5,7 +5,7 @@ import builtins
 import logging
 from collections.abc import Mapping, Sequence
 
-from quorumlog.aio.archived import archive_reports, archived_offsets
+from quorumlog.aio.archived import archive_reports, archived_offsets, deletion_offsets
 from quorumlog.aio.cluster import ORDERED_KEEP_UP_SECONDS, Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.rpc.channels import Connection
@@ -293,6 +293,7 @@ class Topics:
         """Permanently delete a topic's oldest records, and return the first remaining offset per partition.
 
         Every offset is checked before anything is deleted. Disk space is freed in the background.
+        An archive keeps its files, but consumers no longer get these records from them.
 
         Args:
             name: the topic.
@@ -312,8 +313,9 @@ class Topics:
             offsets = {whole_number("partition", one): whole_number("offset", at) for one, at in before.items()}
         else:
             position = to_start("before", before, "{partition: offset}")
-            listed = await list_offsets(self._cluster, topic, None, position, deadline, local_only=True)
-            offsets = {partition: at.offset for partition, at in listed.items()}
+            listed = await list_offsets(self._cluster, topic, None, position, deadline)
+            found = {partition: at.offset for partition, at in listed.items()}
+            offsets = await deletion_offsets(self._cluster, name, position, found, deadline)
         if (highest := max(offsets, default=0)) >= len(topic.leaders):
             message = f"topic {name} has no partition {highest}, only 0 to {len(topic.leaders) - 1}"
             raise UnknownPartition(message, hint=f"see quorumlog topic describe {name}", code="UNKNOWN_PARTITION")

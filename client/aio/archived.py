@@ -3,18 +3,18 @@
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import Final, Literal
 
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.coordinator import Coordinator
-from quorumlog.aio.offsets import list_offsets
+from quorumlog.aio.offsets import list_offsets, trimmed_offsets
 from quorumlog.common.text import first_few
 from quorumlog.core.consumer.cursor import Start
 from quorumlog.core.metadata import Topic
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import only_archived, share_group_text
-from quorumlog.proto.names import ROCKETMQ_GROUP
+from quorumlog.proto.findings.archives import ARCHIVE_ID, only_archived
+from quorumlog.proto.names import EARLIEST_LOCAL
 
 ASKING_SECONDS: Final = 5.0
 """The time limit where the answer is needed only for a warning."""
@@ -40,13 +40,13 @@ async def archived_offsets(cluster: Cluster, topic: Topic, deadline: Deadline) -
 
     Nodes of 0.7 cannot tell, so with them it finds nothing.
     """
-    starts = await list_offsets(cluster, topic, None, "earliest", deadline, local_only=True)
-    if not any(start.offset for start in starts.values()):
+    trimmed = await trimmed_offsets(cluster, topic, deadline)
+    if not any(trimmed.values()):
         return {}
     stored: dict[int, list[range]] = {}
     for one in await archive_reports(cluster, topic.name, deadline):
         stored.setdefault(one.partition, []).append(range(one.first_offset, one.end_offset))
-    found = {number: only_archived(stored.get(number, ()), start.offset) for number, start in starts.items()}
+    found = {number: only_archived(stored.get(number, ()), gone.stop, gone.start) for number, gone in trimmed.items()}
     return {number: offsets for number, offsets in found.items() if offsets}
 
 
@@ -104,23 +104,43 @@ async def left_out_of_copy(cluster: Cluster, topics: Iterable[str], copy: str) -
     return [f"older records of {names} are only in an archive, and not in {copy}; keep the archive's files safe too"]
 
 
-async def left_out_of_queue(
-    cluster: Cluster, topic: str, position: Start, starts: Iterable[int], deadline: Deadline
-) -> list[str]:
-    """Return a remark on the archived records that a new queue does not get; or no remark.
+async def queue_starts(
+    cluster: Cluster, topic: Topic, start: Start | Literal["earliest-local"], deadline: Deadline
+) -> list[int]:
+    """Return each partition's offset for a new queue. One may be in an archive, for which the node refuses the queue.
 
-    `starts` has the queue's offset in each partition; none if it begins at the log's start.
+    `start` is "latest", EARLIEST_LOCAL, or a time in ms.
     """
-    deadline = Deadline(deadline.remaining(ASKING_SECONDS))
-    with suppress(QuorumlogError):  # the queue exists all the same
-        known = await cluster.topic(topic, deadline.left())
-        positions = dict.fromkeys(range(len(known.leaders)), 0) | dict(enumerate(starts))
-        fix = "a queue gets them only from a topic that quorumlog archive restore has made"
-        if await begins_in_served_archive(cluster, known, position, deadline):
-            return [f"older records of topic {topic} are in its archive; {fix}"]
-        if archived := await archived_before(cluster, known, positions, deadline):
-            return [f"{archived_text(topic, archived)}; {fix}"]
-    return []
+    is_time = isinstance(start, int)
+    position: Start = "earliest" if start == EARLIEST_LOCAL else start
+    found = await list_offsets(cluster, topic, None, position, deadline, local_only=not is_time)
+    offsets = {number: at.offset for number, at in found.items()}
+    if is_time:
+        unserved = await archived_before(cluster, topic, offsets, deadline)
+        offsets |= {number: archived.start for number, archived in unserved.items()}
+    return list(offsets.values())
+
+
+async def deletion_offsets(
+    cluster: Cluster, topic: str, position: Start, found: Mapping[int, int], deadline: Deadline
+) -> dict[int, int]:
+    """Return the offsets before which to delete, given those that were `found` for a position.
+
+    A deletion covers archived records too. So the log's start must not stand for a time that may lie before it.
+    Raises InvalidRequest if only an archive that the nodes do not serve can tell.
+    """
+    known = await cluster.topic(topic, deadline.left())
+    if position == "earliest":
+        return dict.fromkeys(found, 0)
+    if position == "latest" or ARCHIVE_ID in known.description.configs:
+        return dict(found)
+    if archived := await archived_before(cluster, known, found, deadline):
+        raise InvalidRequest(
+            f"{archived_text(topic, archived)}, and that time may lie among them; nothing was changed",
+            hint="give an offset, before which archived records are deleted too; or use quorumlog archive run --keep",
+        )
+    trimmed = await trimmed_offsets(cluster, known, deadline)
+    return {number: offset if offset > trimmed[number].stop else 0 for number, offset in found.items()}
 
 
 async def check_rewind(cluster: Cluster, group: str, topic: str, offsets: Mapping[int, int], deadline: Deadline) -> str:
@@ -130,7 +150,7 @@ async def check_rewind(cluster: Cluster, group: str, topic: str, offsets: Mappin
     """
     known = await cluster.topic(topic, deadline.left())
     if not (archived := await archived_before(cluster, known, offsets, deadline)):
-        return share_group_text(group, topic) if await _stays_local(cluster, group, known, offsets, deadline) else ""
+        return ""
     request = pb.FetchOffsetsRequest(group=group)
     for partition in archived:
         request.partitions.add(topic_id=known.topic_id, topic=topic, partition=partition)
@@ -148,24 +168,6 @@ async def check_rewind(cluster: Cluster, group: str, topic: str, offsets: Mappin
                 "to skip its records, give the offset",
             )
     return f"{archived_text(topic, archived)}; to reach them, run quorumlog group reset with --archive PLACE"
-
-
-async def _stays_local(
-    cluster: Cluster, group: str, topic: Topic, offsets: Mapping[int, int], deadline: Deadline
-) -> bool:
-    """Whether the offsets are in a served archive, but the group is a share group, which reads only the log."""
-    starts = await list_offsets(cluster, topic, offsets, "earliest", deadline, local_only=True)
-    if all(offsets[number] >= start.offset for number, start in starts.items()):
-        return False
-    request = pb.DescribeGroupRequest(group=group)
-    coordinator = Coordinator(cluster, pb.FindCoordinatorRequest(group=group))
-    try:
-        answer: pb.DescribeGroupResponse = await coordinator.ask(
-            lambda to, t: to.groups.DescribeGroup(request, timeout=t), deadline.remaining(ASKING_SECONDS)
-        )
-    except QuorumlogError:  # a reset may create the group
-        return False
-    return bool(answer.backlogs) and answer.state != ROCKETMQ_GROUP
 
 
 def archived_text(topic: str, archived: Mapping[int, range]) -> str:

@@ -1,7 +1,7 @@
 """Offsets by position or time, asked of the leaders."""
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from quorumlog.aio.cluster import Cluster, Deadline
@@ -42,7 +42,6 @@ async def list_offsets(
     Raises:
         QuorumlogError: a leader refused for good, or did not answer in time.
     """
-    calls = asyncio.Semaphore(CALLS_MAX)
 
     def question_for(partition: int) -> pb.ListOffsetsPartition:
         question = list_offsets_partition(topic.topic_id, topic.name, partition, position)
@@ -51,16 +50,46 @@ async def list_offsets(
         question.or_estimate = or_estimate
         return question
 
+    wanted = range(len(topic.leaders)) if partitions is None else list(partitions)
+    may_batch = isolation == pb.LAST_VISIBLE_RECORD
+    found = await _listed(cluster, topic, wanted, question_for, deadline, may_batch, skip_unanswered)
+    return {partition: told_position(listed.offset, listed) for partition, listed in found.items()}
+
+
+async def trimmed_offsets(cluster: Cluster, topic: Topic, deadline: Deadline) -> dict[int, range]:
+    """Return, per partition, the offsets before the log's start that an archive may supply: those not deleted."""
+
+    def question_for(partition: int) -> pb.ListOffsetsPartition:
+        return pb.ListOffsetsPartition(
+            topic_id=topic.topic_id, topic=topic.name, partition=partition, earliest=True, local_only=True
+        )
+
+    wanted = range(len(topic.leaders))
+    found = await _listed(cluster, topic, wanted, question_for, deadline, may_batch=True, skip_unanswered=False)
+    return {partition: range(listed.deleted_below, listed.offset) for partition, listed in found.items()}
+
+
+async def _listed(
+    cluster: Cluster,
+    topic: Topic,
+    wanted: Sequence[int],
+    question_for: Callable[[int], pb.ListOffsetsPartition],
+    deadline: Deadline,
+    may_batch: bool,
+    skip_unanswered: bool,
+) -> dict[int, pb.ListedOffset]:
+    calls = asyncio.Semaphore(CALLS_MAX)
+
     async def add(partition: int) -> None:
         question = question_for(partition)
 
-        async def call(connection: Connection, seconds: float) -> Offset:
+        async def call(connection: Connection, seconds: float) -> pb.ListedOffset:
             request = connection.adapt(pb.ListOffsetsRequest(partitions=[question]))
             answer = await connection.log.ListOffsets(request, timeout=seconds)
-            listed = answer.offsets[0]
+            listed: pb.ListedOffset = answer.offsets[0]
             if listed.HasField("error") and listed.error.code != pb.OK:
                 raise from_wire(listed.error)
-            return told_position(listed.offset, listed)
+            return listed
 
         async with calls:
             try:
@@ -69,8 +98,7 @@ async def list_offsets(
                 if not skip_unanswered:
                     raise
 
-    wanted = range(len(topic.leaders)) if partitions is None else list(partitions)
-    batched = len(wanted) > UNBATCHED_MAX and isolation == pb.LAST_VISIBLE_RECORD
+    batched = may_batch and len(wanted) > UNBATCHED_MAX
     found = await _in_batches(cluster, topic, wanted, question_for, deadline) if batched else {}
     await asyncio.gather(*(add(partition) for partition in wanted if partition not in found))
     return dict(sorted(found.items()))
@@ -82,22 +110,21 @@ async def _in_batches(
     partitions: Iterable[int],
     question_for: Callable[[int], pb.ListOffsetsPartition],
     deadline: Deadline,
-) -> dict[int, Offset]:
+) -> dict[int, pb.ListedOffset]:
     """Ask each known leader once for all its partitions. Those that fail are left out, to be retried singly."""
     by_leader: dict[str, list[int]] = {}
     for partition in partitions:
         if 0 <= partition < len(topic.leaders) and (leader := topic.leaders[partition]):
             by_leader.setdefault(leader[0], []).append(partition)
-    found = {}
+    found: dict[int, pb.ListedOffset] = {}
 
     async def ask(address: str, led: list[int]) -> None:
         request = pb.ListOffsetsRequest(partitions=map(question_for, led))
         seconds = deadline.remaining(2 * BATCH_SECONDS) / 2
         with suppress(QuorumlogError):
             answer = await cluster.ask(address, lambda to, t: to.log.ListOffsets(to.adapt(request), timeout=t), seconds)
-            for partition, listed in zip(led, answer.offsets, strict=False):
-                if listed.error.code == pb.OK:
-                    found[partition] = told_position(listed.offset, listed)
+            answers = zip(led, answer.offsets, strict=False)
+            found.update({partition: listed for partition, listed in answers if listed.error.code == pb.OK})
 
     await asyncio.gather(*(ask(address, led) for address, led in by_leader.items()))
     return found

@@ -1,7 +1,6 @@
 """Administration of work queues."""
 
 import builtins
-import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -9,9 +8,8 @@ from functools import wraps
 from typing import Any, Literal, Unpack, cast
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics, _written
-from quorumlog.aio.archived import left_out_of_queue
+from quorumlog.aio.archived import queue_starts
 from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.queueing.dead_letter import take_dead_letter
 from quorumlog.aio.queueing.delayed import cancel_matching
 from quorumlog.aio.queueing.erasure import OnNotice, give_notice
@@ -20,6 +18,7 @@ from quorumlog.aio.queueing.redrive import Redrive, find_dead_letters
 from quorumlog.aio.queueing.scan import Match, OnProgress, Scan
 from quorumlog.aio.queueing.search import search
 from quorumlog.aio.queueing.selection import Selection
+from quorumlog.core.consumer.cursor import Start
 from quorumlog.core.consumer.positions import Where, one_of, text, to_start, whole_number
 from quorumlog.core.existing import (
     KEEPING_CONFIGS,
@@ -44,6 +43,7 @@ from quorumlog.core.queues.settings import (
 from quorumlog.core.refusals import needing
 from quorumlog.errors import InvalidRequest, Outcome, QueueExists, QuorumlogError, Retriable, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.names import EARLIEST_LOCAL
 from quorumlog.proto.queue_headers import PRIORITY_MAX
 from quorumlog.records import Record
 from quorumlog.util import durations
@@ -107,7 +107,7 @@ class Queues:
         coalesce: bool = False,
         topic: str | None = None,
         tags: Sequence[str] | None = None,
-        start: Where = "earliest",
+        start: Where | Literal["earliest-local"] = "earliest",
         follow_retention: bool = False,
         partitions: int | None = None,
         replicas: int | None = None,
@@ -134,7 +134,8 @@ class Queues:
             coalesce: with `ordered_by`: an ack also settles the key's messages that arrived before that delivery.
             topic: attach the queue to this existing topic.
             tags: with `topic`: take only records that were sent with one of these tags.
-            start: with `topic`: "earliest", "latest", or a time.
+            start: with `topic`: "earliest", "latest", or a time. A queue cannot read an archive, so a start in one is
+                refused; "earliest-local" is the oldest record that the cluster has.
             follow_retention: with `topic`: let a set retention, compaction and `delete_records` remove unsettled
                 messages, which `describe` counts as `missed`. Otherwise the queue holds them back.
             partitions: of its own topic; None: 1, which serves any number of workers.
@@ -148,7 +149,7 @@ class Queues:
             QueueExists: the queue exists, and `if_not_exists` was not given; or it lacks the given order, or skips
                 messages that were asked for, by its `topic`, `tags`, `coalesce` or `follow_retention`.
             TopicExists: a topic has the name; pass `topic=` to attach to it.
-            InvalidRequest: a bad setting, or settings that exclude each other.
+            InvalidRequest: a bad setting, settings that exclude each other, or a start that is archived.
         """
         deadline = _deadline(timeout)
         policy, _ = to_policy(
@@ -178,11 +179,13 @@ class Queues:
             replicas=0 if replicas is None else positive("replicas", replicas),
             configs=_written(configs),
         )
-        if (position := to_start("start", start)) != "earliest" and topic:
+        position: Start | Literal["earliest-local"] = (
+            EARLIEST_LOCAL if start == EARLIEST_LOCAL else to_start("start", start)
+        )
+        if position != "earliest" and topic:
             with needing("read"):
                 known = await self._cluster.topic(topic, deadline.left())
-            starts = await list_offsets(self._cluster, known, None, position, deadline, local_only=True)
-            request.start_offsets.extend(one.offset for one in starts.values())
+            request.start_offsets.extend(await queue_starts(self._cluster, known, position, deadline))
         try:
             await self._cluster.ask_cluster_leader(
                 lambda to, t: to.queues.CreateQueue(request, timeout=t), deadline.left()
@@ -190,10 +193,6 @@ class Queues:
         except QueueExists as error:
             if not if_not_exists and error.outcome is not Outcome.UNKNOWN:  # else an earlier attempt created it
                 raise
-        else:
-            if topic and position != "latest":
-                for remark in await left_out_of_queue(self._cluster, topic, position, request.start_offsets, deadline):
-                    logging.getLogger("quorumlog").warning("%s", remark)
         found = await RemoteQueue.find(self._cluster, name, deadline)
         with suppress(Retriable):  # it exists, whether or not it has leaders in time
             await found.stats(deadline)

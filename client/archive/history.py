@@ -81,18 +81,20 @@ class Span(NamedTuple):
 class History:
     """One partition in an archive. `stages` are its chains, newest first, each with the offset where it takes over.
 
+    The offsets below `deleted_below` count as expired, although files may have them.
     Methods block. They raise ArchiveDamaged for a damaged or missing file, and what the store raises.
     """
 
-    def __init__(self, store: Store, stages: Iterable[Stage], partition: int) -> None:
+    def __init__(self, store: Store, stages: Iterable[Stage], partition: int, deleted_below: int = 0) -> None:
         self._store = store
+        self._deleted_below = deleted_below
         self.spans: list[Span] = []
         """Oldest first. No span is empty, and each ends where the next one starts."""
         end = OFFSET_MAX
         for stage in stages:
-            if stage.start < end:
-                self.spans.insert(0, Span(Chain(store, stage.chain, partition), stage.start, end))
-                end = stage.start
+            if (start := max(stage.start, deleted_below)) < end:
+                self.spans.insert(0, Span(Chain(store, stage.chain, partition), start, end))
+                end = start
 
     def first_offset(self) -> int | None:
         """Return the offset from which on nothing has expired; None if the partition has no file."""
@@ -158,6 +160,8 @@ class History:
                 match = _search(span.chain, timestamp_ms, offsets, match.gap_start)
                 if match.offset is not None:
                     break
+        if match.gap_start is not None:
+            return match._replace(gap_start=max(match.gap_start, self._deleted_below))
         return match
 
     def max_timestamp_ms(self, below: int) -> int:
@@ -184,7 +188,7 @@ class History:
             footer = file.footer
             if footer.start > offset:
                 # Offsets are also lost if a chain's first file starts later than where it should take over.
-                takes_over_late = footer.name_offset == 0 and span.start > 0
+                takes_over_late = footer.name_offset == 0 and span.start > self._deleted_below
                 return Absence(min(footer.start, limit), is_gap=offset in footer.gap or takes_over_late)
             stretch = _read_stretch(file, offset, limit, times_ms)
             if stretch is None:  # the file was deleted just now
@@ -267,9 +271,9 @@ def _search(chain: Chain, timestamp_ms: int, offsets: range, gap_start: int | No
     def reaches_time(index: int) -> bool:
         """Whether the chain has had a record at or after the time, up to and including this file."""
         file = readable_from(index)
-        return file is None or file.footer.chain_max_timestamp_ms >= timestamp_ms
+        return file is None or (file.footer.chain_max_timestamp_ms >= timestamp_ms and file.footer.end > offsets.start)
 
-    # Skip the files in which all records are earlier than the time.
+    # Skip the files in which all records are earlier than the time, or before `offsets`.
     earlier_count = bisect_left(range(len(names)), True, key=reaches_time)
     name_offset = oldest_name_offset
     for index in reversed(range(earlier_count)):  # back over files without records, as the scan must see their gaps

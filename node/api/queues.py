@@ -164,6 +164,8 @@ class QueuesApi:
 
         async def change(broker: Broker) -> pb.QueueResponse:
             self._check_change(context, request, broker)
+            if isinstance(request, pb.CreateQueueRequest) and request.topic:
+                await broker.parts.archived_starts.check_queue(request)
             if getattr(request, "maker", "") or getattr(request, "creator", ""):
                 tasks.check(await Callback(partial(self._api.tokens.users.record, context)))
             response = await uninterrupted(

@@ -33,6 +33,7 @@ class _PartitionKey(NamedTuple):
     archive_id: str
     topic: ChainId
     partition: int
+    deleted_below: int
 
 
 @dataclass(slots=True)
@@ -65,7 +66,7 @@ class Answers:
     def to(self, question: ArchiveQuestion) -> ArchiveAnswer:
         """Return the answer, or the failure."""
         topic = ChainId(question.topic, question.topic_id, question.created_at_ms)
-        key = _PartitionKey(question.archive_id, topic, question.partition)
+        key = _PartitionKey(question.archive_id, topic, question.partition, question.deleted_below)
         try:
             if question.kind == ArchiveQuestion.IDENTITY:
                 return ArchiveAnswer(archive_id=read_archive_id(self._open_store()))
@@ -87,7 +88,8 @@ class Answers:
         # Links rarely change, and most topics have none. So the answer is prepared while they are being read.
         store = self._open_store()
         likely_stages = (Stage(key.topic, start=0),) if known is None else known.stages
-        partition = _Partition(likely_stages, History(store, likely_stages, key.partition), now, question.below)
+        history = History(store, likely_stages, key.partition, key.deleted_below)
+        partition = _Partition(likely_stages, history, now, question.below)
         if known is not None and is_recent:  # a small file is remembered whole, and must not outlive its expiry
             partition.read_at = known.read_at
             partition.files = known.files
@@ -100,7 +102,9 @@ class Answers:
         _check_id(store, found_id.result(), key.archive_id)
         stages = _stages_in(lives.result(), store, key)
         if stages != likely_stages:
-            partition = _Partition(stages, History(store, stages, key.partition), now, question.below)
+            partition = _Partition(
+                stages, History(store, stages, key.partition, key.deleted_below), now, question.below
+            )
             answer = None
         self._remember(key, partition)
         return _answer(partition, question) if answer is None else answer

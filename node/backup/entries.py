@@ -114,7 +114,8 @@ def _adapt_state(state: PartitionSnapshot, leader: Replica) -> None:
     end = leader.log_end_offset
     indexes = leader.partition.restored.segment_indexes
     _require(state.next_offset == end, f"the records end at offset {end} instead of {state.next_offset}")
-    offsets = (state.log_start_offset, state.compaction.offset, *(queue.scanned for queue in state.queues.queues))
+    scanned = (queue.scanned for queue in state.queues.queues)
+    offsets = (state.log_start_offset, state.deleted_below, state.compaction.offset, *scanned)
     _require(all(0 <= offset <= end for offset in offsets), "the state lies beyond the end of the log")
     _require(len(indexes) == len(state.compaction.segments), "compacted segments are missing")
     for segment, index in zip(state.compaction.segments, indexes, strict=True):

@@ -83,9 +83,9 @@ from quorumlog.node.broker.repair.snapshot_transfer import SnapshotTransfer
 from quorumlog.node.broker.repair.unsafe_recovery import UnsafeRecovery
 from quorumlog.node.broker.scheduling.inboxes import Inboxes
 from quorumlog.node.broker.scheduling.service import SchedulingHandler
+from quorumlog.node.broker.share_groups.archived_starts import ArchivedStarts
 from quorumlog.node.broker.share_groups.positions import PositionCalls
 from quorumlog.node.broker.share_groups.service import ShareGroupsHandler
-from quorumlog.node.broker.share_groups.start_warnings import StartWarnings
 from quorumlog.node.broker.starts.service import GroupStarts
 from quorumlog.node.broker.starts.watches import StartWatches
 from quorumlog.node.broker.transactions.participants import Participants
@@ -199,11 +199,13 @@ class Components:
         self.redrives = RedriveHandler(context, self.queues, self.internal_producer)
         positions = PositionCalls(context, self.offsets, self.queues)
         context.registry.before_more_partitions = partial(refuse_backlog, positions.ask)
-        start_warnings = StartWarnings(context, positions, commits)
-        self.share_groups = add(ShareGroupsHandler(context, self.groups, self.queue_admin, positions, start_warnings))
+        self.archived_starts = ArchivedStarts(context, positions, commits)
+        self.share_groups = add(
+            ShareGroupsHandler(context, self.groups, self.queue_admin, positions, self.archived_starts)
+        )
         self.amqp_admin = TopologyAdmin(context, self.admin.place_topic)
         add(RouteReview(context))
-        self.streams = add(StreamServer(context, self.fetching, self.offsets, start_warnings))
+        self.streams = add(StreamServer(context, self.fetching, self.offsets, self.archived_starts))
         self.subscriptions = add(Subscriptions(context))
         self.amqp = add(
             AmqpService(

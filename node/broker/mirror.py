@@ -182,7 +182,10 @@ class MirrorHandler(Service):
                 progress.promoted_at = replica.high_watermark
             end = progress.promoted_at if progress.HasField("promoted_at") else replica.high_watermark
             error = result if isinstance(result, pb.Error) else None
-            reply(mp.MirrorLogResponse(error=error, end_offset=end, progress=progress))
+            response = mp.MirrorLogResponse(error=error, end_offset=end, progress=progress)
+            if self._stores_deletions:
+                response.deleted_below = replica.partition.deleted_below
+            reply(response)
 
         def answer_once_committed() -> None:
             if leader.active and replica.applied < replica.raft.last_index:
@@ -198,6 +201,10 @@ class MirrorHandler(Service):
             if isinstance(step, LogStart):
                 new_start = step.log_start_offset
         self._starts.follow(leader, new_start, answer_once_committed)
+
+    @property
+    def _stores_deletions(self) -> bool:
+        return self._context.catalogue.feature_level >= FeatureLevel.LASTING_DELETIONS
 
     def _preview_retention(
         self, found: Found, leader: LeaderTerm, reply: Callable[[mp.MirrorLogResponse], None]
@@ -292,6 +299,10 @@ class MirrorHandler(Service):
                     stored.add(replica.group_id, len(prepared.batch.payload))
                 yield self._appender.append(leader, prepared, lambda _: None, clock.now(), batch.append_time_ms)
         yield from _fill_gap(leader, source.end_offset)
+        assert replica.partition is not None
+        deleted_below = min(source.deleted_below, source.end_offset)
+        if deleted_below > replica.partition.deleted_below and self._stores_deletions:
+            yield _control(leader, ControlRecord(log_start=LogStart(deleted_below=deleted_below)))
         if (start := min(source.log_start_offset, source.end_offset)) > replica.log_start_offset:
             trim = LogStart(log_start_offset=start)
             had_records = began_at > replica.log_start_offset

@@ -59,6 +59,10 @@ class FeatureLevel(IntEnum):
     RELEASE_0_9 = 15
     GROUP_STARTS = 15
     """A consumer group stores its topics, and where it starts without a commit. Its coordinator asks their leaders."""
+    LASTING_DELETIONS = 15
+    """A partition stores the offset below which its records were deleted by an order. No archive supplies those."""
+    MIRRORED_ARCHIVES = 15
+    """A mirror reports the archive that its source serves, and the promoted topic is served from it."""
 
 
 NEWEST: Final = max(FeatureLevel)

@@ -9,7 +9,9 @@ from dataclasses import replace
 
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.metadata.served_archives import with_source_archive
 from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.metadata.stored import sorted_configs
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -46,7 +48,8 @@ def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> Catalogue
         # Retention was suspended until now. If the source has been down for long, it would delete everything at once.
         restarts_age = mirror.promoted and catalogue.feature_level >= FeatureLevel.RESTORED_AGE
         restored_at_ms = command.now_ms if restarts_age else topic.restored_at_ms
-        catalogue.topics[topic.name] = replace(topic, mirror=mirror, restored_at_ms=restored_at_ms)
+        configs = sorted_configs(with_source_archive(topic.configs, mirror)) if mirror.promoted else topic.configs
+        catalogue.topics[topic.name] = replace(topic, configs=configs, mirror=mirror, restored_at_ms=restored_at_ms)
         if suspended_retention(topic.mirror) != suspended_retention(mirror):
             retained.append(topic)
     return CatalogueChange(retained=tuple(retained))

@@ -12,6 +12,7 @@ from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
+from quorumlog.proto.internal_pb2 import TopicMirror
 
 _CONSENT: Final = "remote.log.delete.on.disable"
 _OPTIONS: Final = {
@@ -68,13 +69,23 @@ def settle_serving(topic: Topic, request: pb.AlterTopicRequest, wanted: Mapping[
     return configs
 
 
-def refuse_deleting_served(topic: Topic) -> pb.Error | None:
-    """Deleting in the cluster would hide nothing that is archived, and stop readers at what is not."""
-    if ARCHIVE_ID not in topic.configs:
-        return None
-    message = f"topic {topic.name!r} is served from an archive, where consumers would still get these records"
-    hint = f"expire them with quorumlog archive run --keep; or first run {stop_serving_command(topic.name)}"
-    return make_error(pb.INVALID_REQUEST, message, hint=hint)
+def awaits_archive(topic: Topic) -> bool:
+    """Whether a mirror's copy lacks older records that its source serves from an archive, and is not served itself."""
+    if topic.mirror is None or not _may_be_served(topic.configs):
+        return False
+    return ARCHIVE_ID in topic.mirror.report.configs_not_copied
+
+
+def with_source_archive(configs: Mapping[str, str], mirror: TopicMirror) -> dict[str, str]:
+    """The configs of a copy that is promoted: it is served from the archive that its source was."""
+    archive_id = mirror.report.details.archive_id
+    if not archive_id or not _may_be_served(configs):
+        return dict(configs)
+    return {**configs, ARCHIVE_ID: archive_id, REMOTE_STORAGE: "true"}
+
+
+def _may_be_served(configs: Mapping[str, str]) -> bool:
+    return ARCHIVE_ID not in configs and configs.get(REMOTE_STORAGE) != "false" and not is_compacted(configs)
 
 
 def _needs_archiver(topic: str, hint: str) -> pb.Error:

@@ -12,7 +12,7 @@ from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeQueues, GroupConfigs, ShareGroupRequest
-from quorumlog.proto.names import NameInvalid, check_queue_name, group_queue_name
+from quorumlog.proto.names import EARLIEST_LOCAL, NameInvalid, check_queue_name, group_queue_name
 
 SHARE: Final = "share"
 OFFSET_RESET: Final = "share.auto.offset.reset"
@@ -58,8 +58,8 @@ def _is_name_or_empty(text: str) -> bool:
 CONFIGS: Final = {
     OFFSET_RESET: _GroupConfig(
         "latest",
-        lambda text: text in ("latest", "earliest") or _BY_DURATION.fullmatch(text),
-        "latest, earliest or a duration such as by_duration:PT12H",
+        lambda text: text in ("latest", "earliest", EARLIEST_LOCAL) or _BY_DURATION.fullmatch(text),
+        "latest, earliest, earliest-local or a duration such as by_duration:PT12H",
     ),
     LOCK_MS: _number(30_000, 15_000, 60_000),
     DELIVERY_LIMIT: _number(5, 2, 10),

@@ -29,6 +29,10 @@ def decide(
             for change in request.update.topics:
                 if change.report.details.source_starts:
                     change.report.details.ClearField("source_starts")
+        if catalogue.feature_level < FeatureLevel.MIRRORED_ARCHIVES:
+            for change in request.update.topics:
+                if change.report.details.archive_id:
+                    change.report.details.ClearField("archive_id")
         return ClusterCommand(update_mirror=request.update)
     wanted = request.create.topic
     mirror = request.create.mirror

@@ -58,6 +58,11 @@ class PartitionMachine:
     def __init__(self) -> None:
         self.next_offset = 0
         self.log_start_offset = 0
+        self.deleted_below = 0
+        """DeleteRecords has removed the records below it, so no archive may supply them. A trim does not raise it.
+
+        It is above `log_start_offset` while a mirror's copy keeps records that its source has deleted.
+        """
         self.last_append_time_ms = 0
         self.producer_time_ms = 0
         self.queues = PartitionQueues()
@@ -231,6 +236,7 @@ class PartitionMachine:
         trim = control.log_start
         allowed = self.offset_limit(trim.log_start_offset)
         self._advance_start(allowed)
+        self.deleted_below = max(self.deleted_below, trim.deleted_below)
         return Trimmed(self.log_start_offset, self.index_limit(trim.upto_index))
 
     def _apply_mqtt(self, step: mqtt_pb2.Step, end_offset: int) -> None:
@@ -250,6 +256,7 @@ class PartitionMachine:
             self.transactions = PartitionTransactions(step.state.transactions)
             self.mqtt = StoredSessions(step.state.mqtt) if step.state.HasField("mqtt") else None
             self._advance_start(step.state.log_start_offset)
+            self.deleted_below = step.state.deleted_below
         else:
             self.restored = internal_pb2.RestoreProgress(end_offset=self.next_offset)
             self.timers.restore_history(step.finish)
@@ -323,6 +330,7 @@ class PartitionMachine:
         snapshot = internal_pb2.PartitionSnapshot(
             next_offset=self.next_offset,
             log_start_offset=self.log_start_offset,
+            deleted_below=self.deleted_below,
             producers=self._producers.stored(),
             last_append_time_ms=self.last_append_time_ms,
             producer_time_ms=self.producer_time_ms,
@@ -346,6 +354,7 @@ class PartitionMachine:
         tracked = state.HasField("forgotten_producer_id_max")
         self._forgotten_id_max = state.forgotten_producer_id_max if tracked else None
         self.log_start_offset = state.log_start_offset
+        self.deleted_below = state.deleted_below
         self.last_append_time_ms = state.last_append_time_ms
         self.looked_up_ms = state.looked_up_ms
         # Older snapshots have no producer time: they expired producers by the append time.

@@ -419,6 +419,12 @@ class Replica:
             return max(self.partition.log_start_offset, self.log.first_offset)
         return max(self.log_start_offset, 0 if self.partition.mqtt is None else self.partition.dirty_offset)
 
+    @property
+    def deleted_below(self) -> int:
+        """No archive may supply the records below this offset. It is at most `visible_start_offset`."""
+        assert self.partition is not None
+        return self.partition.deleted_below and min(self.partition.deleted_below, self.visible_start_offset)
+
     def _may_begin_after(self, index: int, next_offset: int) -> bool:
         """Whether the log can be cut up to and including `index` without losing a readable record."""
         assert self.partition is not None

@@ -79,7 +79,7 @@ API: Final = (
         "POST",
         "/api/queues",
         queues.create,
-        f"name topic partitions priorities ordered_by follow_retention {queues.SETTINGS}",
+        f"name topic start partitions priorities ordered_by follow_retention {queues.SETTINGS}",
     ),
     Endpoint("GET", f"{_QUEUE}/records", queue_messages.peek, f"vhost error error_text died_in {_SEARCH}"),
     Endpoint("GET", f"{_QUEUE}/search", queue_messages.search, f"vhost {_SEARCH}"),

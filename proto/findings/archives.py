@@ -8,6 +8,7 @@ reported failure, of an archiver that reports falling behind, and when the commi
 import shlex
 from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
+from urllib.parse import quote, unquote
 
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
@@ -32,6 +33,8 @@ FINISHED: Final = "finished"
 
 _TRIMS: Final = "local"
 _OFFSET_DIGITS_MAX: Final = 20
+_PLACE_CHARACTERS_MAX: Final = 512
+"""A commit's metadata has a limit, which a long path must not break."""
 _RUNNING_SILENCE_SECONDS_MAX: Final = 120.0
 """Several times REPORT_SECONDS, so that a slow round or a restart of the archiver causes no warning."""
 _FINISHED_SILENCE_SECONDS_MAX: Final = 26 * 3600.0
@@ -56,17 +59,22 @@ class Report(NamedTuple):
     """The archive has no record before this offset. None if that is not known."""
     trims: bool = False
     """Whether it runs with `--local`, which takes the place of the topic's retention."""
+    place: str = ""
+    """The archive's folder or URL, for the commands that are shown to an operator. Empty before 0.9."""
 
     @classmethod
     def from_metadata(cls, metadata: str) -> Self:
         """Read a commit's metadata. Any text is accepted, since every client can commit."""
-        state, path, archive_id, first, mode, *_ = *metadata.split(" "), "", "", "", ""
+        state, path, archive_id, first, mode, place, *_ = *metadata.split(" "), "", "", "", "", ""
         is_offset = first.isascii() and first.isdecimal() and len(first) < _OFFSET_DIGITS_MAX
-        return cls(state, path, archive_id, int(first) if is_offset else None, mode == _TRIMS)
+        return cls(state, path, archive_id, int(first) if is_offset else None, mode == _TRIMS, unquote(place))
 
     def to_metadata(self) -> str:
         first = "" if self.first_offset is None else self.first_offset
-        return f"{self.state} {self.path} {self.archive_id} {first} {_TRIMS if self.trims else ''}".rstrip()
+        mode = _TRIMS if self.trims else ""
+        place = quote(self.place, safe="/:", errors="replace")
+        place = place if len(place) <= _PLACE_CHARACTERS_MAX else ""
+        return f"{self.state} {self.path} {self.archive_id} {first} {mode} {place}".rstrip()
 
     def is_stalled(self, age_seconds: float) -> bool:
         """Whether archiving has stopped or fails, given that this is its latest report and is `age_seconds` old."""
@@ -89,14 +97,6 @@ def only_archived(reported: Iterable[range], log_start_offset: int, position: in
     first = min(one.start for one in stored)
     end = max(one.stop for one in stored)
     return range(max(first, position), min(end, log_start_offset))
-
-
-def share_group_text(group: str, topic: str) -> str:
-    """The warning for a share group, or one of `Consume` streams, that has asked for archived records."""
-    return (
-        f"group {group!r} begins after older records of topic {topic} that are only in an archive; a group that "
-        "shares messages gets them only from a topic that quorumlog archive restore has made"
-    )
 
 
 def stalled_finding(group: str, topics: str) -> pb.Finding:

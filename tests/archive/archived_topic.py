@@ -10,6 +10,7 @@ from quorumlog.archive.names import ChainId
 from quorumlog.archive.writing import FileBuilder
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import LogStub
+from tests.archive.archivers import drop_records
 
 
 class ArchivedTopic:
@@ -57,9 +58,9 @@ class ArchivedTopic:
             assert self.chain(partition).append(builder.build())
 
     def trim(self, before=None):
-        """Delete each partition's records from the log: those before this offset, or else all that are archived."""
+        """Trim each partition as an archiver does: before this offset, or else all that is archived."""
         ends = {one: before or self.chain(one).newest().footer.end for one in self.partitions}
-        self._client.topics.delete_records(self.name, before=ends)
+        drop_records(self._cluster, self.name, ends)
 
     def fill(self, *counts, padding=0):
         """Add one file for each count, and trim the log up to the last."""

@@ -2,8 +2,11 @@
 
 import json
 
+import grpc
 import pyarrow.parquet as pq
 
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.client_pb2_grpc import AdminStub
 from tests.integration.programs import Program
 
 
@@ -45,6 +48,20 @@ class Archive:
     def values(self, topic):
         """The numbers in all of the topic's files."""
         return [int(value) for path in self.files(topic) for value in pq.read_table(path)["value"].to_pylist()]
+
+
+def drop_records(cluster, topic, before, passing=""):
+    """Move the log starts by a trim, which overtakes the archiver whose group is `passing`.
+
+    After `delete-records`, no archive would supply the records either.
+    """
+    with grpc.insecure_channel(cluster.bootstrap) as channel:
+        for partition, offset in before.items():
+            request = pb.DeleteRecordsRequest(topic=topic, partition=partition, before_offset=offset)
+            request.copied.end_offset = offset
+            request.copied.group = passing
+            answer = AdminStub(channel).DeleteRecords(request)
+            assert answer.log_start_offset >= offset, answer
 
 
 def send(client, topic, numbers, **options):

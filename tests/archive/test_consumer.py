@@ -351,7 +351,9 @@ def test_a_group_is_reset_into_the_files(node, new_topic, read, tmp_path):
     assert reset("start") == 1
     assert reset("10") == 0
     assert read(topic, group=topic.name) == span(10, 23)
-    topic.fill(5).chain().expire(FAR_FUTURE_MS)
+    topic.send(5)
+    assert reset("end") == 0  # or it would hold back the trim
+    topic.fill(0).chain().expire(FAR_FUTURE_MS)
     assert reset("10") != 0  # that offset has expired
 
 

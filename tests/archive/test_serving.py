@@ -11,9 +11,9 @@ import grpc
 import pytest
 from confluent_kafka.admin import NewTopic, OffsetSpec
 
-from quorumlog import OffsetOutOfRange
+from quorumlog import InvalidRequest, OffsetOutOfRange
 from quorumlog.proto import client_pb2 as pb
-from tests.archive.archivers import Archive, read, send
+from tests.archive.archivers import Archive, drop_records, read, send
 from tests.console.web import Http, console_address
 from tests.harness.streams import consuming
 from tests.harness.waiting import WAIT, until
@@ -109,7 +109,7 @@ def test_a_search_in_time_order_reads_the_archive_and_the_log(cluster, archive):
         assert archive.program.lines(*search, *source) == [str(one) for one in range(10, 80) if "5" in str(one)]
 
 
-def test_tables_timestamp_types_and_queues_on_a_served_topic(cluster, archive, caplog):
+def test_tables_timestamp_types_and_queues_on_a_served_topic(cluster, archive):
     client = cluster.native
     topic = cluster.topic(message_timestamp_type="LogAppendTime")
     for number in range(3):
@@ -121,8 +121,12 @@ def test_tables_timestamp_types_and_queues_on_a_served_topic(cluster, archive, c
     assert list(map(fields, cluster.read(topic))) == before
     with client.table(topic) as table:
         assert dict(table) == {b"0": b"0", b"1": b"1", b"2": b"2"}
-    client.queues.create(f"on-{topic}", topic=topic, start="earliest")
-    assert f"older records of topic {topic}" in caplog.text
+    for start in "earliest", float(EPOCH):
+        with pytest.raises(InvalidRequest, match="earliest-local"):
+            client.queues.create(f"on-{topic}", topic=topic, start=start)
+    client.queues.create(f"now-{topic}", topic=topic, start=time.time() + 60)
+    client.queues.create(f"on-{topic}", topic=topic, start="earliest-local")
+    client.queues.create(f"on-{topic}", topic=topic, if_not_exists=True)
     send(client, topic, [3])
     archive.run(topic, "--local", "0s")
     assert cluster.node(1).replica(topic, 0).log_start_offset == 6  # a queue cannot read the archive
@@ -143,7 +147,7 @@ def test_a_table_takes_the_newer_of_two_archived_values_after_its_keys_have_move
         assert dict(table) == dict.fromkeys(timestamps, b"1") | {b"last": b"2"}
 
 
-def test_backups_and_share_groups_tell_of_what_only_the_archive_has(cluster, archive, caplog, tmp_path):
+def test_backups_and_share_groups_tell_of_what_only_the_archive_has(cluster, archive, tmp_path):
     client = cluster.native
     topic = cluster.topic()
     send(client, topic, range(3))
@@ -152,14 +156,14 @@ def test_backups_and_share_groups_tell_of_what_only_the_archive_has(cluster, arc
 
     with (
         grpc.insecure_channel(cluster.node(1).client_address) as channel,
-        consuming(channel, topic=topic, group="shared") as stream,
+        consuming(channel, topic=topic, group="shared", start="START_EARLIEST_LOCAL") as stream,
     ):
-        assert "only in an archive" in next(stream.call).warning
+        next(stream.call)
         assert stream.finish() == grpc.StatusCode.OK
     client.groups.reset("plain", topic, to="earliest")
-    assert "archive" not in caplog.text
-    client.groups.reset("shared", topic, to="earliest")
-    assert "only in an archive" in caplog.text
+    with pytest.raises(InvalidRequest, match="offset 3"):
+        client.groups.reset("shared", topic, to="earliest")
+    client.groups.reset("shared", topic, to={0: 3})
 
 
 def test_a_new_topic_does_not_get_the_records_of_a_deleted_one_with_its_name(cluster, archive):
@@ -182,7 +186,7 @@ def test_an_accepted_gap_stops_only_a_consumer_that_wants_to_know(cluster, archi
     send(client, topic, range(5))
     archive.run(topic)
     send(client, topic, range(5, 15))
-    client.topics.delete_records(topic, before={0: 10})
+    drop_records(cluster, topic, {0: 10}, passing=archive.status(topic)["group"])
     archive.command("accept-gap", topic)
     archive.run(topic, "--local", "0s")
 
@@ -192,6 +196,30 @@ def test_an_accepted_gap_stops_only_a_consumer_that_wants_to_know(cluster, archi
     with pytest.raises(OffsetOutOfRange) as raised:
         read(client, topic)
     assert raised.value.log_start_offset == 10
+
+
+def test_no_reader_gets_deleted_records_from_the_files(cluster, archive):
+    def assert_begins_at(first):
+        kept = list(range(first, 10))
+        assert [message.offset() for message in cluster.read(topic)] == kept
+        assert read(client, topic) == read(client, topic, archive=archive.folder) == kept
+        for start in {"partitions": {topic: {0: 0}}}, {"partitions": {topic: [0]}, "start": float(EPOCH)}:
+            with client.consumer(**start, stop="latest", reset="earliest", archive=archive.folder) as consumer:
+                assert [record.offset for record in consumer] == kept
+        archive.command("restore", topic, "--as", f"{topic}-from-{first}")
+        assert read(client, f"{topic}-from-{first}") == kept
+
+    client = cluster.native
+    topic = cluster.topic()
+    for number in range(10):
+        send(client, topic, [number], timestamp=EPOCH + number)
+    archive.run(topic)
+    (deleted,) = cluster.admin.delete_records([ck.TopicPartition(topic, 0, 2)]).values()
+    deleted.result(WAIT)
+    archive.run(topic, "--local", "0s")
+    assert_begins_at(2)
+    archive.program.run("topic", "delete-records", topic, "--before", f"@{EPOCH + 4}")
+    assert_begins_at(4)
 
 
 def test_a_consumer_waits_at_a_damaged_file_and_through_the_death_of_the_reading_process(cluster, archive, caplog):

@@ -85,13 +85,35 @@ def test_a_read_that_reaches_the_clusters_start_tells_of_the_archive(archive, ca
 
     assert warns(lambda: read(client, "logs"))
     assert warns(read_as_group)
-    assert warns(lambda: client.queues.create("on-logs", topic="logs"))
     assert not warns(lambda: read(client, "plain"))
     assert "archive" in program.run("consume", "logs", "-o", "@-7d", "--until", "end").stderr
     assert "archive" in program.run("consume", "logs", "--last", "5").stderr
     assert "archive" not in program.run("consume", "logs", "-o", "@now", "--until", "end").stderr
     described = program.run("topic", "describe", "logs", "--output", "json")
     assert json.loads(described.stdout)["archived"][0]["end_offset"] == 10
+
+
+def test_a_queue_needs_a_start_in_the_cluster(archive):
+    cluster, client, program = archive
+    for start in "earliest", 1.0:
+        with pytest.raises(InvalidRequest, match="earliest-local"):
+            client.queues.create("on-logs", topic="logs", start=start)
+    assert "--start earliest-local" in program.run("queue", "create", "on-logs", "--topic", "logs", code=1).stderr
+    program.run("queue", "create", "on-logs", "--topic", "logs", "--start", "earliest-local")
+    assert client.queues.describe("on-logs").ready == 2
+    http = Http(console_address(cluster, 1))
+    http("POST /api/queues", {"name": "from-console", "topic": "logs"}, status=400)
+    http("POST /api/queues", {"name": "from-console", "topic": "logs", "start": "earliest-local"})
+    client.queues.create("on-plain", topic="plain")
+
+
+def test_a_deletion_by_time_does_not_take_the_whole_archive(archive):
+    _, client, program = archive
+    with pytest.raises(InvalidRequest, match="archive"):
+        client.topics.delete_records("logs", before=1.0)
+    program.run("topic", "delete-records", "logs", "--before", "@-365d", code=2)
+    program.run("topic", "delete-records", "logs", "--before", "start")
+    assert client.topics.archived_offsets("logs") == {0: range(10)}
 
 
 def test_a_backup_names_the_topics_whose_older_records_it_lacks(archive, tmp_path):

@@ -8,7 +8,7 @@ from quorumlog.tools.mirror.source import Config
 
 NOT_COPIED = {
     "durability",  # it has only one value
-    # A standby's nodes may lack the archive. Its own archiver has it served after the promotion.
+    # The promotion sets these. Until then, the archive has no chain of the copy.
     "archive.id",
     "remote.log.delete.on.disable",
     "remote.storage.enable",

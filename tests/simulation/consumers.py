@@ -29,7 +29,6 @@ class Reader:
         self.lists = []
         """The deliveries of each response that had a list of them."""
         self.heartbeats = 0
-        self.warnings = []
         self.reads = True
         """A test clears it to make the client stop reading."""
         self._handler_seconds = handler_seconds
@@ -47,8 +46,6 @@ class Reader:
             if not deliveries:
                 self.heartbeats += 1
             self.received += deliveries
-            if response.warning:
-                self.warnings.append(response.warning)
             if response.deliveries:
                 self.lists.append(deliveries)
             if self._handler_seconds is not None:

@@ -7,10 +7,14 @@ import pytest
 
 from quorumlog.aio.managing import losses as calls
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.archive.answers import LINKS_SECONDS
 from quorumlog.node.broker.core.archive.downloads import DOWNLOADS_MAX
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.groups.kafka.errors import GroupError
 from quorumlog.node.metadata import decisions
+from quorumlog.node.metadata.features import FeatureLevel
+from quorumlog.node.replica.partition import PartitionMachine
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
@@ -284,23 +288,97 @@ def test_deleting_a_topic_takes_the_backlogs_in_its_archive(tmp_path, kept_in):
 
 
 @pytest.mark.parametrize("kept_in", ["served archive", "unserved archive", None])
-def test_a_group_that_shares_messages_is_told_of_archived_records_that_it_has_asked_for(tmp_path, caplog, kept_in):
+def test_a_group_that_shares_messages_is_refused_a_start_in_the_archive(tmp_path, kept_in):
     world = with_trimmed_records(tmp_path, kept_in)
     world.write(1)
     node = others(world, leader(world))[0]
-    first = Reader(world, node)
-    assert [one.offset for one in first.wait(1)] == [10]
-    assert len(first.warnings) == bool(kept_in)
-    assert not Reader(world, node, group="late", start=mp.START_LATEST).opened().warnings
+    if kept_in:
+        error = Reader(world, node).error()
+        assert (error.code, "START_EARLIEST_LOCAL" in error.hint) == (pb.INVALID_REQUEST, True)
+    start = mp.START_EARLIEST_LOCAL if kept_in else mp.START_EARLIEST
+    assert [one.offset for one in Reader(world, node, start=start).wait(1)] == [10]
+    Reader(world, node).opened()  # the group has a position now
+    Reader(world, node, group="late", start=mp.START_LATEST).opened()
 
     for reset in "earliest", "by_duration:P9999D", "latest":
-        caplog.clear()
         share = ShareClient(world, coordinator(world, reset), group=reset)
         assert not share.configure({"share.auto.offset.reset": reset})
         assert not share.heartbeat()["error_code"]
         world.run(3)
+        if kept_in and reset != "latest":
+            while not (refused := share.heartbeat())["error_code"]:  # a sweep forgets refusals, and it is tried again
+                assert share.offsets() == []
+                world.run(1)
+            assert (refused["error_code"], share.offsets()) == (GroupError.INVALID_REQUEST, [])
+            assert "earliest-local" in refused["error_message"]
+            assert not share.configure({"share.auto.offset.reset": "earliest-local"})
+            assert not share.heartbeat()["error_code"]
+            world.run(3)
         assert share.offsets() == [(11, 0) if reset == "latest" else (10, 1)]
-        assert ("only in an archive" in caplog.text) == (bool(kept_in) and reset != "latest")
+
+
+def attach(world, name, *start_offsets, **fields):
+    request = pb.CreateQueueRequest(name=name, topic="t", start_offsets=start_offsets, **fields)
+    return call(world, lambda api: QueuesApi(api).change_queue, request, leader(world)).error.code
+
+
+@pytest.mark.parametrize("kept_in", ["served archive", "unserved archive"])
+def test_a_queue_is_refused_a_start_in_the_archive_unless_those_records_were_deleted(tmp_path, kept_in):
+    world = with_trimmed_records(tmp_path, kept_in)
+    world.store.fault = "failing"
+    assert [attach(world, "q"), attach(world, "q", 9)] == [pb.INVALID_REQUEST] * 2
+    assert [attach(world, "q", 10), attach(world, "q")] == [pb.OK, pb.QUEUE_EXISTS]
+    world.delete(9)
+    assert attach(world, "later") == pb.INVALID_REQUEST
+    world.delete(10)
+    assert attach(world, "later") == pb.OK
+
+
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("seed", range(8))
+def test_no_archive_supplies_deleted_records(tmp_path, seed):
+    """Deletions lie before, at or after the log's start, and come before or after the nodes serve the archive."""
+    rng = random.Random(seed)
+    world = with_archive(tmp_path, seed, served=False)
+    served_from = rng.randrange(4)
+    deleted = 0
+    for step in range(8):
+        world.write(rng.randint(1, 5))
+        end = world.archive()
+        world.trim(rng.randint(0, end))
+        if step == served_from:
+            assert not world.alter({ARCHIVE_ID: ID}).code
+        if rng.random() < 0.7:
+            before = rng.choice([end, rng.randint(0, end), log_start(world)])
+            assert not world.delete(before).error.code
+            deleted = max(deleted, before)
+        if rng.random() < 0.5:
+            restart(world, leader(world))
+        world.run(3)
+        for node in world.nodes.values():
+            copy = PartitionMachine()
+            copy.restore(replica_of(node).partition.snapshot())
+            assert copy.deleted_below == deleted
+        if step < served_from:
+            continue
+        assert world.look_up(earliest=True).offset == deleted
+        assert world.look_up(timestamp_ms=0).offset == deleted
+        assert offsets(world.read(deleted))[:1] == list(range(deleted, end))[:1]
+        if deleted:
+            error = world.read(deleted - 1, **AS_KAFKA).error
+            assert (error.code, error.log_start_offset) == (pb.OUT_OF_RANGE, deleted)
+
+
+@pytest.mark.parametrize("kept_in", ["served archive", "unserved archive", None])
+def test_a_deletion_of_archived_records_is_previewed_and_needs_its_feature_level(tmp_path, kept_in):
+    world = with_trimmed_records(tmp_path, kept_in)
+    commit(world, "behind", 3)
+    expected = {("records", "t"): 5, ("unread", "behind"): 2} if kept_in else {}
+    assert preview(world, calls.delete_records("t", {0: 5})) == expected
+    for broker in world.brokers().values():
+        broker.catalogue.feature_level = FeatureLevel.RELEASE_0_8
+    assert world.delete(5).error.code == (pb.UNSUPPORTED_VERSION if kept_in else pb.OK)
+    assert replica_of(leader(world)).deleted_below == 0
 
 
 def test_no_config_promises_what_only_the_archiver_does_or_ends_the_serving_by_accident(tmp_path):
@@ -312,8 +390,6 @@ def test_no_config_promises_what_only_the_archiver_does_or_ends_the_serving_by_a
     for configs in {"retention.ms": "1000"}, {"local.retention.ms": "1"}, {"cleanup.policy": "compact"}:
         assert world.alter(configs).code == pb.INVALID_CONFIG
     assert world.alter({REMOTE_STORAGE: "false"}).code == pb.INVALID_CONFIG
-    deletion = pb.DeleteRecordsRequest(topic="t", before_offset=5)
-    assert "archive" in call(world, lambda api: api.delete_records, deletion, leader(world)).error.message
     assert not world.alter({REMOTE_STORAGE: "true"}).code
     assert not world.alter(reset=[REMOTE_STORAGE, ARCHIVE_ID]).code
     assert offsets(world.read(0)) == list(range(5))

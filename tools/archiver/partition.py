@@ -84,6 +84,8 @@ class PartitionArchiver:
         """Where the archived records began when `find_first_offset` was called, or the first file was written."""
         self.log_start = 0
         """The first offset that the cluster had when last seen."""
+        self.deleted_below = 0
+        """When the log was last seen, `delete-records` had removed the records below it."""
         self._is_held = False
         """Whether a reader has stopped the latest trim short."""
         self._checked_end = 0
@@ -137,6 +139,7 @@ class PartitionArchiver:
     def note_bounds(self, fetched: pb.FetchedPartition) -> None:
         """Take note of where the log begins and ends."""
         self.log_start = fetched.log_start_offset
+        self.deleted_below = fetched.deleted_below
         self.log_end = fetched.last_stable_offset
         self._leader_epoch = fetched.leader_epoch
 

@@ -40,10 +40,13 @@ class Commit(NamedTuple):
 class ArchiveGroup:
     """The consumer group of one archive. It has no members, so that several archivers can commit to it."""
 
-    def __init__(self, source: Source, name: str, archive_id: str = "", *, trims: bool = False) -> None:
+    def __init__(
+        self, source: Source, name: str, archive_id: str = "", *, trims: bool = False, place: str = ""
+    ) -> None:
         self.name = name
         self._archive_id = archive_id
         self._trims = trims
+        self._place = place
         self._timeout = source.timeout
         self._coordinator = Coordinator(source.cluster, pb.FindCoordinatorRequest(group=name))
         self._sent: dict[Log, Commit] = {}
@@ -63,11 +66,12 @@ class ArchiveGroup:
         request = pb.CommitOffsetsRequest(group=self.name)
         for log, commit in changed.items():
             end = commit.end or earlier[log]
+            report = Report(commit.state, end.path, self._archive_id, end.first_offset, self._trims, self._place)
             request.offsets.add(
                 partition=_partition(log),
                 offset=end.position.offset,
                 leader_epoch=end.position.leader_epoch,
-                metadata=Report(commit.state, end.path, self._archive_id, end.first_offset, self._trims).to_metadata(),
+                metadata=report.to_metadata(),
             )
         response: pb.CommitOffsetsResponse = await self._coordinator.ask(
             lambda node, seconds: node.groups.CommitOffsets(request, timeout=seconds), self._timeout

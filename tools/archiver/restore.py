@@ -137,13 +137,24 @@ class Restore:
 
         async def look_at(number: int) -> _Partition:
             # The stages are the chains that hold this partition's records, newest first.
-            history = History(self._store, lives.stages(life, number), number)
+            deleted_below = await self._deleted_below(logs[number]) if number < len(logs) else 0
+            history = History(self._store, lives.stages(life, number), number, deleted_below)
             partition = _Partition(number, history, await in_thread(history.end_offset), self._request.selection)
             if number < len(logs):
                 await self._compare_with_log(partition, logs[number])
             return partition
 
         return await _for_each(range(count), look_at)
+
+    async def _deleted_below(self, log: Log) -> int:
+        """Where the records end that `delete-records` has removed; 0 if the user may not ask."""
+        try:
+            deleted_below = (await self._source.bounds_of(log)).deleted_below
+        except NotAuthorized:
+            return 0
+        if self._request.selection.offsets.start < deleted_below:
+            self._result.notes.append(f"{log}: the records before offset {deleted_below} were deleted")
+        return deleted_below
 
     async def _present_topic(self) -> TopicDescription | None:
         """Describe the archived topic as the cluster has it now; None if it is missing or hidden from the user."""

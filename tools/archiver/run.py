@@ -77,7 +77,8 @@ class ArchiveRun:
         keeper = partial(TableKeeper, store, creates=options.iceberg, patience_seconds=source.timeout / 2)
         self._tables = {name: keeper(name) for name in options.topics}
         self._topics = [TopicWork(name) for name in dict.fromkeys(options.topics)]
-        self._group = ArchiveGroup(source, options.group, options.archive_id, trims=options.local_ms is not None)
+        trims = options.local_ms is not None
+        self._group = ArchiveGroup(source, options.group, options.archive_id, trims=trims, place=store.location)
         self._copier = Copier(source, store, self._group, options.limits, totals)
         self._schemas = SchemaCopier(source, store, self._group, note)
         self._trimmer = None if options.local_ms is None else Trimmer(store, options.group, options.local_ms, note)

@@ -122,7 +122,10 @@ class TopicWork:
                 state = healthy_state
             end = None
             if (archiver := work.archiver) is not None:
-                end = ChainEnd(archiver.position, archiver.newest_path, archiver.first_offset)
+                first_offset = archiver.first_offset
+                if archiver.deleted_below > (first_offset or 0):
+                    first_offset = archiver.deleted_below
+                end = ChainEnd(archiver.position, archiver.newest_path, first_offset)
             yield log, Commit(state, end)
 
     def duties(self) -> Iterator[tuple[str, Duty]]:

@@ -8,6 +8,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp.declared import without_policy
 from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.backup_pb2 import ImportSettings, ImportTopic
+from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.backup.folder import Backup
@@ -75,6 +76,9 @@ def topics(
             replicas=replicas or min(before, nodes),
             configs=topic.configs,
         )
+        archive_id = "" if topic.mirror.promoted else topic.mirror.report.details.archive_id
+        if archive_id and REMOTE_STORAGE not in topic.configs:  # as a promotion would
+            create.configs.update({ARCHIVE_ID: archive_id, REMOTE_STORAGE: "true"})
         if int(create.configs.get("min.insync.replicas", 1)) > (majority := create.replicas // 2 + 1):
             create.configs["min.insync.replicas"] = str(majority)
             notes.append(f"min.insync.replicas of topic {topic.name!r} is lowered to {majority}")

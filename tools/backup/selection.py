@@ -215,6 +215,8 @@ class _Part:
         topic = self._add_topic(self._topics[source], name)
         for config in ARCHIVE_ID, REMOTE_STORAGE:  # the archive knows only the old name
             topic.configs.pop(config, None)
+        if topic.mirror.report.details.archive_id:
+            topic.mirror.report.details.archive_id = ""
         self._notes.append("under a new name, bindings, committed offsets and other attached queues are left out")
         if queue is None or not queue.owns_topic:
             topic.configs.update({"retention.ms": "-1", "retention.bytes": "-1"})

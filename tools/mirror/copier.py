@@ -64,6 +64,11 @@ class Partition:
         """Whether the target partition is promoted, and so accepts no more copied records."""
         return self.copied is not None and self.copied.progress.HasField("promoted_at")
 
+    def lacks_deletion(self, fetched: Fetched) -> bool:
+        """Whether the source has deleted records by an order that the target can store, and has not yet."""
+        copied = self.copied
+        return copied is not None and copied.HasField("deleted_below") and copied.deleted_below < fetched.deleted_below
+
     def fail(self, error: QuorumlogError) -> None:
         """Pause the partition after a temporary error, or stop it after a permanent one."""
         if not self.stopped:
@@ -139,7 +144,7 @@ class Copier:
             if isinstance(result, QuorumlogError):
                 partition.fail(result)
                 self.leaders_stale = True
-            elif result.end > at.offset or result.log_start != partition.log_start:
+            elif result.end > at.offset or result.log_start != partition.log_start or partition.lacks_deletion(result):
                 payload_bytes = sum(len(one.payload) for one in result.batches)
                 partition.waiting.append(_Waiting(at.offset, result, payload_bytes, monotonic()))
                 partition.position = at._replace(offset=result.end, epoch=result.epoch)
@@ -185,6 +190,8 @@ class Copier:
             part = request.append
             part.from_offset, part.log_start_offset, part.epoch = offset, fetched.log_start, fetched.epoch
             part.end_offset = batches[REQUEST_ITEMS].base_offset if len(batches) > REQUEST_ITEMS else fetched.end
+            if partition.lacks_deletion(fetched):
+                part.deleted_below = fetched.deleted_below
             part.batches.extend(batches[:REQUEST_ITEMS])
             end = (await self._send(partition, request)).end_offset
             if partition.promoted or not offset <= end < fetched.end:

@@ -95,10 +95,10 @@ def _of_group(group: str, offsets: GroupOffsets, bounds: Sequence[Bounds]) -> It
 
 def _in_archive(group: str, offsets: GroupOffsets, bounds: Sequence[Bounds]) -> Iterator[Difference]:
     for number, one in enumerate(bounds):
-        if number in offsets.there and (skipped := one.source_start - offsets.there[number]) > 0:
-            fix = "let it catch up, or start it only once the archive is served here"
+        if number in offsets.there and (archived := one.source_start - offsets.there[number]) > 0:
+            fix = "let it catch up, or serve that archive here after the promotion"
             where = f"in partition {number} they are only in the source's archive"
-            yield Difference(f"{group} would skip {skipped} offsets: {where} ({fix})", True)
+            yield Difference(f"{group} would wait for {archived} offsets: {where} ({fix})", True)
 
 
 def _commit(offset: int | None) -> str:

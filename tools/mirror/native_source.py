@@ -192,12 +192,13 @@ class NativeSource:
 def _result(fetched: pb.FetchedPartition, at: Position) -> Fetched | QuorumlogError:
     error = fetched.error
     if error.code == pb.OUT_OF_RANGE and at.offset < error.log_start_offset:
-        return Fetched((), error.log_start_offset, error.log_start_offset)
+        return Fetched((), error.log_start_offset, error.log_start_offset, deleted_below=error.deleted_below)
     if error.code in (pb.OUT_OF_RANGE, pb.DIVERGED):
         return truncated(error.end_offset if error.code == pb.DIVERGED else error.log_end_offset, at.offset)
     if error.code:
         return SourceUnavailable(f"at the source: {error.message}", hint=error.hint)
     if not fetched.batches:
-        return Fetched((), at.offset, fetched.log_start_offset, at.epoch)
+        return Fetched((), at.offset, fetched.log_start_offset, at.epoch, fetched.deleted_below)
     last, batches = fetched.batches[-1], [batch for batch in fetched.batches if not batch.flags & CONTROL]
-    return Fetched(batches, last.base_offset + last.last_offset_delta + 1, fetched.log_start_offset, last.leader_epoch)
+    end = last.base_offset + last.last_offset_delta + 1
+    return Fetched(batches, end, fetched.log_start_offset, last.leader_epoch, fetched.deleted_below)

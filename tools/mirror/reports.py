@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from quorumlog.proto.findings.archives import ARCHIVE_ID
+from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.proto.internal_pb2 import MirrorReport
 
 NOT_COPIED: Final = (
@@ -14,14 +14,10 @@ NOT_COPIED: Final = (
     "ACLs",
     "quotas",
 )
-_NOT_SERVED: Final = (
-    "the source serves older records from an archive, and consumers skip them here until you have run "
-    "quorumlog archive continue, and then quorumlog archive run --local, with this cluster"
-)
 
 
 def is_served_at_source(report: MirrorReport) -> bool:
-    """Whether the source's nodes serve the topic's archive. Those of the copy do not."""
+    """Whether the source's nodes serve the topic's archive. Those of the copy do so from its promotion on."""
     return ARCHIVE_ID in report.configs_not_copied
 
 
@@ -35,8 +31,9 @@ def warnings_of(report: MirrorReport) -> list[str]:
             "the mirror fell behind by more than delete.retention.ms, so deleted keys may remain here "
             "(delete the topic here to copy it again)"
         )
-    if report.configs_not_copied:
-        warnings.append(f"configs not copied: {', '.join(report.configs_not_copied)}")
+    set_by_promotion = (ARCHIVE_ID, REMOTE_STORAGE) if report.details.archive_id else ()
+    if left_out := [name for name in report.configs_not_copied if name not in set_by_promotion]:
+        warnings.append(f"configs not copied: {', '.join(left_out)}")
     return warnings
 
 
@@ -48,5 +45,4 @@ def differences_in(report: MirrorReport) -> list[str]:
         if there != here
     ]
     dangerous = [*report.problems, *report.topics_not_copied, *ends, *report.details.losses]
-    archive = [_NOT_SERVED] if is_served_at_source(report) else []
-    return [*dangerous, *archive, *report.details.differences]
+    return [*dangerous, *report.details.differences]

@@ -38,6 +38,8 @@ LINGER_SECONDS: Final = 10.0
 """For how long the source is watched after the last promotion."""
 PROBLEMS_MAX: Final = 3
 """The most problems that are stored for one topic."""
+ARCHIVE_ID_LEVEL: Final = 15
+"""Below this feature level, a node may refuse a report that names the source's archive."""
 
 OnProgress = Callable[[int, int], None]
 """Gets the bytes that this run has copied, and the lag."""
@@ -342,9 +344,12 @@ class MirrorRun:
                 )
         set_problems(report, problems[:PROBLEMS_MAX])
         report.missed = max(report.missed, missed)
+        if name in survey.configs_not_copied:
+            report.configs_not_copied[:] = survey.configs_not_copied[name]
+            if self._feature_level >= ARCHIVE_ID_LEVEL:
+                report.details.archive_id = survey.archive_ids.get(name, "")
         if name in survey.there:
             report.groups = report.commits_crc = 0
-            report.configs_not_copied[:] = survey.configs_not_copied.get(name, ())
             since_ms = report.details.behind_since_ms or topic.mirror.contact_ms or self._now_ms
             watch = self._watches.setdefault(topic.topic_id, TombstoneWatch(since_ms))
             fresh = all(TopicPartition(name, n) in self._source_ends for n in range(len(report.source_ends)))

@@ -64,6 +64,8 @@ class Fetched(NamedTuple):
     end: int
     log_start: int
     epoch: int = 0
+    deleted_below: int = 0
+    """No archive may supply the records below it."""
 
 
 class Commit(NamedTuple):

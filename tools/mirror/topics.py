@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
+from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.internal_pb2 import TopicMirror
 from quorumlog.proto.mirrors.configs import COPIED
 from quorumlog.proto.names import SCHEMAS_TOPIC
@@ -44,6 +45,8 @@ class Survey:
     overrides: dict[str, list[str]] = field(default_factory=dict)
     """For the reports on the topics whose configs are all set; see `Overrides.names`."""
     configs_not_copied: dict[str, list[str]] = field(default_factory=dict)
+    archive_ids: dict[str, str] = field(default_factory=dict)
+    """Of the archives from which the source serves older records."""
     created: list[str] = field(default_factory=list)
 
 
@@ -93,6 +96,8 @@ class TopicCopier:
                 continue
             configs, survey.configs_not_copied[name] = translate(described)
             survey.source_configs[name] = dict(configs)
+            if ARCHIVE_ID in described:
+                survey.archive_ids[name] = described[ARCHIVE_ID].value
             if name != SCHEMAS_TOPIC:  # which must keep all its records
                 configs.update(self._options.configs)
             try:

@@ -135,20 +135,21 @@ class ArchiveFetcher(Fetcher):
         # The partition may have been given up meanwhile, or the lookup's first request may have failed for it.
         if cursor is None or cursor not in lookup.generations:
             return
-        if log_start.error.code == pb.OK and log_start.offset == 0:  # the log still has all its records
+        if log_start.error.code == pb.OK and log_start.offset == log_start.deleted_below:  # the log has all there is
             return
         try:
             if log_start.error.code != pb.OK:
                 raise from_wire(log_start.error)
             topic = await self._life_of(cursor)
+            archived = range(log_start.deleted_below, log_start.offset)
             if question.earliest:
-                search = partial(self._source.first_offset, topic, tp.partition, log_start.offset)
+                search = partial(self._source.first_offset, topic, tp.partition, archived)
             else:
                 search = partial(
                     self._source.offset_at,
                     topic,
                     tp.partition,
-                    log_start.offset,
+                    archived,
                     question.timestamp_ms,
                     local_offset=answer.offset,
                     is_start=is_start,

@@ -50,9 +50,10 @@ class ArchiveSource:
         self._reported_absent: set[str] = set()
         """The topics of which a warning has said that they are not archived."""
 
-    def first_offset(self, cluster_topic: ChainId, partition: int, log_start: int) -> int:
-        """Return where "earliest" is, for a log that starts above 0."""
-        history = self._history(cluster_topic, partition)
+    def first_offset(self, cluster_topic: ChainId, partition: int, offsets: range) -> int:
+        """Return where "earliest" is. `offsets` are those before the log's start that were not deleted."""
+        log_start = offsets.stop
+        history = self._history(cluster_topic, partition, deleted_below=offsets.start)
         if history is None:
             return log_start
         first = history.first_offset()
@@ -64,18 +65,20 @@ class ArchiveSource:
         self,
         cluster_topic: ChainId,
         partition: int,
-        log_start: int,
+        offsets: range,
         timestamp_ms: int,
         local_offset: int,
         *,
         is_start: bool,
     ) -> int:
-        """Return the first offset at or after a time. `local_offset` is the answer of the log alone.
+        """Return the first offset at or after a time. `offsets` are as for `first_offset`, and `local_offset` is the
+        answer of the log alone.
 
         `is_start` says whether the reader will start at this offset, or stop there. If the time may lie in an accepted
         gap, a start is put before the gap and a stop after it, so that the reader runs into the gap and learns of it.
         """
-        history = self._history(cluster_topic, partition)
+        log_start = offsets.stop
+        history = self._history(cluster_topic, partition, deleted_below=offsets.start)
         if history is None:
             return local_offset
         match = history.search(timestamp_ms, below=log_start)
@@ -111,7 +114,7 @@ class ArchiveSource:
         # An epoch of 0 means that none applies, as for the records of an earlier life.
         return ArchivedRecords(_batches(result), Offset(result.end, result.leader_epoch or None), result.file)
 
-    def _history(self, cluster_topic: ChainId, partition: int) -> History | None:
+    def _history(self, cluster_topic: ChainId, partition: int, deleted_below: int = 0) -> History | None:
         """None for a topic that is not archived, if the consumer has others that are."""
         lives = self._lives_of(cluster_topic.topic)
         if not lives.chains:
@@ -123,7 +126,7 @@ class ArchiveSource:
                 "from before a restore, a promotion or a deletion",
                 hint="say how the two relate, with quorumlog archive continue",
             )
-        return History(self._store, lives.stages(life, partition), partition)
+        return History(self._store, lives.stages(life, partition), partition, deleted_below)
 
     def _lives_of(self, name: str) -> Lives:
         with self._lock:

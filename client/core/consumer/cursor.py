@@ -339,6 +339,7 @@ class Cursor:
             self.told = None
         self.fetch_offset = position.offset
         self.fetch_epoch = position.leader_epoch
+        self.archived_below = 0  # only a node knows whether these records were deleted
         self.start = None
         self.error = None
         self.failures = 0

@@ -432,12 +432,16 @@ class FetchCore:
     def _refused(self, cursor: Cursor, wire: pb.Error, address: str, now: float) -> None:
         error = from_wire(wire)
         is_trimmed = isinstance(error, OffsetOutOfRange) and cursor.fetch_offset < wire.log_start_offset
-        if is_trimmed and self.settings.has_archive:
+        was_deleted = cursor.fetch_offset < wire.deleted_below
+        if is_trimmed and self.settings.has_archive and not was_deleted:
             cursor.archived_below = wire.log_start_offset
             cursor.high_watermark = wire.log_end_offset
             cursor.in_doubt = False
         elif isinstance(error, OffsetOutOfRange):
-            if is_trimmed:
+            if was_deleted and self.settings.has_archive:  # it may go on in the archive, where epochs are unknown
+                error.log_start_offset = wire.deleted_below
+                wire.ClearField("leader_epoch")
+            elif is_trimmed and not was_deleted:
                 self.maybe_archived[cursor.tp] = cursor.fetch_offset
             self._out_of_range(cursor, error, wire)
         elif isinstance(error, Diverged) and self.settings.on_diverged == "reset":

@@ -5,7 +5,7 @@ own queue, which the group's first stream creates.
 """
 
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.api.client_api import ClientApi
@@ -21,7 +21,7 @@ from quorumlog.node.util.tasks import Callback, Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.names import NameInvalid, check_group_name, check_name
+from quorumlog.proto.names import EARLIEST_LOCAL, NameInvalid, check_group_name, check_name
 
 # The default and the limit of `max_unacked`: how many unsettled messages a stream's client may hold.
 UNACKED_DEFAULT: Final = 32
@@ -29,14 +29,7 @@ UNACKED_MAX: Final = 10_000
 GROWN_UNACKED_MAX: Final = 512
 _FIRST_ONLY: Final = ("topic", "group", "max_unacked", "start", "lists", "use_lease", "temporary")
 """The fields that only a stream's first request may set."""
-
-
-class GroupQueue(NamedTuple):
-    """The queue through which a group reads a topic."""
-
-    queue: pb.Queue
-    warning: str
-    """For the client whose stream has created it; mostly empty."""
+_RESETS: Final = {mp.START_LATEST: "latest", mp.START_EARLIEST_LOCAL: EARLIEST_LOCAL}
 
 
 def invalid(message: str, hint: str) -> Refused:
@@ -57,7 +50,7 @@ def check_first(first: mp.ConsumeRequest) -> None:
     if first.max_unacked > UNACKED_MAX:
         raise invalid(f"max_unacked is {first.max_unacked}", f"use at most {UNACKED_MAX}, or open more streams")
     if first.start not in mp.Start.values():
-        raise invalid(f"start {first.start} is not known", "use START_EARLIEST or START_LATEST")
+        raise invalid(f"start {first.start} is not known", "use START_EARLIEST, START_EARLIEST_LOCAL or START_LATEST")
     if first.start == mp.START_LATEST and not first.group:
         raise invalid("a worker cannot skip the messages of its queue", "leave start out, or name a topic and a group")
     if first.temporary and not first.group:
@@ -111,7 +104,7 @@ async def group_topic(broker: Broker, name: str) -> Topic:
 
 async def group_queue(
     api: ClientApi, context: RequestContext, broker: Broker, topic: Topic, first: mp.ConsumeRequest
-) -> GroupQueue:
+) -> pb.Queue:
     """Find or create a group's queue. Raises Refused.
 
     The stream must have joined the group, because that keeps the queue from being deleted meanwhile.
@@ -120,7 +113,6 @@ async def group_queue(
     metadata = broker.context.metadata
     find = partial(shares.queue_of, broker.catalogue, group, topic.topic_id)
     is_current = await metadata.try_current()  # the group may have been reset just now
-    warning = ""
     if find() is None:
         if not is_current:
             raise Refused(no_leader())
@@ -130,10 +122,8 @@ async def group_queue(
             # The cluster must have a record of a user with a token before anything is stored in that user's name.
             refusal = await Callback[pb.Error | None](partial(api.tokens.users.record, context))
             check(refusal)
-        at_end = first.start == mp.START_LATEST
-        warning = await broker.parts.share_groups.start_for_streams(
-            group, topic, user, at_end=at_end, temporary=first.temporary
-        )
+        reset = _RESETS.get(first.start, "earliest")
+        await broker.parts.share_groups.start_for_streams(group, topic, user, reset, temporary=first.temporary)
         await metadata.current()
     queue = find()
     if queue is None:
@@ -142,7 +132,7 @@ async def group_queue(
         message = f"group {group!r} reads topic {topic.name!r} as a Kafka share group, which keeps no order"
         raise invalid(message, f"choose another name, or delete that group: quorumlog group delete {group}")
     await keep_out_of_temporary_group(broker, topic, first)
-    return GroupQueue(queue, warning)
+    return queue
 
 
 async def keep_out_of_temporary_group(broker: Broker, topic: Topic, first: mp.ConsumeRequest) -> None:

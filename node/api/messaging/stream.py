@@ -88,8 +88,6 @@ class ConsumeStream:
         """Its heartbeat to the group's coordinator; None without a group."""
         self._stored = pb.Queue()
         """The queue that it reads, as it was when the stream opened."""
-        self._warning = ""
-        """What the next response must tell the client, if anything."""
         self._window = Window(self._locator, source.UNACKED_DEFAULT, wake)
         self._guard = StreamGuard(api.access, context, self._check_permissions, self._fail)
         self._is_open = False
@@ -169,7 +167,7 @@ class ConsumeStream:
                 topic = await source.group_topic(broker, first.topic)
                 await source.keep_out_of_temporary_group(broker, topic, first)  # before joining prolongs that group
                 await self._join_group()
-                self._stored, self._warning = await source.group_queue(self._api, self._context, broker, topic, first)
+                self._stored = await source.group_queue(self._api, self._context, broker, topic, first)
             else:
                 self._stored = await source.work_queue(broker, first.topic)
             self._check_permissions()  # again: only now may this node know the queue, and so its topic
@@ -336,9 +334,6 @@ class ConsumeStream:
         if response is not None:
             self._heartbeat_due = False
             self._heartbeat_at = self._broker.clock.now() + HEARTBEAT_SECONDS
-            if self._warning:
-                response.warning = self._warning
-                self._warning = ""
         return response
 
     def _next_deliveries(self) -> mp.ConsumeResponse | None:

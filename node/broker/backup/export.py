@@ -69,7 +69,8 @@ class BackupHandler(Service):
     async def export_cluster(self) -> bp.ExportClusterResponse:
         """Export the cluster metadata, after the local copy has caught up."""
         await self._context.metadata.current()
-        return bp.ExportClusterResponse(cluster=ClusterSnapshot.FromString(self._router.catalogue.snapshot()))
+        cluster = ClusterSnapshot.FromString(self._router.catalogue.snapshot())
+        return bp.ExportClusterResponse(cluster=cluster, archive_place=self._context.config.archive)
 
     async def checkpoint(self, request: bp.CheckpointRequest) -> bp.CheckpointResponse:
         """Answer with a state that includes every write acknowledged before the request."""

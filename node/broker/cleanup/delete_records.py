@@ -1,4 +1,8 @@
-"""DeleteRecords: moves a partition's log start offset forward. Retention frees the disk space afterwards."""
+"""DeleteRecords: moves a partition's log start offset forward. Retention frees the disk space afterwards.
+
+A request with `copied` is an archiver's *trim*, whose records stay readable in the archive. Any other is an *order*,
+after which no archive supplies them either.
+"""
 
 from functools import partial
 
@@ -11,9 +15,9 @@ from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Deletion, Holds
 from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.metadata.configs import is_compacted
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import refuse_direct_change
 from quorumlog.node.metadata.schemas_topic import refuse_registry_trim
-from quorumlog.node.metadata.served_archives import refuse_deleting_served
 from quorumlog.node.replica.replica import CommittedEntry
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
@@ -21,7 +25,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID
+from quorumlog.proto.findings.archives import ARCHIVE_ID, only_archived
 from quorumlog.raft import EntryKind
 
 
@@ -37,7 +41,7 @@ class DeleteRecordsHandler:
         self._leaders = context.leaders
         self._drops = context.drops
         self._metadata = context.metadata
-        self._archive_surveys = context.archive.surveys
+        self._archive = context.archive
 
     async def delete(self, request: pb.DeleteRecordsRequest, *, keep_compacted: bool) -> pb.DeleteRecordsResponse:
         """Answer once the new log start offset is committed."""
@@ -59,11 +63,11 @@ class DeleteRecordsHandler:
         if keep_compacted and found.topic.configs.get("cleanup.policy") == "compact":
             message = f"topic {found.topic.name!r} has cleanup.policy=compact"
             raise Refused(make_error(pb.INVALID_REQUEST, message, hint="set cleanup.policy=compact,delete first"))
-        if not request.HasField("copied"):
-            check(refuse_deleting_served(found.topic))
         await leader.confirmed()  # only a confirmed leader knows the high watermark
         check(_refuse_replaced_log(found, leader, request.copied))
         offset = self._checked_offset(found, leader, request)
+        if not request.HasField("copied") and not self._stores_orders:
+            check(await self._refuse_archived(found, leader, offset))
         response = pb.DeleteRecordsResponse()
         if (holder := await self._find_holder(leader, request, offset)) is not None:
             name = holder.name if self._registry.may_see_reader(holder.kind, holder.name) else ""
@@ -74,6 +78,17 @@ class DeleteRecordsHandler:
         response.log_start_offset = max(start, leader.replica.visible_start_offset)
         return response
 
+    @property
+    def _stores_orders(self) -> bool:
+        return self._router.catalogue.feature_level >= FeatureLevel.LASTING_DELETIONS
+
+    async def _refuse_archived(self, found: Found, leader: LeaderTerm, offset: int) -> pb.Error | None:
+        """Unless the order is stored, an archive would bring the records back."""
+        stored = [reader.archived for reader in await self._floor.readers(leader)]
+        if ARCHIVE_ID in found.topic.configs or only_archived(stored, offset):
+            return self._router.catalogue.require(FeatureLevel.LASTING_DELETIONS, "deleting archived records")
+        return None
+
     async def _find_holder(self, leader: LeaderTerm, request: pb.DeleteRecordsRequest, offset: int) -> Reader | None:
         """The lowest reader that needs some of the records, if an archiver asks. Other requests are orders."""
         if offset <= leader.replica.log_start_offset or not request.HasField("copied"):
@@ -82,7 +97,7 @@ class DeleteRecordsHandler:
         await self._metadata.current()  # a queue may have been attached through another node just now
         all_nodes_serve = self._stays_readable(leader, request)
         if all_nodes_serve:
-            all_nodes_serve = not await self._archive_surveys.nodes_without(request.copied.archive_id)
+            all_nodes_serve = not await self._archive.surveys.nodes_without(request.copied.archive_id)
 
         def needs_no_local_records(reader: Reader) -> bool:
             if reader.kind == pb.READER_GROUP:
@@ -132,15 +147,21 @@ class DeleteRecordsHandler:
     async def _propose(self, leader: LeaderTerm, offset: int, request: pb.DeleteRecordsRequest) -> int:
         replica = leader.replica
         start = replica.log_start_offset
-        if offset <= start or request.validate_only:
+        trim = internal_pb2.LogStart(log_start_offset=offset)
+        if not request.HasField("copied") and self._stores_orders:
+            trim.deleted_below = offset
+        if request.validate_only or (offset <= start and trim.deleted_below <= replica.deleted_below):
             return max(offset, start)
-        control = internal_pb2.ControlRecord(log_start=internal_pb2.LogStart(log_start_offset=offset))
+        control = internal_pb2.ControlRecord(log_start=trim)
         if not self._stays_readable(leader, request):
-            self._deletions.report(replica, offset)
+            served_from = self._archive.history_start(replica)
+            lost = range(start if served_from is None else served_from, offset)
+            if lost:
+                self._deletions.report(replica, lost.stop, start=lost.start)
         commit = partial(leader.commit, EntryKind.CONTROL, control.SerializeToString())
         if isinstance(result := await uninterrupted(Callback[CommittedEntry | pb.Error](commit)), pb.Error):
             raise Refused(result)
-        self._drops[Drop.RECORDS_DELETED] += offset - start
+        self._drops[Drop.RECORDS_DELETED] += max(0, offset - start)
         return replica.log_start_offset
 
 

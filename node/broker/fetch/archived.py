@@ -47,6 +47,8 @@ class ArchivedLog(NamedTuple):
         if not is_lost:
             self.archive.lookups.note_expired(self.source, stretch.end)
         cause = "were lost before they were archived" if is_lost else "are older than the archive's oldest record"
+        if offset < self.source.deleted_below:
+            cause = "were deleted"
         error = make_error(
             pb.OUT_OF_RANGE,
             f"offsets {offset} to {stretch.end - 1} of topic {self.source.topic!r} partition {self.source.partition} "
@@ -57,6 +59,7 @@ class ArchivedLog(NamedTuple):
         )
         error.below_log_start = True
         error.in_gap = is_lost
+        error.deleted_below = self.source.deleted_below
         return error
 
     async def lower(

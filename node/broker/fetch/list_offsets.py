@@ -140,6 +140,7 @@ class ListOffsetsHandler:
                 partition=wanted.partition,
                 leader_epoch=leader_epoch,
                 offset=end if position == "latest" else start,
+                deleted_below=replica.deleted_below,
             )
             if replica.partition is not None and replica.partition.mqtt is not None:
                 answer.retained_offset = replica.partition.mqtt.matched

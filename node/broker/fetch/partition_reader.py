@@ -297,8 +297,9 @@ class PartitionReader:
                 done(_failed(wanted, make_error(client_pb2.NOT_YET_AVAILABLE, uncommitted)))
             else:
                 error = _out_of_range(found, replica, wanted, self._start_of(replica))
-                doubt = self._archive.doubt() if error.below_log_start and not wanted.local_only else None
-                done(_failed(wanted, doubt or error))
+                if error.below_log_start and not wanted.local_only:
+                    error = self._archive.reason_to_wait(topic, replica, wanted.offset) or error
+                done(_failed(wanted, error))
 
         if (leader := self._leaders.of(replica)) is None:
             on_confirmed(False)
@@ -446,6 +447,7 @@ def _out_of_range(found: Found, replica: Replica, wanted: client_pb2.FetchPartit
         leader_epoch=replica.log.term(replica.applied) or 0,
     )
     error.below_log_start = wanted.offset < start
+    error.deleted_below = replica.deleted_below
     return error
 
 
@@ -466,6 +468,7 @@ def _log_as_told(found: Found, replica: Replica, start: int) -> client_pb2.Fetch
         partition=found.partition.partition,
         high_watermark=replica.high_watermark,
         log_start_offset=start,
+        deleted_below=replica.deleted_below,
         last_stable_offset=replica.last_stable_offset,
         leader_epoch=replica.raft.term,
         compacted_offset=replica.partition.compaction.offset,

@@ -152,17 +152,20 @@ class PartitionLosses:
             readers = self._floor.known(leader)
             rows.append(unknown(Loss.TOPIC, topic.name, "not all coordinators have told what their groups need"))
         if subject == "everything":
-            rows += await self._archived_backlogs(leader, topic, readers)
             end = replica.high_watermark
+            rows += _backlogs(topic, readers, await self._only_archived(leader, topic, readers, end))
             rows += _timers(replica)
         elif subject == "before_offset":
             end = min(query.before_offset, replica.high_watermark)
+            if archived := await self._only_archived(leader, topic, readers, end):
+                rows.append(Loss(kind=Loss.RECORDS, name=topic.name, count=len(archived)))
+                rows += _backlogs(topic, readers, archived)
         else:
             return [*rows, *await self._under_configs(leader, topic, query.configs, readers)]
         return [*rows, *self._records_below(replica, topic, end, readers)]
 
-    async def _archived_backlogs(self, leader: LeaderTerm, topic: Topic, readers: list[Reader]) -> list[Loss]:
-        """What groups have yet to read in an archive. Its files outlive the topic, but no group can go on there."""
+    async def _only_archived(self, leader: LeaderTerm, topic: Topic, readers: list[Reader], end: int) -> range:
+        """The offsets below `end` that consumers can get only from an archive."""
         replica = leader.replica
         stored = [reader.archived for reader in readers]
         if (source := source_of(topic, replica)) is not None and replica.visible_start_offset > 0:
@@ -170,12 +173,7 @@ class PartitionLosses:
             if not leader.active:
                 raise Refused(leader.not_leader())
             stored = [range(first, replica.visible_start_offset)]
-        rows = []
-        for reader in readers:
-            if reader.kind == pb.READER_GROUP:
-                count = len(only_archived(stored, replica.visible_start_offset, reader.offset))
-                rows.append(Loss(kind=Loss.UNREAD, owner=Loss.GROUP, name=reader.name, topic=topic.name, count=count))
-        return [row for row in rows if row.count]
+        return only_archived(stored, min(end, replica.visible_start_offset), replica.deleted_below)
 
     async def _under_configs(
         self, leader: LeaderTerm, topic: Topic, configs: LossQuery.Configs, readers: list[Reader]
@@ -285,6 +283,16 @@ class PartitionLosses:
         if isinstance(expiry, Missed) or not leader.active:
             raise Refused(make_error(pb.NOT_YET_AVAILABLE, "the log could not be searched"))
         return expiry.start
+
+
+def _backlogs(topic: Topic, readers: list[Reader], archived: range) -> list[Loss]:
+    """What groups have yet to read of these archived offsets. The files stay, but no group can go on there."""
+    rows = []
+    for reader in readers:
+        unread = range(max(reader.offset, archived.start), archived.stop)
+        if reader.kind == pb.READER_GROUP and unread:
+            rows.append(Loss(kind=Loss.UNREAD, owner=Loss.GROUP, name=reader.name, topic=topic.name, count=len(unread)))
+    return rows
 
 
 def _timers(replica: Replica, *, with_halves: bool = True) -> list[Loss]:

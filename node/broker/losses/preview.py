@@ -25,7 +25,6 @@ from quorumlog.node.metadata.amqp_topology import PREDECLARED
 from quorumlog.node.metadata.mirrors import handed_back, in_effect, with_own_configs
 from quorumlog.node.metadata.mqtt_topics import is_marked, refuse_share_deletion
 from quorumlog.node.metadata.schemas_topic import refuse_registry_trim
-from quorumlog.node.metadata.served_archives import refuse_deleting_served
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
@@ -91,7 +90,6 @@ class LossPreview:
             check(refuse_registry_trim(named))
         deletion = pb.DeleteTopicRequest(name=request.topic)
         topic = self._catalogue.topics[_accepted(decisions.delete_topic(self._catalogue, deletion)).name]
-        check(refuse_deleting_served(topic))
         if (highest := max(request.by_partition, default=0)) >= len(topic.partitions):
             raise Refused(make_error(pb.UNKNOWN_PARTITION, f"topic {topic.name!r} has no partition {highest}"))
         queries = {number: LossQuery(before_offset=offset) for number, offset in sorted(request.by_partition.items())}

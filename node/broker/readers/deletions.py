@@ -43,11 +43,15 @@ class DeletionReports:
             resend_seconds=RESEND_SECONDS,
         )
 
-    def report(self, replica: Replica, end: int) -> None:
-        """Call as a new log start is proposed. Afterwards, a consumer could skip ahead and commit before the report."""
+    def report(self, replica: Replica, end: int, *, start: int | None = None) -> None:
+        """Call as a new log start is proposed. Afterwards, a consumer could skip ahead and commit before the report.
+
+        The deleted offsets begin at the log's present start, or at `start` if archived ones go too.
+        """
         partition = TopicPartition(replica.descriptor.topic_id, replica.descriptor.partition)
-        earlier = self._unreported.get(partition)
-        self._unreported[partition] = range(replica.log_start_offset if earlier is None else earlier.start, end)
+        deleted = range(replica.log_start_offset if start is None else start, end)
+        earlier = self._unreported.get(partition, deleted)
+        self._unreported[partition] = range(min(earlier.start, deleted.start), max(earlier.stop, deleted.stop))
         if not self._is_reporting:
             self._is_reporting = True
             owner = RequestOwner("reporting deleted records", self._stop)

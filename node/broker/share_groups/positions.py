@@ -55,7 +55,8 @@ class PositionCalls:
 
     def _look_up(self, query: PositionQuery, reply: Callable[[Position], None]) -> None:
         def on_listed(response: pb.ListOffsetsResponse) -> None:
-            reply(Position(error=response.offsets[0].error, offset=response.offsets[0].offset))
+            listed = response.offsets[0]
+            reply(Position(error=listed.error, offset=listed.offset, deleted_below=listed.deleted_below))
 
         if query.HasField("log"):
             self._offsets.list_offsets(pb.ListOffsetsRequest(partitions=[query.log]), on_listed)

@@ -15,9 +15,9 @@ from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.broker.queues.admin import Change, QueueAdminHandler
+from quorumlog.node.broker.share_groups.archived_starts import ArchivedStarts
 from quorumlog.node.broker.share_groups.member_counts import MemberCounts
 from quorumlog.node.broker.share_groups.positions import CALL_SECONDS, PositionCalls, Positions, log_queries
-from quorumlog.node.broker.share_groups.start_warnings import StartWarnings
 from quorumlog.node.broker.share_groups.stream_members import StreamMembers
 from quorumlog.node.broker.share_groups.temporary_groups import TemporaryGroups
 from quorumlog.node.containment import RequestOwner
@@ -37,7 +37,7 @@ from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import Position, PositionQuery, ShareGroupRequest
-from quorumlog.proto.names import ROCKETMQ_GROUP
+from quorumlog.proto.names import EARLIEST_LOCAL, ROCKETMQ_GROUP
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class ShareGroupsHandler(Service):
         groups: GroupsHandler,
         admin: QueueAdminHandler,
         positions: PositionCalls,
-        start_warnings: StartWarnings,
+        archived_starts: ArchivedStarts,
     ) -> None:
         self.member_counts = MemberCounts(context)
         self._context = context
@@ -66,7 +66,7 @@ class ShareGroupsHandler(Service):
         self._groups = groups
         self._admin = admin
         self._positions = positions
-        self._start_warnings = start_warnings
+        self._archived_starts = archived_starts
         self._creating: set[str] = set()
         self._closed: set[str] = set()
         """Groups that take no members while their queues are reset or deleted."""
@@ -109,7 +109,8 @@ class ShareGroupsHandler(Service):
                 assigned += (TopicPartition(topic.topic_id, one.partition) for one in topic.partitions)
             elif (error := self._refusals.pop((group, topic.name), None)) is not None:
                 message = f"the group cannot read topic {topic.name!r}: {error.message}; {error.hint}"
-                return HeartbeatResult(GroupError.GROUP_MAX_SIZE_REACHED, message)
+                code = GroupError.INVALID_REQUEST if error.below_log_start else GroupError.GROUP_MAX_SIZE_REACHED
+                return HeartbeatResult(code, message)
             else:
                 missing.append(topic)
         if missing and group not in self._creating:
@@ -135,7 +136,8 @@ class ShareGroupsHandler(Service):
                 if not failed.error.retriable and failed.error.code not in (pb.UNKNOWN_TOPIC, pb.TIMED_OUT):
                     self._refusals[group, topic.name] = failed.error
                     # librdkafka shows only the error's code.
-                    log.warning("share group %r cannot read topic %s: %s", group, topic.name, failed.error.message)
+                    why = f"{failed.error.message}; {failed.error.hint}"
+                    log.warning("share group %r cannot read topic %s: %s", group, topic.name, why)
 
     async def _start(
         self, group: str, topic: Topic, offsets: Mapping[int, int], replaced: pb.Queue | None, user: str
@@ -144,39 +146,53 @@ class ShareGroupsHandler(Service):
         starts = [offsets.get(number, 0) for number in range(len(topic.partitions))]
         others = [number for number in range(len(starts)) if number not in offsets]
         request = ShareGroupRequest(group=group, topic_id=topic.topic_id, start_offsets=starts, creator=user)
-        reset = "earliest"
+        reader = f"group {group!r}"
+        await self._archived_starts.check(reader, topic, offsets, "reset it to that offset or a later one")
         if replaced is not None:
             check(await self._context.registry.before_queue_deletion([replaced]))
             request.replaces = replaced.queue_id
-            queries = _queue_queries(replaced, others)
+            await self._find_starts(request, topic, _queue_queries(replaced, others))
         elif offsets and shares.is_for_streams(self._catalogue, group):
             request.for_streams = True
-            queries = {}
+            await self._start_by(request, topic, others, "earliest", "reset all of its partitions")
         else:
             await self._prepare_dead_letters(shares.config_of(self._catalogue, group, shares.DEAD_LETTERS))
             reset = shares.config_of(self._catalogue, group, shares.OFFSET_RESET)
-            queries = self._start_queries(reset, topic, others)
-        await self._start_at(request, topic, queries)
-        if offsets or reset != "latest":
-            by_time = not offsets and reset != "earliest"
-            await self._start_warnings.check(group, topic, request.start_offsets, by_time=by_time)
+            fix = f"set the group's config {shares.OFFSET_RESET}={EARLIEST_LOCAL}"
+            await self._start_by(request, topic, others, reset, fix)
+        await self._create_queue(request)
 
-    async def start_for_streams(self, group: str, topic: Topic, user: str, *, at_end: bool, temporary: bool) -> str:
+    async def start_for_streams(self, group: str, topic: Topic, user: str, reset: str, *, temporary: bool) -> None:
         """Create the queue of a group that a `Consume` stream has joined, unless it has one. Raises Refused.
 
-        Returns a warning for the client, or "".
+        `reset` says where it begins, like a share group's OFFSET_RESET.
         """
         partitions = range(len(topic.partitions))
         request = ShareGroupRequest(group=group, topic_id=topic.topic_id, creator=user, for_streams=True)
         request.temporary = temporary
         request.start_offsets.extend(0 for _ in partitions)
-        await self._start_at(request, topic, self._start_queries("latest" if at_end else "earliest", topic, partitions))
-        return "" if at_end else await self._start_warnings.check(group, topic, request.start_offsets)
+        await self._start_by(request, topic, partitions, reset, "set start to START_EARLIEST_LOCAL")
+        await self._create_queue(request)
 
-    async def _start_at(self, request: ShareGroupRequest, topic: Topic, queries: Mapping[int, PositionQuery]) -> None:
+    async def _start_by(
+        self, request: ShareGroupRequest, topic: Topic, partitions: Sequence[int], reset: str, fix: str
+    ) -> None:
+        """Set the start offsets of these partitions as `reset` says. Raises Refused, with `fix`, if one is archived."""
+        if (position := shares.start_position(reset, self._context.clock.wall_ms())) is not None:
+            await self._find_starts(request, topic, log_queries(topic, partitions, position))
+        if reset not in ("latest", EARLIEST_LOCAL):
+            starts = {number: request.start_offsets[number] for number in partitions}
+            reader = f"group {request.group!r}"
+            await self._archived_starts.check(reader, topic, starts, fix, by_time=position is not None)
+
+    async def _find_starts(
+        self, request: ShareGroupRequest, topic: Topic, queries: Mapping[int, PositionQuery]
+    ) -> None:
         for number, found in (await self._positions.ask(topic, queries)).items():
             check(found.error)
             request.start_offsets[number] = found.offset
+
+    async def _create_queue(self, request: ShareGroupRequest) -> None:
         try:
             await self._change(request)
         except Refused as refused:
@@ -184,10 +200,6 @@ class ShareGroupsHandler(Service):
             if not (rivals and await self._context.registry.make_room_for_queue(rivals)):
                 raise
             await self._change(request)
-
-    def _start_queries(self, reset: str, topic: Topic, partitions: Iterable[int]) -> dict[int, PositionQuery]:
-        position = shares.start_position(reset, self._context.clock.wall_ms())
-        return {} if position is None else log_queries(topic, partitions, position)
 
     async def _prepare_dead_letters(self, name: str) -> None:
         """Kafka's dead letters go to a topic, and ours to a queue. An existing topic keeps its retention."""

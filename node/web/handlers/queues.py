@@ -7,7 +7,6 @@ from typing import Any, Final, cast
 
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.admin import LEADERS_SECONDS
-from quorumlog.aio.archived import left_out_of_queue
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.people import label_owners
@@ -240,6 +239,7 @@ async def create(account: Account, arguments: Arguments) -> Json:
     queue = await account.client.queues.create(
         arguments.text("name").strip(),
         topic=topic,
+        start=cast("Any", arguments.choice("start", ("earliest", "earliest-local", "latest"))),
         partitions=arguments.number("partitions", 1),
         priorities=arguments.number("priorities") or 0,
         ordered_by=arguments.given.get("ordered_by") or None,
@@ -247,8 +247,7 @@ async def create(account: Account, arguments: Arguments) -> Json:
         timeout=TIMEOUT,
         **await with_stored_target(account.client.activity, None, _settings(arguments), TIMEOUT),
     )
-    warnings = await left_out_of_queue(account.cluster, topic, "earliest", (), Deadline(TIMEOUT)) if topic else []
-    return asdict(queue) | ({"warnings": warnings} if warnings else {})
+    return asdict(queue)
 
 
 async def alter(account: Account, arguments: Arguments, name: str) -> Json:

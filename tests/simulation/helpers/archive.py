@@ -121,6 +121,11 @@ class ArchivedWorld(World):
         request = pb.DeleteRecordsRequest(topic="t", partition=partition, before_offset=before, copied=copied)
         return call(self, lambda api: api.delete_records, request, leader(self, partition))
 
+    def delete(self, before, partition=0):
+        """Delete records as an operator does."""
+        request = pb.DeleteRecordsRequest(topic="t", partition=partition, before_offset=before)
+        return call(self, lambda api: api.delete_records, request, leader(self, partition))
+
     def fill(self, *counts, partition=0):
         """Add one file for each count, and trim the log up to the last."""
         for count in counts:

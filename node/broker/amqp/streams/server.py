@@ -13,7 +13,7 @@ from quorumlog.node.broker.core.peers.relay import RelaySession, failure
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.fetch.handler import FetchHandler
 from quorumlog.node.broker.fetch.list_offsets import ListOffsetsHandler
-from quorumlog.node.broker.share_groups.start_warnings import StartWarnings
+from quorumlog.node.broker.share_groups.archived_starts import ArchivedStarts
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_BYTES
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
@@ -81,7 +81,11 @@ class StreamServer(Service):
     """Serves stream cursors. It keeps nothing that a new leader would need."""
 
     def __init__(
-        self, context: BrokerContext, fetching: FetchHandler, offsets: ListOffsetsHandler, start_warnings: StartWarnings
+        self,
+        context: BrokerContext,
+        fetching: FetchHandler,
+        offsets: ListOffsetsHandler,
+        archived_starts: ArchivedStarts,
     ) -> None:
         self._catalogue = context.catalogue
         self._serving = context.leaders.serving
@@ -90,7 +94,7 @@ class StreamServer(Service):
         self._fetching = fetching
         self._delivered = context.delivered
         self._offsets = offsets
-        self._start_warnings = start_warnings
+        self._archived_starts = archived_starts
         self._led: dict[LeaderTerm, LedStream] = {}
         self._readers: dict[tuple[RelaySession, int], _StreamReader] = {}
         context.relay.servers["read_stream"] = self._serve
@@ -161,7 +165,7 @@ class StreamServer(Service):
         if topic is None or stream.checked_start == replica.log_start_offset:
             return
         stream.checked_start = replica.log_start_offset
-        if await self._start_warnings.is_in_archive(topic, [offset], by_time=by_time):
+        if await self._archived_starts.is_in_archive(topic, {0: offset}, by_time=by_time):
             log.warning(
                 "a consumer of stream %r begins after older messages that are only in an archive; AMQP clients get "
                 "them only from a topic that quorumlog archive restore has made",

@@ -68,8 +68,8 @@ class Lookups:
         self._results: dict[_ArchiveLookup, _Result] = {}
 
     def known_start(self, source: Source) -> int:
-        """Where the archive began when last seen, or 0. Expiry may have raised that since."""
-        return self._starts[source].offset if source in self._starts else 0
+        """Where the archive began when last seen, or the lowest that it can. Expiry may have raised that since."""
+        return self._starts[source].offset if source in self._starts else source.deleted_below
 
     def refresh_start(self, source: Source, below: int) -> None:
         """Bring `known_start` up to date in the background, unless it is recent."""
@@ -113,7 +113,8 @@ class Lookups:
         """Call it now and then."""
         oldest = self._clock.now() - KEPT_SECONDS
         self._results = {lookup: one for lookup, one in self._results.items() if one.learned_at > oldest}
-        self._starts = {source: one for source, one in self._starts.items() if is_served(source)}
+        after_last_deletion = {source._replace(deleted_below=0): source for source in sorted(self._starts)}
+        self._starts = {source: self._starts[source] for source in after_last_deletion.values() if is_served(source)}
 
     def _has_start(self, source: Source, age_seconds_max: float) -> bool:
         return source in self._starts and self._clock.now() < self._starts[source].learned_at + age_seconds_max

@@ -39,6 +39,8 @@ class Source(NamedTuple):
     """A recovery can give archived offsets to other records, so nothing that was read before it may be used."""
     has_append_times: bool
     """Whether the topic's timestamps are of the type LogAppendTime."""
+    deleted_below: int
+    """As `Replica.deleted_below`. A deletion makes it another source, so nothing that was read before is used."""
 
     def question(self, kind: ArchiveQuestion.Kind.ValueType, below: int) -> ArchiveQuestion:
         """`below` is the start of the partition's log."""
@@ -51,6 +53,7 @@ class Source(NamedTuple):
             partition=self.partition,
             below=below,
             has_append_times=self.has_append_times,
+            deleted_below=self.deleted_below,
         )
 
     def unavailable(self) -> pb.Error:

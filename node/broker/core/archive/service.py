@@ -6,13 +6,13 @@ from typing import Final
 from quorumlog.common.text import first_few
 from quorumlog.node.broker.core.archive.downloads import Downloads
 from quorumlog.node.broker.core.archive.lookups import Lookups
-from quorumlog.node.broker.core.archive.questions import Questions, Source, Trouble
+from quorumlog.node.broker.core.archive.questions import RETRY_SECONDS, Questions, Source, Trouble
 from quorumlog.node.broker.core.archive.surveys import ArchiveSurveys
 from quorumlog.node.broker.core.cluster.contact import ClusterContact
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import APPEND_TIME
-from quorumlog.node.metadata.served_archives import how_to_serve
+from quorumlog.node.metadata.served_archives import awaits_archive, how_to_serve
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
@@ -28,13 +28,17 @@ CACHED_SECONDS: Final = 60.0
 
 
 def source_of(topic: Topic, replica: Replica) -> Source | None:
-    """Where a partition's older records are; None unless the topic is served from an archive."""
+    """Where a partition's older records are; None unless the topic is served from an archive, and some are left."""
     if (archive_id := topic.configs.get(ARCHIVE_ID)) is None:
+        return None
+    if 0 < (deleted_below := replica.deleted_below) == replica.visible_start_offset:
         return None
     partition = replica.descriptor.partition
     epoch = recovery_epoch(replica.raft.term)
     has_append_times = topic.configs.get("message.timestamp.type") == APPEND_TIME
-    return Source(archive_id, topic.name, topic.topic_id, topic.created_at_ms, partition, epoch, has_append_times)
+    return Source(
+        archive_id, topic.name, topic.topic_id, topic.created_at_ms, partition, epoch, has_append_times, deleted_below
+    )
 
 
 class ServedArchive(Service):
@@ -65,6 +69,21 @@ class ServedArchive(Service):
         if not self.questions.has_reader or self._contact.is_current:
             return None
         return make_error(pb.NOT_YET_AVAILABLE, f"node {self._node_id} does not know yet which topics are archived")
+
+    def reason_to_wait(self, topic: Topic, replica: Replica, offset: int) -> pb.Error | None:
+        """Why a reader of an offset below the log's start must not be told that it is gone, though none is served."""
+        if offset < replica.deleted_below or not awaits_archive(topic):
+            return self.doubt()
+        error = make_error(
+            pb.NOT_YET_AVAILABLE,
+            f"offset {offset} of topic {topic.name!r} partition {replica.descriptor.partition} is only in the archive "
+            "of its mirror's source",
+            hint="quorumlog mirror promote says how to serve that here; to skip those records, run "
+            + stop_serving_command(topic.name),
+            retry_after_ms=round(RETRY_SECONDS * 1000),
+        )
+        error.awaits_archive = True
+        return error
 
     def history_start(self, replica: Replica) -> int | None:
         """For reports: where a served partition begins, or an earlier offset. None if it is not served."""
