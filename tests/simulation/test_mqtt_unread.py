@@ -91,6 +91,20 @@ def test_by_default_only_a_throw_away_session_expires_and_only_once_it_is_owed_n
     assert keys(fleet) == ["idle", *generated("owed", "resumed")]
 
 
+def test_a_throw_away_session_stays_for_a_shared_message_that_came_after_its_seven_days(fleet):
+    old_device(fleet, RANDOM).subscribe("$share/g/a").disconnect()
+    fleet.produce(pb.Record(key=b"a", value=b"early"))
+    pass_days(fleet.world, 8, seconds=5)
+    fleet.produce(pb.Record(key=b"a", value=b"late"))
+    worker = fleet.client(1, acks=False).connect().subscribe("$share/g/a")
+    assert worker.take_payloads(2) == [b"early", b"late"]
+    worker.feed(client_packets.ack(PUBACK, worker.last_taken[0].packet_id))
+    fleet.world.run(1)
+    worker.disconnect()
+    fleet.world.run(5)
+    assert old_device(fleet, RANDOM).take_payloads(2) == [b"late"]
+
+
 @pytest.mark.parametrize("days", [1, 7, 30])
 def test_a_set_expiry_ends_every_session_on_time(fleet, days):
     for name in "before", f"before-{RANDOM}":

@@ -231,7 +231,7 @@ class SessionReview:
             return False
         queues = filter(None, map(self._queue_state, self.shares_of(session)))
         is_matched = min((keeper.matcher.position, *(one.floor() for one in queues))) >= expiry_offset
-        return is_matched and not keeper.matcher.count_owed(session)
+        return is_matched and not self.count_owed(session)
 
 
 def _furthest_behind(behind: list[Behind]) -> list[Behind]:
