@@ -2122,7 +2122,7 @@ class OffsetAndEpoch(_message.Message):
     metadata: _builtins.str
     """the application's own text, stored with a commit"""
     age_ms: _builtins.int
-    """In FetchOffsets of an archiver's group: the commit's age by the coordinator's clock. Unset if mirrored."""
+    """In FetchOffsets of an archiver's or mirror's group: the commit's age by the coordinator's clock. Unset if mirrored."""
     is_start: _builtins.bool
     """in CommitOffsets from a backup or mirror: one of DescribeGroupResponse.starts"""
     @_builtins.property

@@ -27,7 +27,7 @@ from quorumlog.cli.arguments import (
     positive_32,
 )
 from quorumlog.cli.errors import FAILED, ExtraMissing, UsageError
-from quorumlog.cli.losses import add_confirm, add_dry_run, note_periods, print_losses, require_confirmed
+from quorumlog.cli.losses import add_confirm, add_dry_run, losses_json, note_periods, print_losses, require_confirmed
 from quorumlog.cli.output import Cell, Progress, ServiceProgress, note, print_json, print_table
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import printable, size
@@ -38,7 +38,7 @@ from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.backup.protection import check_protected
 from quorumlog.tools.forms.text import counted
 from quorumlog.tools.mirror.native_source import NativeSource
-from quorumlog.tools.mirror.promote import forget, no_mirror, promote, prove
+from quorumlog.tools.mirror.promote import forget, lost_deletions, no_mirror, promote, prove
 from quorumlog.tools.mirror.properties import KafkaLogin, read_login
 from quorumlog.tools.mirror.reports import NOT_COPIED, differences_in, warnings_of
 from quorumlog.tools.mirror.run import MirrorRun
@@ -84,6 +84,7 @@ def mirror(parser: argparse.ArgumentParser) -> None:
     switch = verbs.add_parser("promote", help="wait for the last records, compare with the source, then allow writes")
     switch.add_argument("--force", action="store_true", help="promote even if records are lost or skipped")
     add_dry_run(switch, "wait and compare, but promote nothing")
+    add_confirm(switch)
     switch.set_defaults(run=lambda arguments: asyncio.run(_promote(arguments)))
 
     end = verbs.add_parser("forget", help="stop reporting on promoted topics; their records stay")
@@ -288,6 +289,9 @@ async def _promote(arguments: argparse.Namespace) -> int:
     try:
         async with _target(arguments) as target:
             proven = await prove(target, arguments.topics, force=arguments.force, on_wait=progress.show)
+            progress.clear()
+            preview = lost_deletions(() if arguments.force else proven)
+            require_confirmed(arguments, preview)
             if not arguments.dry_run:
                 await promote(target, proven)
             response = await target.describe()
@@ -309,7 +313,7 @@ async def _promote(arguments: argparse.Namespace) -> int:
     if arguments.output == "json":
         for step in steps:
             note(step)
-        print_json({"topics": topics})
+        print_json({"topics": topics} | losses_json(arguments, preview))
         return 0
     for topic in topics:
         lag = f"; last known lag {'unknown' if topic['lag'] is None else topic['lag']}, last contact {_ago(topic)}"
@@ -322,6 +326,7 @@ async def _promote(arguments: argparse.Namespace) -> int:
         print("already promoted: nothing was copied since then, and nothing was compared")
     for step in steps:
         note(step)
+    print_losses(arguments, preview)
     return 0
 
 

@@ -12,6 +12,7 @@ from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, to_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import CommittedOffset, DeletedRecords, MissedRecords
+from quorumlog.proto.mirrors.holds import is_mirror_group
 
 RECENT_SECONDS: Final = 86_400
 """For how long a loss is a warning."""
@@ -29,8 +30,8 @@ def find_overtaken(groups: Iterable[Group], deleted: DeletedRecords) -> Iterator
     """A group without a commit in a partition of its topics misses all of it, as its lag says too."""
     ids_by_name = {topic.name: topic.topic_id for topic in deleted.topics}
     for group in groups:
-        if group.share or is_archive_group(group.name):
-            continue  # a share group counts in its queues, and an archiver records its own gaps
+        if group.share or is_archive_group(group.name) or is_mirror_group(group.name):
+            continue  # a share group counts in its queues, and an archiver or mirror records its own gaps
         topic_ids = topics_of(group, ids_by_name)
         for topic in deleted.topics:
             if topic.topic_id not in topic_ids or is_copy(group, topic.topic_id):

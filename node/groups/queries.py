@@ -12,6 +12,7 @@ from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import ClassicState
+from quorumlog.proto.mirrors.holds import is_mirror_group
 
 LISTED_COMMITS_BYTES: Final = 2 << 20
 _COMMIT_BYTES: Final = 40
@@ -83,7 +84,7 @@ def fetch_offsets(
             response.offsets.add(partition=wire, offset=NO_OFFSET, error=unknown_topic(wire.topic))
         else:
             response.offsets.append(committed_to_wire(topics, partition, committed.get(partition)))
-    if group is not None and is_archive_group(group.name):
+    if group is not None and (is_archive_group(group.name) or is_mirror_group(group.name)):
         _add_ages(response, group, now_ms)
     return response
 

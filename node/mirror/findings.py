@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
-from quorumlog.proto.mirrors.health import NO_STANDBY, health_of, way_back
+from quorumlog.proto.mirrors.health import MAY_LACK_TOMBSTONES, NO_STANDBY, health_of, way_back
 
 
 def mirror_findings(topics: Iterable[Topic], now_ms: int) -> Iterator[pb.Finding]:
@@ -23,6 +23,8 @@ def mirror_findings(topics: Iterable[Topic], now_ms: int) -> Iterator[pb.Finding
         if not mirror.promoted:
             found[mirror.name, "stalled"] += mirror.report.topics_not_copied
             found[mirror.name, "differs"] += [f"{topic.name}: {line}" for line in mirror.report.details.losses[:1]]
+            if mirror.report.may_lack_tombstones:
+                found[mirror.name, "differs"].append(f"{topic.name}: {MAY_LACK_TOMBSTONES}")
     # `mirror run` exits after the last promotion, so nothing watches the source of such a mirror.
     found.update({(name, "promoted"): [NO_STANDBY] for name in states if states[name] == {"promoted"}})
     for (name, state), lines in sorted(found.items()):

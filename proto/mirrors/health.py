@@ -15,6 +15,10 @@ UNFINISHED: Final = (
     "its promotion is unfinished, so partitions may take writes instead of being copied "
     "(if quorumlog mirror promote was interrupted, run it again)"
 )
+MAY_LACK_TOMBSTONES: Final = (
+    "the mirror fell behind by more than delete.retention.ms, so deleted keys may remain here "
+    "(delete the topic here to copy it again)"
+)
 RETENTION: Final = frozenset({"retention.ms", "retention.bytes"})
 
 

@@ -4,7 +4,6 @@ import pytest
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto.internal_pb2 import MirrorReport
-from quorumlog.proto.mirror_pb2 import MirroredTopic
 from quorumlog.tools.mirror.kafka_batches import committed_batches
 from quorumlog.tools.mirror.properties import KafkaLogin, read_login
 from quorumlog.tools.mirror.source import Fetched, MirrorError
@@ -87,10 +86,25 @@ def test_copying_stops_just_before_an_unreadable_batch(bad, cause):
     ],
 )
 def test_tombstones_may_be_missed_only_if_records_wait_too_long(rounds, warns):
-    topic = MirroredTopic(configs={"cleanup.policy": "compact", "delete.retention.ms": "86400000"})
+    before = MirrorReport()
     watch, warned = TombstoneWatch(0), False
     for hour, there, here in rounds:
         report = MirrorReport(source_ends=[there], copied_ends=[here])
-        warned |= watch.may_have_missed(topic, report, hour * 3600_000, fresh=True)
-        topic.mirror.report.CopyFrom(report)
+        warned |= watch.may_have_missed(before, report, 86_400_000, {}, hour * 3600_000)
+        watch.advance(report, hour * 3600_000)
+        before = report
     assert warned == warns
+
+
+@pytest.mark.parametrize(
+    ("hours", "removed_below", "warns"),
+    [
+        pytest.param(25, 5, False, id="held"),
+        pytest.param(25, 6, True, id="not held"),
+        pytest.param(0, 7, False, id="removed before the first copy"),
+        pytest.param(0, 8, True, id="removed under a retention that was lower for a while"),
+    ],
+)
+def test_a_source_that_tells_what_it_has_removed_is_believed(hours, removed_below, warns):
+    before, report = MirrorReport(source_ends=[7], copied_ends=[5]), MirrorReport(source_ends=[9], copied_ends=[9])
+    assert TombstoneWatch(0).may_have_missed(before, report, 86_400_000, {0: removed_below}, hours * 3600_000) == warns

@@ -476,7 +476,7 @@ def test_commits_of_many_groups_take_few_round_trips(east, west, mirror_into, mo
 
 def test_the_warning_of_missed_tombstones_survives_a_round_that_does_not_finish(east, west, mirror_into, monkeypatch):
     mirror, topic = mirror_into(west), east.topic(cleanup_policy="compact", delete_retention_ms=1)
-    words = "--from", east.bootstrap, "--topics", topic
+    words = "--from", f"kafka://{east.kafka}", "--topics", topic
     mirror.start(*words)
     mirror.await_status(topic, state="following", lag=0, warnings=[])
     mirror.kill()

@@ -25,6 +25,7 @@ from quorumlog.errors import OffsetOutOfRange, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto.findings.archives import ARCHIVE_ID, is_archive_group
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, PartitionSnapshot
+from quorumlog.proto.mirrors.holds import is_mirror_group
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.backup.folder import Backup, Folder, LogFile
 from quorumlog.tools.backup.order import checkpoint_order
@@ -127,7 +128,7 @@ class BackupRun:
         self._contents.needed_login = protection >= Protection.LOGIN
         await self._await_commits()
         groups = await Groups(self._remote.cluster).list(timeout=self._remote.timeout)
-        await for_each([one.group for one in groups], self._save_offsets)
+        await for_each([one.group for one in groups if not is_mirror_group(one.group)], self._save_offsets)
         await self._await_commits()
         partitions = await self._partitions()
         for topics in checkpoint_order(self._contents.cluster, self.notes):

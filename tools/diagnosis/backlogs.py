@@ -10,6 +10,7 @@ from typing import Final
 from quorumlog.common.text import first_few
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import is_archive_group
+from quorumlog.proto.mirrors.holds import SILENT_SECONDS, is_mirror_group
 from quorumlog.proto.names import internal_last
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.causes import Diagnosis, diagnosis
@@ -42,6 +43,7 @@ def backlog_findings(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
     yield from _catching_up(later)
     yield from _unchecked_groups(later)
     yield from _abandoned_groups(later)
+    yield from _silent_mirrors(later)
     if later.at - earlier.at >= BACKLOG_SECONDS:
         yield from _replicas_behind(earlier, later)
         yield from _stuck_groups(earlier, later)
@@ -49,8 +51,12 @@ def backlog_findings(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
 
 
 def _readers(sample: Sample) -> dict[str, GroupProgress]:
-    """The groups that should keep up. An archiver lags by design, and the nodes report one that has stalled."""
-    return {name: group for name, group in sample.groups.items() if not is_archive_group(name)}
+    """The groups that should keep up. An archiver lags by design, and the nodes report one that has stalled.
+
+    A mirror has no members, and is judged by the age of its commits.
+    """
+    groups = sample.groups.items()
+    return {name: group for name, group in groups if not is_archive_group(name) and not is_mirror_group(name)}
 
 
 def _catching_up(sample: Sample) -> Iterator[Diagnosis]:
@@ -101,6 +107,18 @@ def _abandoned_groups(sample: Sample) -> Iterator[Diagnosis]:
                 f"group {name}",
                 f"has no members, and a lag of {_lag_text(group)}",
                 f"start its consumers; if unused: quorumlog group delete {shlex.quote(name)}",
+            )
+
+
+def _silent_mirrors(sample: Sample) -> Iterator[Diagnosis]:
+    for name, seconds in sorted(sample.examination.coordinated.silent_seconds.items()):
+        if seconds > SILENT_SECONDS:
+            yield diagnosis(
+                "WARNING",
+                "GROUP_NO_MEMBERS",
+                f"group {name}",
+                f"keeps tombstones for a mirror that has been silent for {seconds / 60:.0f} minutes",
+                f"start the mirror; if it is gone or promoted: quorumlog group delete {shlex.quote(name)}",
             )
 
 

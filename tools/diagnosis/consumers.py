@@ -11,6 +11,7 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.errors import QuorumlogError, UnknownGroup
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings.archives import is_archive_group, only_archived, reported_offsets
+from quorumlog.proto.mirrors.holds import is_mirror_group
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.outline import Outline
 from quorumlog.tools.diagnosis.partitions import Partition
@@ -28,6 +29,8 @@ class Coordinated:
     partition_count: int = 0
     listed: set[str] = field(default_factory=set)
     """The names of all listed groups, including those that were not described in time."""
+    silent_seconds: dict[str, float] = field(default_factory=dict)
+    """For each group of a mirror that follows this cluster: the age of its last commit."""
 
     @property
     def complete(self) -> bool:
@@ -64,6 +67,9 @@ async def ask_coordinator(cluster: Cluster, address: str, told: Coordinated) -> 
             try:
                 seconds = deadline.remaining(ASKING_SECONDS)
                 told.groups[one.group] = await cluster.ask(address, partial(_describe, one.group), seconds)
+                if is_mirror_group(one.group):
+                    fetched = await cluster.ask(address, partial(_fetch_offsets, one.group), seconds)
+                    told.silent_seconds[one.group] = min((at.age_ms for at in fetched.offsets), default=0) / 1000
             except UnknownGroup:  # deleted just now
                 told.listed.discard(one.group)
         told.partitions.update(listed.partitions)
@@ -76,6 +82,10 @@ async def _list(connection: Connection, seconds: float) -> pb.ListGroupsResponse
 
 async def _describe(group: str, connection: Connection, seconds: float) -> pb.DescribeGroupResponse:
     return await connection.groups.DescribeGroup(pb.DescribeGroupRequest(group=group), timeout=seconds)
+
+
+async def _fetch_offsets(group: str, connection: Connection, seconds: float) -> pb.FetchOffsetsResponse:
+    return await connection.groups.FetchOffsets(pb.FetchOffsetsRequest(group=group), timeout=seconds)
 
 
 def progress_of(told: Coordinated, partitions: Iterable[Partition], outline: Outline) -> dict[str, GroupProgress]:

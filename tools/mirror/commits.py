@@ -9,6 +9,7 @@ from quorumlog.common.text import first_few
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import MirrorReport
+from quorumlog.proto.mirrors.holds import is_mirror_group
 from quorumlog.proto.mirrors.problems import add_problem
 from quorumlog.records import TopicPartition
 from quorumlog.tools.backup.remote import PARALLEL, for_each
@@ -62,7 +63,11 @@ class CommitCopier:
 
     async def _read(self, cluster: Source, topic_ids: Mapping[str, bytes], listed: Callable[[str], bool]) -> _Groups:
         groups = _Groups()
-        for group, commits in (await cluster.commits(topic_ids.keys(), listed) if topic_ids else {}).items():
+
+        def is_consumer(group: str) -> bool:
+            return listed(group) and not is_mirror_group(group)
+
+        for group, commits in (await cluster.commits(topic_ids.keys(), is_consumer) if topic_ids else {}).items():
             if not isinstance(commits, QuorumlogError):
                 groups[group] = commits
             elif self._wanted(group):

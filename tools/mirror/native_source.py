@@ -123,6 +123,28 @@ class NativeSource:
         """See `Source`."""
         return await self._offsets(leader, partitions, latest=False)
 
+    async def tombstones_removed(
+        self, ends: Mapping[TopicPartition, int], leader: str, partitions: Collection[TopicPartition]
+    ) -> dict[TopicPartition, int]:
+        """The offsets below which compaction has removed tombstones, for the `partitions` whose `ends` are given."""
+        request = pb.FetchRequest(max_bytes=1, kafka_batches=True)
+        for key in ends.keys() & partitions:
+            request.partitions.add(
+                topic=key.topic,
+                partition=key.partition,
+                offset=ends[key],
+                max_bytes=1,
+                read_uncommitted=True,
+                local_only=True,
+            )
+        if not request.partitions:
+            return {}
+        response: pb.FetchResponse = await self._cluster.ask(
+            leader, lambda to, t: to.log.Fetch(to.adapt(request), timeout=t), self._timeout
+        )
+        answers = (one for one in response.partitions if not one.error.code)
+        return {TopicPartition(one.topic, one.partition): one.tombstones_removed_below for one in answers}
+
     async def retained_offset(self, leader: str) -> int:
         """See `Source`."""
         request = pb.ListOffsetsRequest(partitions=[pb.ListOffsetsPartition(topic=MQTT_MESSAGES, latest=True)])

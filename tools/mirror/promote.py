@@ -6,13 +6,15 @@ from collections.abc import Collection
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
-from quorumlog.proto.mirrors.health import health_of, lag_of, way_back
+from quorumlog.proto.mirrors.health import MAY_LACK_TOMBSTONES, health_of, lag_of, way_back
 from quorumlog.proto.mirrors.problems import LEFT_BEHIND, problems_of
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.records import TopicPartition
 from quorumlog.tools.backup.remote import for_each
+from quorumlog.tools.forms.losses import Loss, Preview
 from quorumlog.tools.mirror.reports import differences_in
 from quorumlog.tools.mirror.source import MirrorError, Note
 from quorumlog.tools.mirror.target import Target
@@ -57,6 +59,17 @@ async def prove(target: Target, names: Collection[str], *, force: bool, on_wait:
             async with asyncio.timeout(FORCE_SECONDS):
                 return await _fresh_reports(target, names, on_wait)
     return await _unpromoted(target, names)
+
+
+def lost_deletions(topics: Collection[mp.MirroredTopic]) -> Preview:
+    """What the operator must confirm before `promote`: the topics in which deleted keys may have values."""
+    reason = f"missed deletions, because {MAY_LACK_TOMBSTONES}"
+    rows = [
+        Loss(kind=Loss.UNKNOWN, owner=Loss.TOPIC, name=one.name, reason=reason)
+        for one in topics
+        if one.mirror.report.may_lack_tombstones
+    ]
+    return Preview(pb.PreviewLossRequest(), rows)
 
 
 async def promote(target: Target, topics: list[mp.MirroredTopic]) -> None:

@@ -4,6 +4,7 @@ from typing import Final
 
 from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.proto.internal_pb2 import MirrorReport
+from quorumlog.proto.mirrors.health import MAY_LACK_TOMBSTONES
 
 NOT_COPIED: Final = (
     "queues and their acks",
@@ -27,10 +28,7 @@ def warnings_of(report: MirrorReport) -> list[str]:
     if report.missed:
         warnings.append(f"the source deleted {report.missed} offsets before they were copied")
     if report.may_lack_tombstones:
-        warnings.append(
-            "the mirror fell behind by more than delete.retention.ms, so deleted keys may remain here "
-            "(delete the topic here to copy it again)"
-        )
+        warnings.append(MAY_LACK_TOMBSTONES)
     set_by_promotion = (ARCHIVE_ID, REMOTE_STORAGE) if report.details.archive_id else ()
     if left_out := [name for name in report.configs_not_copied if name not in set_by_promotion]:
         warnings.append(f"configs not copied: {', '.join(left_out)}")

@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from quorumlog.aio.archived import ASKING_SECONDS, left_out_of_copy
@@ -21,13 +23,20 @@ from quorumlog.tools.mirror.commits import CommitCopier
 from quorumlog.tools.mirror.comparison import Comparison
 from quorumlog.tools.mirror.copier import Copier
 from quorumlog.tools.mirror.divergence import DivergenceWatch
+from quorumlog.tools.mirror.hold import TombstoneHold
 from quorumlog.tools.mirror.mqtt import RetainedCheckpoints
 from quorumlog.tools.mirror.native_source import NativeSource
 from quorumlog.tools.mirror.reports import warnings_of
 from quorumlog.tools.mirror.schemas import SchemaGate
 from quorumlog.tools.mirror.source import MirrorError, Note, Source, SourceReplaced, ask_leaders
 from quorumlog.tools.mirror.target import Target
-from quorumlog.tools.mirror.tombstones import TombstoneWatch, contact_update
+from quorumlog.tools.mirror.tombstones import (
+    TombstoneWatch,
+    contact_update,
+    is_compacted,
+    partitions_behind,
+    tombstone_retention_ms,
+)
 from quorumlog.tools.mirror.topics import Options, Survey, TopicCopier
 from quorumlog.util.clock import monotonic
 
@@ -69,6 +78,9 @@ class MirrorRun:
         self._records = Copier(source, target, self._tasks, _gate(source, target, options, note))
         self._commits = CommitCopier(source, target, options.groups, self._report_contact)
         self._retained = RetainedCheckpoints(source)
+        self._hold = TombstoneHold(source.cluster, target, note) if isinstance(source, NativeSource) else None
+        self._source_configs: dict[str, dict[str, str]] = {}
+        """Of the topics that the last round found at the source."""
         self._contact_at = 0.0
         self._drafts: dict[str, MirrorReport] = {}
         """This round's unfinished reports, on the topics that it found at the source."""
@@ -91,6 +103,8 @@ class MirrorRun:
             raise MirrorError("the source has no topic to copy", hint=hint)
         if self._here and not self._followed() and not survey.created:
             await self._divergence.look(self._here.values(), store=not dry_run)
+            if not dry_run:
+                await self._release_promoted()
             raise self._copies_nothing()
         # A restart must not fail for a topic that the running mirror would only have reported.
         if survey.problems and not self._followed():
@@ -128,9 +142,12 @@ class MirrorRun:
             async with self._tasks:
                 self._tasks.create_task(self._follow_leaders())
                 self._tasks.create_task(self._watch_promoted())
+                self._tasks.create_task(self._hold_tombstones())
                 await self._rounds()
         except* _Ended as ended:
             failure = ended.exceptions[0].__cause__
+        if not isinstance(failure, SourceReplaced):
+            await self._release_promoted()
         if failure is not None:
             raise failure
 
@@ -158,6 +175,16 @@ class MirrorRun:
             await asyncio.sleep(WATCH_SECONDS)
             with contextlib.suppress(QuorumlogError):
                 await self._divergence.look(self._here.values(), store=True)
+
+    async def _hold_tombstones(self) -> None:
+        """Apart from the rounds, which must not wait for a coordinator at the source."""
+        while self._hold is not None:
+            await asyncio.sleep(POLL_SECONDS)
+            await self._hold.update(self._followed(), self._source_configs)
+
+    async def _release_promoted(self) -> None:
+        if self._hold is not None:
+            await self._hold.release(keep=self._followed())
 
     async def _end_after_promotion(self) -> None:
         """A forgotten producer may still write to the source. Returns only if a topic is deleted here meanwhile."""
@@ -225,6 +252,7 @@ class MirrorRun:
         asked = {topic.topic_id: topic.mirror.asked for topic in self._here.values()}
         await self._drop_old_overrides()
         survey = await self._topics.copy(self._here)
+        self._source_configs = survey.source_configs
         for name in survey.created:
             self._note(f"{name}: created")
         await self._describe()
@@ -237,6 +265,7 @@ class MirrorRun:
         there = {name: topic for name, topic in survey.there.items() if name in followed}
         self._source_ends = await ask_leaders(self._source.ends, there)
         reports = {name: self._report(one, survey, asked.get(one.topic_id, 0)) for name, one in followed.items()}
+        await self._watch_tombstones({name: reports[name] for name in there}, survey)
         await self._retained.fill(reports, there)
         live = {name: topic.topic_id for name, topic in followed.items() if name in survey.there}
         promoting = {name for name in live if followed[name].mirror.asked > followed[name].mirror.report.answers}
@@ -350,12 +379,36 @@ class MirrorRun:
                 report.details.archive_id = survey.archive_ids.get(name, "")
         if name in survey.there:
             report.groups = report.commits_crc = 0
+        return report
+
+    async def _watch_tombstones(self, reports: Mapping[str, MirrorReport], survey: Survey) -> None:
+        """Add to the reports how far the copy is behind in time, and whether it may have missed tombstones."""
+        # Not the copy's configs, if possible: `--config` may replace them.
+        configs = {name: survey.source_configs.get(name, self._here[name].configs) for name in reports}
+        behind = {
+            key: self._source_ends[key]
+            for name, report in reports.items()
+            if is_compacted(configs[name])
+            for number in partitions_behind(self._here[name].mirror.report, report.source_ends)
+            if (key := TopicPartition(name, number)) in self._source_ends
+        }
+        removed = defaultdict[str, dict[int, int]](dict)
+        if behind and isinstance(self._source, NativeSource):
+            answers = await ask_leaders(partial(self._source.tombstones_removed, behind), survey.there)
+            for key, offset in answers.items():
+                removed[key.topic][key.partition] = offset
+        for name, report in reports.items():
+            topic = self._here[name]
             since_ms = report.details.behind_since_ms or topic.mirror.contact_ms or self._now_ms
             watch = self._watches.setdefault(topic.topic_id, TombstoneWatch(since_ms))
+            if is_compacted(configs[name]):
+                report.may_lack_tombstones |= watch.may_have_missed(
+                    topic.mirror.report, report, tombstone_retention_ms(configs[name]), removed[name], self._now_ms
+                )
             fresh = all(TopicPartition(name, n) in self._source_ends for n in range(len(report.source_ends)))
-            report.may_lack_tombstones |= watch.may_have_missed(topic, report, self._now_ms, fresh=fresh)
+            if fresh:
+                watch.advance(report, self._now_ms)
             report.details.behind_since_ms = watch.complete_ms if lag_of(report) or not fresh else 0
-        return report
 
     def _is_left_behind(self, name: str, report: MirrorReport) -> bool:
         """Whether the source has grown in a partition that an interrupted `promote` has opened."""

@@ -1,4 +1,4 @@
-"""What a mirror needs from the cluster that it follows. It only reads."""
+"""What a mirror needs from the cluster that it follows."""
 
 import asyncio
 import contextlib

@@ -1,6 +1,6 @@
 """Notices when the source may have removed tombstones before they were copied."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
 from itertools import zip_longest
 from typing import Final
@@ -21,14 +21,48 @@ class TombstoneWatch:
         self._goal: Sequence[int] = ()
         """The source's end offsets at `_goal_ms`. Once they are copied, that time becomes `complete_ms`."""
 
-    def may_have_missed(self, topic: mp.MirroredTopic, report: MirrorReport, now_ms: int, *, fresh: bool) -> bool:
-        """`topic` has the previous report. `fresh`: all source ends of the new one were just read."""
-        allowed_ms = max(int({**SOFT_DEFAULTS, **topic.configs}["delete.retention.ms"]), DELAY_MS_MIN)
-        late = now_ms - self.complete_ms > allowed_ms and _behind(topic.mirror.report, report.source_ends)
-        if fresh and not _behind(report, self._goal):
-            self.complete_ms = self._goal_ms if _behind(report, report.source_ends) else now_ms
-            self._goal, self._goal_ms = list(report.source_ends), now_ms
-        return late and "compact" in topic.configs.get("cleanup.policy", "")
+    def may_have_missed(
+        self, before: MirrorReport, report: MirrorReport, retention_ms: int, removed: Mapping[int, int], now_ms: int
+    ) -> bool:
+        """Whether tombstones after the copied ends of the previous report, `before`, may be gone.
+
+        Args:
+            before: the stored report.
+            report: the next one.
+            retention_ms: the source's `delete.retention.ms`.
+            removed: by partition, the offset below which the source has removed tombstones, where it tells that.
+            now_ms: the target's time.
+        """
+        is_late = now_ms - self.complete_ms > max(retention_ms, DELAY_MS_MIN)
+        for number in partitions_behind(before, report.source_ends):
+            is_reported = number < len(before.source_ends)
+            copied_end = before.copied_ends[number] if is_reported else 0
+            if number not in removed:
+                may_be_gone = is_late
+            elif is_reported and removed[number] > before.source_ends[number]:
+                may_be_gone = True  # written and removed between two reports
+            else:
+                may_be_gone = is_late and removed[number] > copied_end  # a first copy passes old removals, harmlessly
+            if may_be_gone:
+                return True
+        return False
+
+    def advance(self, report: MirrorReport, now_ms: int) -> None:
+        """Call with each report whose source ends were all just read."""
+        if not partitions_behind(report, self._goal):
+            self.complete_ms = self._goal_ms if partitions_behind(report, report.source_ends) else now_ms
+            self._goal = list(report.source_ends)
+            self._goal_ms = now_ms
+
+
+def is_compacted(configs: Mapping[str, str]) -> bool:
+    """Whether a topic with these configs removes tombstones."""
+    return "compact" in configs.get("cleanup.policy", "")
+
+
+def tombstone_retention_ms(configs: Mapping[str, str]) -> int:
+    """For how long at least such a topic keeps them."""
+    return int({**SOFT_DEFAULTS, **configs}["delete.retention.ms"])
 
 
 def contact_update(topic: mp.MirroredTopic, draft: MirrorReport) -> UpdateMirror.Topic:
@@ -45,5 +79,7 @@ def contact_update(topic: mp.MirroredTopic, draft: MirrorReport) -> UpdateMirror
     return UpdateMirror.Topic(topic_id=topic.topic_id, report=changed, contact=True)
 
 
-def _behind(report: MirrorReport, ends: Sequence[int]) -> bool:
-    return any(copied < end for copied, end in zip_longest(report.copied_ends, ends, fillvalue=0))
+def partitions_behind(report: MirrorReport, ends: Sequence[int]) -> list[int]:
+    """The partitions whose copies end before these offsets."""
+    pairs = zip_longest(report.copied_ends, ends, fillvalue=0)
+    return [number for number, (copied, end) in enumerate(pairs) if copied < end]
