@@ -78,7 +78,7 @@ def test_a_mirror_holds_its_compacted_topics_until_their_promotion(east, west, m
         mirror("promote", "plans")
         until(lambda: holds(source) == [{("users", 0): 3, ("users", 1): 0}], "the release of one topic")
         mirror("promote")
-        until(lambda: not holds(source), "the release of the group")
+        until(lambda: not source.groups.list(), "the release of the group")
         assert not copy.groups.list()
 
 
