@@ -31,6 +31,7 @@ from quorumlog.proto.internal_pb2 import ClusterSnapshot, GroupSnapshot
 from tests.compat import sample_replicas
 from tests.compat.nodes import THREE_NODES, WITH_SAMPLES, listen, on_recorded_cluster
 from tests.compat.release import PREVIOUS, RELEASES, Release, in_history
+from tests.compat.sample_data import LOGIN
 from tests.harness.ports import free_dev_port
 from tests.harness.waiting import until
 
@@ -149,6 +150,21 @@ def test_a_migration_that_is_killed_half_way_goes_on_without_the_flag(cluster, r
         node.kill()
         start(node)
     check_migrated(cluster, recording)
+
+
+@pytest.mark.parametrize("recording", [PREVIOUS])
+def test_replaying_the_log_of_the_previous_release_gives_the_state_of_its_snapshots(cluster, recording):
+    """Nodes 1 and 2 load the release's snapshots of the first sample. Node 3 has none, and applies its entries."""
+    for node in cluster.processes:
+        start(node)
+    with quorumlog.connect(cluster.bootstrap, **LOGIN) as client:
+        until(lambda: all(node.state == "member" for node in client.cluster.status().nodes), "all nodes are up")
+        client.acls.disable()  # the harness has no login
+    cluster.until_ready()
+    loaded, _, replayed = stop_with_snapshots(cluster)
+    comparable = [group_id for group_id in replayed if replayed[group_id].index == loaded[group_id].index]
+    assert len(comparable) > 0.9 * len(replayed)  # the others have had an entry while the nodes stopped
+    assert [group_id for group_id in comparable if replayed[group_id].state != loaded[group_id].state] == []
 
 
 def contents(folder):
