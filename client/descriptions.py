@@ -108,6 +108,8 @@ class GroupOffset:
     them. It stays when the group moves on.
 
     `archived` is the part of `lag` that is only in an archive, which the nodes do not serve.
+
+    `start` is where the group goes on in a partition without a commit, if that is known. `lag` then counts from there.
     """
 
     topic: str
@@ -117,6 +119,7 @@ class GroupOffset:
     lag: int
     missed: int = 0
     archived: int = 0
+    start: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

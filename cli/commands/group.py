@@ -1,6 +1,7 @@
 """`quorumlog group`."""
 
 import argparse
+from collections.abc import Mapping
 from typing import Any, Final
 
 from quorumlog.aio.admin import leaders_seconds
@@ -128,9 +129,13 @@ def run_describe(arguments: argparse.Namespace) -> int:
     counts = ["high_watermark", "lag", *(["missed"] if missed else [])]
     print_table(
         ["topic", "partition", "offset", *(field.replace("_", " ") for field in counts)],
-        [[row["topic"], row["partition"], row["offset"], *(or_unknown(row[one]) for one in counts)] for row in rows],
+        [[row["topic"], row["partition"], _position(row), *(or_unknown(row[one]) for one in counts)] for row in rows],
     )
     return 0
+
+
+def _position(row: Mapping[str, object]) -> object:
+    return row["offset"] if row["start"] is None else f"{row['start']} (start)"
 
 
 def _print_unknown_group(arguments: argparse.Namespace) -> None:

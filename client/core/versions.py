@@ -8,6 +8,8 @@ from quorumlog.errors import Fatal
 OLDEST_RELEASE: Final = (0, 7)
 OLDEST_LEVEL: Final = 13
 """The highest feature level of OLDEST_RELEASE."""
+GROUP_STARTS_LEVEL: Final = 15
+"""From here on, a cluster stores a group's starts. Below it, a backup or a mirror stores them as commits."""
 
 
 def check_release(address: str, version: str) -> None:

@@ -135,7 +135,9 @@ class MirrorHandler(Service):
 
         def mirrored() -> list[pb.OffsetAndEpoch]:
             return [
-                pb.OffsetAndEpoch(partition=one.partition, offset=one.offset, metadata=one.metadata)
+                pb.OffsetAndEpoch(
+                    partition=one.partition, offset=one.offset, metadata=one.metadata, is_start=one.is_start
+                )
                 for one in request.offsets
                 if (topic := self._context.catalogue.topic_by_id(one.partition.topic_id)) is not None
                 and topic.mirrored

@@ -14,9 +14,10 @@ from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from quorumlog.node.broker.broker import Broker
-from quorumlog.node.groups.group import Group
+from quorumlog.node.groups.group import CommittedOffset, Group
 from quorumlog.node.groups.index import GroupIndex
 from quorumlog.node.groups.missed import describe_missed
+from quorumlog.node.groups.starts import valid_starts
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata.topics import GROUPS_TOPIC, Partition
@@ -94,7 +95,12 @@ class GroupSurvey:
     async def _add_lag(self, group: Group, home: _Home, archives: list[Group], sample: Sample) -> list[_Behind]:
         broker = self._broker
         behind = []
-        async for consumed, committed in paced(group.offsets.items()):
+        starts = {
+            place: CommittedOffset(start, leader_epoch=None, metadata="", committed_at_ms=0)
+            for place, start in valid_starts(group, broker.parts.groups.topics)
+            if group.position(place) is not None
+        }
+        async for consumed, committed in paced((group.offsets | starts).items()):
             topic = broker.catalogue.topic_by_id(consumed.topic_id)
             # A recently added partition may not be in this node's metadata yet.
             if committed.offset < 0 or topic is None or consumed.partition >= len(topic.partitions):

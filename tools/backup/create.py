@@ -203,7 +203,7 @@ class BackupRun:
 
     async def _save_offsets(self, group: str) -> None:
         if (found := await self._remote.describe_group(group)) is not None:
-            self._contents.groups.add(group=group, offsets=found.offsets)
+            self._contents.groups.add(group=group, offsets=[*found.offsets, *found.starts])
 
     async def _copy_ahead(self, partition: Partition) -> None:
         """Copy the bulk first, so that the checkpoints lie close together."""

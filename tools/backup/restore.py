@@ -8,7 +8,7 @@ from itertools import islice
 
 from quorumlog.aio.managing.quotas import alter_quotas
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.versions import OLDEST_LEVEL
+from quorumlog.core.versions import GROUP_STARTS_LEVEL, OLDEST_LEVEL
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
@@ -232,7 +232,12 @@ class RestoreRun:
 
     async def _restore_offsets(self, feature_level: int, saved: pb.CommitOffsetsRequest) -> None:
         offsets = [
-            pb.OffsetAndEpoch(partition=one.partition, offset=one.offset, metadata=one.metadata)  # no old leader epoch
+            pb.OffsetAndEpoch(  # without the old leader epoch
+                partition=one.partition,
+                offset=one.offset,
+                metadata=one.metadata,
+                is_start=one.is_start and feature_level >= GROUP_STARTS_LEVEL,
+            )
             for one in saved.offsets
             if one.partition.topic_id in self._topics
         ]

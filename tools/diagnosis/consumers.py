@@ -50,6 +50,8 @@ class GroupProgress:
     """If it is an archive's group: the offsets that the archiver reports as stored."""
     leaderless: frozenset[TopicPartition] = frozenset()
     """The partitions of its topics for which no leader has answered. Their lag is unknown."""
+    starts: Mapping[TopicPartition, int] = field(default_factory=dict)
+    """Where it goes on in partitions without a commit."""
 
     @property
     def lag(self) -> int:
@@ -111,7 +113,7 @@ def progress_of(told: Coordinated, partitions: Iterable[Partition], outline: Out
 
 def _topics_of(group: pb.DescribeGroupResponse) -> set[str]:
     topics = {at.partition.topic for at in group.offsets} | {one.partition.topic for one in group.backlogs}
-    return topics | {topic for member in group.members for topic in member.topics}
+    return topics | set(group.topics) | {topic for member in group.members for topic in member.topics}
 
 
 def first_readable(log: pb.ReplicaStatus) -> int:
@@ -134,17 +136,19 @@ def _progress(
     archives: Sequence[Mapping[TopicPartition, range]],
 ) -> GroupProgress:
     offsets = {TopicPartition(at.partition.topic, at.partition.partition): at.offset for at in group.offsets}
+    starts = {TopicPartition(at.partition.topic, at.partition.partition): at.offset for at in group.starts}
+    positions = offsets | starts
     lags = {}
     for log in (log for topic in sorted(_topics_of(group)) for log in logs.get(topic, ())):
         place = TopicPartition(log.topic, log.partition)
         # Records that retention has deleted do not count as lag.
         end = log.high_watermark - log.hidden_offsets
-        lags[place] = max(0, end - max(offsets.get(place, 0), first_readable(log)))
-        if 0 <= offsets.get(place, -1) < log.log_start_offset and not log.HasField("archive_start_offset"):
+        lags[place] = max(0, end - max(positions.get(place, 0), first_readable(log)))
+        if 0 <= positions.get(place, -1) < log.log_start_offset and not log.HasField("archive_start_offset"):
             stored = (archive[place] for archive in archives if place in archive)
-            lags[place] += len(only_archived(stored, log.log_start_offset, offsets[place]))
+            lags[place] += len(only_archived(stored, log.log_start_offset, positions[place]))
     for one in group.backlogs:
         if one.offset >= 0:
             lags[TopicPartition(one.partition.topic, one.partition.partition)] = one.unsettled
     missed = sum(one.records for one in group.missed) + sum(one.missed for one in group.backlogs)
-    return GroupProgress(tuple(group.members), offsets, lags, missed, _archived(group))
+    return GroupProgress(tuple(group.members), offsets, lags, missed, _archived(group), starts=starts)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from quorumlog.common.text import first_few
+from quorumlog.core.versions import GROUP_STARTS_LEVEL
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import MirrorReport
@@ -40,7 +41,7 @@ class CommitCopier:
         self._failed: dict[str, QuorumlogError] = {}
 
     async def copy(
-        self, topic_ids: Mapping[str, bytes], reports: Mapping[str, MirrorReport], *, list_all: bool
+        self, topic_ids: Mapping[str, bytes], reports: Mapping[str, MirrorReport], feature_level: int, *, list_all: bool
     ) -> dict[str, dict[str, GroupOffsets]]:
         """Returns the offsets in both clusters, by topic and group; with `list_all` also of groups that are left out.
 
@@ -52,6 +53,9 @@ class CommitCopier:
             there = await self._read(self._source, topic_ids, listed)
             here = await self._read(self._target.reader, topic_ids, listed)
             wanted = {group: _count_and_cap(group, there[group], reports) for group in there if self._wanted(group)}
+            if feature_level < GROUP_STARTS_LEVEL:
+                for commits in wanted.values():
+                    commits.update({key: one._replace(is_start=False) for key, one in commits.items()})
             if await self._store(wanted, here, topic_ids):
                 here = await self._read(self._target.reader, topic_ids, listed)
             failure = _describe_failures(self._failed) if self._failed else ""
@@ -81,9 +85,11 @@ class CommitCopier:
             here, self._renew_at = {}, monotonic() + RENEW_SECONDS
         changed = defaultdict[str, list[pb.OffsetAndEpoch]](list)
         for group, commits in wanted.items():
-            for key, (offset, metadata) in commits.items() - here.get(group, {}).items():
+            for key, (offset, metadata, is_start) in commits.items() - here.get(group, {}).items():
                 partition = pb.TopicPartition(topic_id=topic_ids[key.topic], partition=key.partition)
-                changed[group].append(pb.OffsetAndEpoch(partition=partition, offset=offset, metadata=metadata))
+                changed[group].append(
+                    pb.OffsetAndEpoch(partition=partition, offset=offset, metadata=metadata, is_start=is_start)
+                )
         batches = await self._target.commit_batches(changed) if changed else []
 
         async def store(batch: CommitBatch) -> None:
@@ -104,6 +110,8 @@ class CommitCopier:
         for side in there, here:
             for group, commits in side.items():
                 for key, commit in commits.items():
+                    if commit.is_start and key not in there.get(group, {}):
+                        continue  # this cluster has seen the partition being added, which Kafka does not note
                     if (offsets := topics[key.topic].get(group)) is None:
                         offsets = topics[key.topic][group] = GroupOffsets({}, {}, self._wanted(group))
                     (offsets.there if side is there else offsets.here)[key.partition] = commit.offset

@@ -190,7 +190,12 @@ class NativeSource:
 
     async def _commits_of(self, listed: pb.GroupSummary, topics: Collection[str]) -> dict[TopicPartition, Commit]:
         if listed.has_commits:
-            return {
+            starts = {
+                TopicPartition(topic, number): Commit(offset, "", is_start=True)
+                for topic, one in listed.commits.items()
+                for number, offset in one.starts.items()
+            }
+            return starts | {
                 TopicPartition(topic, number): Commit(offset, metadata)
                 for topic, one in listed.commits.items()
                 for number, offset, metadata in zip(one.partitions, one.offsets, one.metadata, strict=True)
@@ -201,8 +206,8 @@ class NativeSource:
             lambda to, t: to.groups.FetchOffsets(pb.FetchOffsetsRequest(group=group), timeout=t), self._timeout
         )
         return {
-            TopicPartition(one.partition.topic, one.partition.partition): Commit(one.offset, one.metadata)
-            for one in response.offsets
+            TopicPartition(one.partition.topic, one.partition.partition): Commit(one.offset, one.metadata, one.is_start)
+            for one in (*response.offsets, *response.starts)
             if one.offset >= 0 and not one.error.code and one.partition.topic in topics
         }
 

@@ -272,7 +272,7 @@ class MirrorRun:
         # A new topic's commits wait for its first records, or all would be stored as 0, and then again.
         due = {name: one for name, one in live.items() if name not in survey.created or not lag_of(reports[name])}
         self._drafts = {name: reports[name] for name in live}
-        groups = await self._commits.copy(due, reports, list_all=bool(promoting))
+        groups = await self._commits.copy(due, reports, self._feature_level, list_all=bool(promoting))
         await (comparison := Comparison(self._source, self._target, self._feature_level)).read_starts(there)
         for name in live:
             await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)

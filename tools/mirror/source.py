@@ -69,10 +69,11 @@ class Fetched(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """A group's committed offset."""
+    """A group's committed offset, or its start in a partition without one."""
 
     offset: int
     metadata: str
+    is_start: bool = False
 
 
 Commits = dict[str, dict[TopicPartition, Commit] | QuorumlogError]

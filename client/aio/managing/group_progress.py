@@ -26,6 +26,7 @@ class Unanswered:
     offset: int | None
     missed: int | None
     """None for a group whose positions are those of queues, which only their leaders know."""
+    start: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,12 +63,15 @@ async def progress_of(
     With `leaders_seconds`, those that have not answered by then are `unanswered`. Without it, they fail the call.
     """
     committed = {_place(one): Offset(one.offset, one.leader_epoch or None) for one in group.offsets if one.offset >= 0}
+    starts = {_place(one): one.offset for one in group.starts}
+    positions = committed | {place: Offset(start) for place, start in starts.items()}
     missed = {_place(one): one.records for one in group.missed}
     backlogs = {_place(one): one for one in group.backlogs}
     topics = {place.topic for place in (*committed, *missed, *backlogs)}
+    topics |= set(group.topics)
     topics |= {topic for member in group.members for topic in member.topics}
     answers = await asyncio.gather(
-        *(_in_topic(cluster, topic, committed, deadline, leaders_seconds) for topic in sorted(topics))
+        *(_in_topic(cluster, topic, positions, deadline, leaders_seconds) for topic in sorted(topics))
     )
     progress = Progress([], [])
     for place, at in (item for answer in answers for item in answer.items()):
@@ -78,7 +82,9 @@ async def progress_of(
             progress.unanswered.append(Unanswered(*place, offset=None, missed=None))
         elif at is None:
             offset = committed[place].offset if place in committed else None
-            progress.unanswered.append(Unanswered(*place, offset=offset, missed=missed.get(place, 0)))
+            progress.unanswered.append(Unanswered(*place, offset, missed.get(place, 0), starts.get(place)))
+        elif place in starts:
+            progress.known.append(replace(at, offset=None, start=starts[place], missed=missed.get(place, 0)))
         else:
             progress.known.append(replace(at, missed=missed.get(place, 0)))
     return progress

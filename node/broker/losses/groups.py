@@ -33,7 +33,7 @@ class GroupLosses:
         group = await self._share_groups.describe_group(pb.DescribeGroupRequest(group=request.group))
         check(group.error)
         topics = sorted(
-            {one.partition.topic for one in group.offsets} | {one.partition.topic for one in group.backlogs}
+            {one.partition.topic for one in _positions(group)} | {one.partition.topic for one in group.backlogs}
         )
         if group.members and not request.topic:
             raise Refused(make_error(pb.GROUP_NOT_EMPTY, f"group {request.group!r} has members"))
@@ -66,7 +66,7 @@ class GroupLosses:
                 is_complete &= one.offset >= 0
                 passed = one.unsettled if targets is None else targets.get(one.partition.partition, 0) - one.offset
                 row.count += max(0, min(one.unsettled, passed))
-        elif commits := {one.partition.partition: one.offset for one in group.offsets if one.partition.topic == name}:
+        elif commits := {one.partition.partition: one.offset for one in _positions(group, name)}:
             starts = await self._bounds(topic, pb.ListOffsetsPartition(earliest=True, or_estimate=True))
             ends = await self._bounds(topic, pb.ListOffsetsPartition(latest=True)) if targets is None else targets
             is_complete = len(starts) == len(topic.partitions) and (targets is not None or len(ends) == len(starts))
@@ -81,6 +81,11 @@ class GroupLosses:
     async def _bounds(self, topic: Topic, position: pb.ListOffsetsPartition) -> dict[int, int]:
         """By partition, for those that answer."""
         return await self._positions.list_offsets(topic, range(len(topic.partitions)), position, BOUNDS_SECONDS)
+
+
+def _positions(group: pb.DescribeGroupResponse, topic: str = "") -> list[pb.OffsetAndEpoch]:
+    """Its commits and starts, in one topic or in all."""
+    return [one for one in (*group.offsets, *group.starts) if topic in ("", one.partition.topic)]
 
 
 def _guard(group: str) -> list[Loss]:

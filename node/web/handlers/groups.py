@@ -118,6 +118,7 @@ def _sampled_offsets(sample: Sample, progress: GroupProgress) -> list[Json]:
             "lag": None if place in progress.leaderless else progress.lags[place],
             "missed": None,
             "archived": None,
+            "start": progress.starts.get(place),
         }
         for place in sorted({*progress.lags, *progress.leaderless})
     ]

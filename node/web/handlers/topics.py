@@ -138,7 +138,8 @@ async def consumers(account: Account, arguments: Arguments, name: str) -> Json:
         names = [
             group
             for group, told in known.items()
-            if any(one.partition.topic == name for one in told.offsets)
+            if name in told.topics
+            or any(one.partition.topic == name for one in told.offsets)
             or any(name in one.topics for one in told.members)
         ]
         unknown = account.monitor.unknown_lags(snapshot, names) + account.monitor.unknown_groups(snapshot)
