@@ -249,3 +249,25 @@ def test_groups_survive_their_coordinator_without_a_rebalance():
             group.deliver(8, 9, 10, 11)
             assert group.received() == list(range(12))
         assert "Traceback" not in cluster.logs()
+
+
+@pytest.mark.parametrize("protocol", ["eager", "consumer"])
+def test_a_service_that_starts_at_the_end_gets_what_came_during_its_restart(cluster, group, protocol):
+    for partition in 0, 1:
+        cluster.send(group.topic, [b"-1"] * 3, partition)
+    defaults = {"auto_offset_reset": "latest", "enable_auto_commit": True}
+
+    def starts():
+        return [one.start for one in cluster.native.groups.describe(group.name).offsets]
+
+    first = group.join(protocol, **defaults)
+    group.settle()
+    first.client.commit(offsets=[ck.TopicPartition(group.topic, 0, 3)], asynchronous=False)
+    group.until(lambda: starts() == [None, 3, 0, 0], "the starts")
+    group.close()
+    cluster.send(group.topic, [{"value": b"%d" % number, "partition": number % 4} for number in range(8)])
+    assert cluster.native.groups.describe(group.name).lag == 8
+    assert group.committed() == {0: 3}
+    group.join(protocol, **defaults)
+    group.until(lambda: len(group.received()) >= 8, "the records")
+    assert group.received() == list(range(8))
