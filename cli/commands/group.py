@@ -134,7 +134,7 @@ def run_describe(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _position(row: Mapping[str, object]) -> object:
+def _position(row: Mapping[str, int | None]) -> int | str | None:
     return row["offset"] if row["start"] is None else f"{row['start']} (start)"
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from quorumlog.chaos.sim.clients.kafka.client import fetch_request
 from quorumlog.chaos.sim.cluster.node import CALLER
-from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka import embedded
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata.features import FeatureLevel
@@ -134,6 +134,7 @@ def test_starts_count_from_the_first_commit_and_outlast_coordinators_until_they_
     trim(world, 3, 7)
     assert member.offsets(4)[3] == 7, "out of range, a client would jump to the end"
     assert stored(world).missed[TopicPartition(topic_id, 3)].records == 2
+    assert Group.of(stored(world).stored()) == stored(world)
 
     member.call("OffsetDelete", group_id="g", topics=[{"name": "t", "partitions": [{"partition_index": 5}]}])
     assert member.offsets(6)[4:] == [0, NONE]
@@ -223,7 +224,6 @@ def test_a_group_from_before_the_level_gets_the_partitions_that_are_added_after_
 
 def test_a_group_without_commits_reads_its_topics_until_they_are_deleted():
     world, topic_id = with_history(5)
-    create_topic(world, "other", 1)
     member = Reader(world)
     member.join(1)
     member.leave()

@@ -1,0 +1,40 @@
+"""A group's starts in a restored backup and on a mirror."""
+
+import pytest
+
+from quorumlog.testing import LocalCluster
+from tests.harness.waiting import until
+from tests.integration.backups import backup
+from tests.kafka.cluster import fresh
+from tests.kafka.mirrors import Mirror
+
+pytestmark = pytest.mark.slow
+
+
+def positions(client, group):
+    known = group in {one.group for one in client.groups.list()}
+    return [(one.offset, one.start) for one in client.groups.describe(group).offsets] if known else []
+
+
+def test_backups_and_mirrors_keep_starts_as_starts(cluster, capsys, tmp_path):
+    topic, group = fresh(), fresh("group")
+    expected = [(1, None), (None, 0)]
+    with LocalCluster(nodes=1) as source, source.connect() as client:
+        client.topics.create(topic, partitions=1)
+        with client.producer() as producer:
+            producer.send(topic, b"first", partition=0)
+        with client.consumer(topic, group=group) as consumer:
+            consumer.commit(next(consumer))
+        client.topics.add_partitions(topic, total=2)
+        until(lambda: positions(client, group) == expected, "the start")
+        assert backup("create", tmp_path / "backup", source) == 0
+
+        mirror = Mirror(cluster, capsys, tmp_path)
+        mirror.start("--from", source.bootstrap, "--topics", topic)
+        try:
+            until(lambda: positions(cluster.native, group) == expected, "the mirror")
+        finally:
+            mirror.kill()
+    with LocalCluster(nodes=1) as target, target.connect() as client:
+        assert backup("restore", tmp_path / "backup", target) == 0
+        assert positions(client, group) == expected
