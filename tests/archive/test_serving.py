@@ -10,6 +10,7 @@ import confluent_kafka as ck
 import grpc
 import pytest
 from confluent_kafka.admin import NewTopic, OffsetSpec
+from pyiceberg.table import StaticTable
 
 from quorumlog import InvalidRequest, OffsetOutOfRange
 from quorumlog.proto import client_pb2 as pb
@@ -220,6 +221,19 @@ def test_no_reader_gets_deleted_records_from_the_files(cluster, archive):
     assert_begins_at(2)
     archive.program.run("topic", "delete-records", topic, "--before", f"@{EPOCH + 4}")
     assert_begins_at(4)
+
+    def in_table():
+        table = StaticTable.from_metadata(str(archive.folder / ".~iceberg" / topic))
+        return sorted(table.scan().to_arrow()["offset"].to_pylist())
+
+    archive.run(topic, "--iceberg")
+    assert in_table() == list(range(4, 10))
+    client.topics.delete_records(topic, before={0: 6})
+    archive.run(topic)
+    assert in_table() == list(range(6, 10))
+    client.topics.delete(topic)
+    archive.command("restore", topic, "--as", f"{topic}-again")
+    assert read(client, f"{topic}-again") == list(range(6, 10))
 
 
 def test_a_consumer_waits_at_a_damaged_file_and_through_the_death_of_the_reading_process(cluster, archive, caplog):

@@ -192,7 +192,7 @@ class World:
         got = {}
         absent = set()
         gaps = set()
-        first = source.first_offset(life, partition, log.start) if self.has_files(name, partition) else log.start
+        first = source.first_offset(life, partition, range(log.start)) if self.has_files(name, partition) else log.start
         offset = first
         while offset < log.start:
             read = source.read(life, partition, range(offset, log.start), None, None)
@@ -234,10 +234,10 @@ class World:
             matches = [offset for offset, one in records.items() if one.timestamp_ms >= time_ms]
             local = min((offset for offset in matches if offset >= log.start), default=log.stable_end)
             expected = min(matches, default=log.stable_end)
-            assert source.offset_at(life, partition, log.start, time_ms, local, is_start=False) == expected
+            assert source.offset_at(life, partition, range(log.start), time_ms, local, is_start=False) == expected
             previous = max((offset for offset in records if offset < expected), default=first)
             lost = [offset for offset in gaps if previous <= offset < expected]
-            start = source.offset_at(life, partition, log.start, time_ms, local, is_start=True)
+            start = source.offset_at(life, partition, range(log.start), time_ms, local, is_start=True)
             if expected <= log.start:
                 assert start == min(lost, default=expected)
             self.seen["times"] += 1

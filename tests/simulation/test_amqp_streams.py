@@ -104,7 +104,8 @@ def test_the_log_tells_once_of_archived_messages_that_consumers_have_asked_for(c
         return caplog.text.count("only in an archive")
 
     for count, (before, start) in enumerate([(2, "first"), (4, "1h")]):
-        request = pb.DeleteRecordsRequest(topic="t", before_offset=before)
+        copied = pb.CopiedLog(end_offset=6, group="quorumlog-archive-own")
+        request = pb.DeleteRecordsRequest(topic="t", before_offset=before, copied=copied)
         assert call(world, lambda api: api.delete_records, request, leader(world)).log_start_offset == before
         assert warnings_after(before, "last") == count
         assert warnings_after(start, start) == count + 1

@@ -86,6 +86,8 @@ class PartitionArchiver:
         """The first offset that the cluster had when last seen."""
         self.deleted_below = 0
         """When the log was last seen, `delete-records` had removed the records below it."""
+        self.marked_below = 0
+        """The `deleted_below` of which the store is known to have a mark."""
         self._is_held = False
         """Whether a reader has stopped the latest trim short."""
         self._checked_end = 0

@@ -10,10 +10,12 @@ After `cluster recover`, a life goes on in a further chain, whose link is marked
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from quorumlog.archive.deletions import Deletions
 from quorumlog.archive.history import History
 from quorumlog.archive.lives import Lives, read_lives
 from quorumlog.archive.names import ChainId, list_partitions
@@ -134,27 +136,24 @@ class Restore:
         if logs and self._request.target == name:
             raise restore_target.unfit(name, "is the one that was archived")
         count = max(len(logs), await in_thread(partial(_count_partitions, self._store, lives, life)))
+        deletions = await in_thread(partial(Deletions, self._store, name))
 
         async def look_at(number: int) -> _Partition:
             # The stages are the chains that hold this partition's records, newest first.
-            deleted_below = await self._deleted_below(logs[number]) if number < len(logs) else 0
-            history = History(self._store, lives.stages(life, number), number, deleted_below)
+            stages = lives.stages(life, number)
+            deleted_below = deletions.deleted_below(stages[0].chain, number)
+            if number < len(logs):  # no archiver may have run since the latest deletion
+                with suppress(NotAuthorized):
+                    deleted_below = max(deleted_below, (await self._source.bounds_of(logs[number])).deleted_below)
+            if self._request.selection.offsets.start < deleted_below:
+                self._result.notes.append(f"{name}[{number}]: the records before offset {deleted_below} were deleted")
+            history = History(self._store, stages, number, deleted_below)
             partition = _Partition(number, history, await in_thread(history.end_offset), self._request.selection)
             if number < len(logs):
                 await self._compare_with_log(partition, logs[number])
             return partition
 
         return await _for_each(range(count), look_at)
-
-    async def _deleted_below(self, log: Log) -> int:
-        """Where the records end that `delete-records` has removed; 0 if the user may not ask."""
-        try:
-            deleted_below = (await self._source.bounds_of(log)).deleted_below
-        except NotAuthorized:
-            return 0
-        if self._request.selection.offsets.start < deleted_below:
-            self._result.notes.append(f"{log}: the records before offset {deleted_below} were deleted")
-        return deleted_below
 
     async def _present_topic(self) -> TopicDescription | None:
         """Describe the archived topic as the cluster has it now; None if it is missing or hidden from the user."""

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from quorumlog.aio.queueing.queue_calls import list_queues
+from quorumlog.archive.deletions import Deletions
 from quorumlog.archive.names import knows_topic, register_topic
 from quorumlog.archive.store import KEYS_REFUSED, Store, check_conditional_writes
 from quorumlog.descriptions import TopicDescription
@@ -86,6 +87,7 @@ class ArchiveRun:
         self._expirer = None if options.keep_ms is None else Expirer(source, store, self._tables, options.keep_ms, note)
         self._describing = Duty()
         """Asking the cluster for the topics' descriptions. Nothing is archived while that fails."""
+        self._marking = Duty()
         self._committing = Duty()
         """Reporting the progress to the consumer group, by which nodes know that the archiver works."""
         self._failure_log = FailureLog(note)
@@ -147,6 +149,7 @@ class ArchiveRun:
         """Yield each duty, with what its failure means for the user."""
         yield "nothing is archived", self._describing
         yield f"the progress is not committed to group {self._group.name}", self._committing
+        yield "deletions are not marked in the archive", self._marking
         yield "schemas are not archived, and so nothing is trimmed", self._schemas.duty
         # A deleted topic leaves nothing to archive. But if all are missing, this may be the wrong cluster.
         has_any_topic = not all(topic.is_deleted for topic in self._topics)
@@ -196,6 +199,7 @@ class ArchiveRun:
         for topic in self._topics:
             await self._copier.open_chains(topic)
         await self._copier.look_at_logs(self._topics, is_finishing)
+        await self._mark_deletions()
         await self._store_schemas()  # before the records that use them
         await self._commit()
         await self._copier.write_files(self._topics)
@@ -213,6 +217,19 @@ class ArchiveRun:
             await self._tables[topic.name].keep(newest_paths, is_finishing)
         await self._commit()
         return bool(self._positions() - before)
+
+    async def _mark_deletions(self) -> None:
+        """Tell the readers that ask no cluster of what `delete-records` has removed."""
+        with self._marking.attempt():
+            for topic in self._topics:
+                if not (due := [one for one in topic.archivers() if one.deleted_below > one.marked_below]):
+                    continue
+                deletions = await in_thread(partial(Deletions, self._store, topic.name))
+                for archiver in due:
+                    partition = archiver.log.partition
+                    await in_thread(partial(deletions.mark, archiver.chain.id, partition, archiver.deleted_below))
+                    archiver.marked_below = archiver.deleted_below
+                    self._tables[topic.name].note_deletion(partition)
 
     async def _store_schemas(self) -> None:
         # A cluster of which no topic is accepted may be the wrong one, whose ids would clash with the archive's.

@@ -86,6 +86,10 @@ class TableKeeper:
             self._expired.update(new)
             self._changed.add(partition)
 
+    def note_deletion(self, partition: int) -> None:
+        """Call it after a new mark of `Deletions`."""
+        self._changed.add(partition)
+
     async def keep(self, newest_paths: Mapping[int, str], is_finishing: bool) -> None:
         """Call it in each round, after expiry. `newest_paths` has each partition's newest file."""
         self._changed.update(one for one, path in newest_paths.items() if self._newest_paths.get(one) != path)

@@ -16,6 +16,7 @@ from posixpath import basename
 from typing import Final
 from uuid import uuid4
 
+from quorumlog.archive.deletions import Deletions
 from quorumlog.archive.history import History
 from quorumlog.archive.lives import read_lives
 from quorumlog.archive.names import list_partitions
@@ -153,7 +154,11 @@ class Table:
         if partitions is None:
             stored = (partition for chain in lives.chains for partition in list_partitions(self._store, chain))
             partitions = {*stored, *coverage}
-        histories = {one: History(self._store, lives.stages(life, one), one) for one in {*partitions, *coverage}}
+        deletions = Deletions(self._store, self._topic)
+        histories = {}
+        for number in {*partitions, *coverage}:
+            stages = lives.stages(life, number)
+            histories[number] = History(self._store, stages, number, deletions.deleted_below(stages[0].chain, number))
         due = [
             one for one, history in histories.items() if one in partitions or chains_of(history) != coverage[one].chains
         ]
