@@ -4539,7 +4539,7 @@ class PartitionReader(_message.Message):
     offset: _builtins.int
     """it needs the records from here on; may be below the log start"""
     is_throw_away: _builtins.bool
-    """a filling disk would end it"""
+    """it has a generated name, and has left"""
     def __init__(
         self,
         *,

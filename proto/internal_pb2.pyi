@@ -1873,6 +1873,7 @@ class GroupCommand(_message.Message):
     COUNT_MISSED_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
     NOTES_USE_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     ensure_empty_share_group: _builtins.bool
     """creates it if need be; from level 9"""
@@ -1880,6 +1881,8 @@ class GroupCommand(_message.Message):
     """only classic members are left; from level 9"""
     notes_use: _builtins.bool
     """the group records a join, a leave or a reset: see GroupState.is_kept; from level 14"""
+    continues: _builtins.bool
+    """it sets GroupState.is_kept, unless it is refused; from level 15"""
     @_builtins.property
     def add_member(self) -> Global___AddMember: ...
     @_builtins.property
@@ -1939,10 +1942,11 @@ class GroupCommand(_message.Message):
         count_missed: Global___DeletedRecords | None = ...,
         transaction: _client_pb2.ProducerIdentity | None = ...,
         notes_use: _builtins.bool = ...,
+        continues: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "kafka_commit", b"kafka_commit", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "store_starts", b"store_starts", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "notes_use", b"notes_use", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "store_starts", b"store_starts", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_member", b"add_member", "command", b"command", "commit_offsets", b"commit_offsets", "continues", b"continues", "convert_classic", b"convert_classic", "count_missed", b"count_missed", "delete_group", b"delete_group", "ensure_empty_share_group", b"ensure_empty_share_group", "expire_groups", b"expire_groups", "group", b"group", "kafka_commit", b"kafka_commit", "notes_use", b"notes_use", "release_partitions", b"release_partitions", "remove_members", b"remove_members", "revert_to_classic", b"revert_to_classic", "set_classic", b"set_classic", "set_target", b"set_target", "store_starts", b"store_starts", "transaction", b"transaction", "transaction_control", b"transaction_control"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["add_member", "remove_members", "set_target", "release_partitions", "commit_offsets", "delete_group", "expire_groups", "set_classic", "kafka_commit", "transaction_control", "convert_classic", "ensure_empty_share_group", "revert_to_classic", "store_starts", "count_missed"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
@@ -2587,19 +2591,15 @@ class ReleaseGroup(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     GROUP_FIELD_NUMBER: _builtins.int
-    REASON_FIELD_NUMBER: _builtins.int
     group: _builtins.str
-    reason: _builtins.str
-    """for people"""
     def __init__(
         self,
         *,
         group: _builtins.str = ...,
-        reason: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "reason", b"reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -3244,7 +3244,7 @@ class GroupReader(_message.Message):
     ARCHIVED_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     offset: _builtins.int
-    """0 without a commit"""
+    """0 without a position"""
     leader_epoch: _builtins.int
     """as committed; 0: none"""
     standing: _builtins.int

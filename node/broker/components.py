@@ -93,6 +93,7 @@ from quorumlog.node.broker.transactions.service import TransactionsHandler
 from quorumlog.node.broker.unread.filling_disk import FillingDisk
 from quorumlog.node.broker.unread.group_expiry import GroupExpiry
 from quorumlog.node.broker.unread.reports import HoldReports
+from quorumlog.node.broker.unread.room import GroupRoom
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.metadata.features import OLDEST_SERVED
 from quorumlog.node.storage.datadir.opened import Opened
@@ -149,8 +150,8 @@ class Components:
         self.reassigner = add(Reassigner(context, opened.identity.incarnation, key_indexes))
         self.scheduler = add(ReassignmentScheduler(context, self.node_admission.may_hand_over))
 
-        group_settings = options.group_settings or GroupSettings(retention_seconds=config.group_retention_seconds)
-        commits = CommitCalls(context, group_settings)
+        group_settings = options.group_settings or GroupSettings.with_retention(config.group_retention_seconds)
+        commits = CommitCalls(context)
         self.floor = add(Floor(context, commits))
         self.releases = add(ReleaseReports(context))
         self.holds = add(Holds(context, self.floor))
@@ -233,11 +234,10 @@ class Components:
         self.backup_age = add(BackupAge(context))
         self.restore = add(RestoreHandler(context, self.admin))
 
-        group_expiry = add(
-            GroupExpiry(context, group_settings, self.groups, self.share_groups, positions, commits, self.releases)
-        )
-        add(FillingDisk(context, self.floor, self.holds, group_expiry, self.releases))
-        self.hold_reports = add(HoldReports(context, self.floor, self.holds, commits))
+        group_expiry = add(GroupExpiry(context, group_settings, self.groups, self.share_groups, positions))
+        GroupRoom(context, self.groups, group_expiry, commits, self.releases)
+        filling_disk = add(FillingDisk(context, self.floor, self.holds, self.retention, deletions))
+        self.hold_reports = add(HoldReports(context, self.floor, self.holds, commits, filling_disk))
 
         partition_losses = PartitionLosses(context, self.floor, self.queues)
         group_losses = GroupLosses(context, self.share_groups, positions)

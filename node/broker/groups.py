@@ -16,6 +16,7 @@ from quorumlog.node.groups.session import MemberSession
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.state import Result as GroupResult
+from quorumlog.node.groups.throw_away import continues
 from quorumlog.node.groups.topics import TopicView
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.changes import CatalogueChange
@@ -150,17 +151,16 @@ class GroupsHandler(Service):
         too_many = (
             refuse_new_key(catalogue, self._multi, leader.replica, command.group) if kind in _CREATE_GROUPS else None
         )
-        if too_many is not None and not self._registry.make_room_for_group():
-            on_result(too_many)
+        if too_many is not None and (refusal := self._registry.make_room_for_group(too_many)) is not None:
+            on_result(refusal)
             return
-        if catalogue.feature_level >= FeatureLevel.READER_FLOOR:
-            is_from_outside = not (command.kafka_commit.member_id or command.transaction.producer_id)
-            if kind in _CHANGE_MEMBERS or (kind == "kafka_commit" and is_from_outside):
-                command.notes_use = True
-        elif kind == "delete_group":  # a node of release 0.7 would stop at these fields
-            command.delete_group.ClearField("last_active_hour")
-        else:
-            command.notes_use = False
+        is_from_outside = not (command.kafka_commit.member_id or command.transaction.producer_id)
+        if kind in _CHANGE_MEMBERS or (kind == "kafka_commit" and is_from_outside):
+            command.notes_use = True
+        state = _state_of(leader)
+        group = state.groups.get(command.group)
+        if group is not None and not group.is_kept and catalogue.feature_level >= FeatureLevel.SOFT_HOLDS:
+            command.continues = continues(group, command, state.hours)
         payload = command.SerializeToString()
         if len(payload) > MESSAGE_BYTES_MAX:
             # It would not fit a peer frame, and so would block all later commits of this log.

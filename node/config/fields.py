@@ -317,7 +317,8 @@ class NodeFields:
     group_retention_seconds: float = _setting(
         "A consumer group and its offsets are deleted after this long without members or commits, unless it has a "
         "backlog. Use the same value on all nodes.",
-        604_800.0,
+        0.0,
+        zero="lets only throw-away groups and those without a topic expire, after seven days",
         unit="seconds",
         deletes=True,
         between=(3600, 10**9),

@@ -11,11 +11,6 @@ from quorumlog.proto import internal_pb2
 UNIFORM: Final = "uniform"
 RANGE: Final = "range"
 
-PROOF_HOURS: Final = 24
-"""A consumer that has committed for this long has a commit in each of its partitions that has older records."""
-PAUSE_HOURS: Final = 72
-"""After this long without a commit it may be down, while a partition of its own gets a first record."""
-
 
 @dataclass(slots=True)
 class Member:
@@ -91,7 +86,7 @@ class Group:
     is_kept: bool = False
     """Whether it is never taken for a throw-away group, as after a member has resumed from its commits."""
     self_assigned_hour: int | None = None
-    """Since when Kafka consumers that assign their own partitions have committed without a pause. A member ends it."""
+    """Since when Kafka consumers that assign their own partitions have committed. A member ends it."""
     missed: dict[TopicPartition, internal_pb2.MissedRecords] = field(default_factory=dict)
     """The partitions whose records were deleted before it had committed them."""
     starts: dict[bytes, internal_pb2.TopicStarts] = field(default_factory=dict)
@@ -144,17 +139,11 @@ class Group:
         """Call before a Kafka client commits that is no member."""
         if self.joined_hour is not None:
             self.is_kept = True  # an operator has reset it
-        elif self.self_assigned_hour is None or hour - self.last_active_hour > PAUSE_HOURS:
+        elif self.self_assigned_hour is None:
             self.self_assigned_hour = hour
 
-    def reads_only_committed(self, hour: int) -> bool:
-        """Whether its consumers choose their own partitions, and have run for long enough to show which."""
-        if self.self_assigned_hour is None or hour - self.last_active_hour > PAUSE_HOURS:
-            return False
-        return self.last_active_hour - self.self_assigned_hour >= PROOF_HOURS
-
     def has_expired(self, hours: int, retention_hours: int) -> bool:
-        """Whether it has been unused for longer than the retention. It is deleted then, unless it has a backlog."""
+        """Whether it has been unused for longer than the retention."""
         return not self.size and not self.transactions.open and self.last_active_hour < hours - retention_hours
 
     @property

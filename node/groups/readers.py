@@ -17,48 +17,57 @@ class _Row(NamedTuple):
     committed: CommittedOffset | None
 
 
-def find_readers(state: GroupsState, query: ReadersQuery, retention_hours: int) -> ReadersAnswer:
-    """Answer a query. A group needs all of a partition in which it has no commit, unless it evidently reads others."""
+class _Class(NamedTuple):
+    """Of each class of groups, an answer has only the one that is furthest behind."""
+
+    name: str
+    """Set for a group that is a class of its own."""
+    standing: Standing
+    is_copy: bool
+
+
+def find_readers(state: GroupsState, query: ReadersQuery) -> ReadersAnswer:
+    """Answer a query. A group needs all of a partition in which it has no position, but holds that only softly."""
     asked = {
         topic.topic_id: [TopicPartition(topic.topic_id, number) for number in topic.partitions]
         for topic in query.topics
     }
     ids_by_name = {topic.name: topic.topic_id for topic in query.topics}
-    lowest: dict[tuple[str, bool, Standing, bool], dict[TopicPartition, _Row]] = {}  # by class of readers
+    lowest: dict[_Class, dict[TopicPartition, _Row]] = {}
     for group in state.groups.values():
         if group.share or not (topic_ids := asked.keys() & subscribed.topics_of(group, ids_by_name)):
             continue
-        standing = standing_of(group, state.hours, retention_hours)
-        # An archiver leaves its own group out, so that one must not stand for others.
-        alone = group.name if query.every or is_archive_group(group.name) else ""
-        is_passed_over = standing is Standing.THROW_AWAY and group.size > 0  # on a filling disk
-        reads_only_committed = group.reads_only_committed(state.hours)
+        standing = standing_of(group, state.hours)
+        if standing is Standing.THROW_AWAY and not group.offsets:
+            continue
+        is_archiver = is_archive_group(group.name)  # it leaves its own group out, so that one must not stand for others
+        alone = group.name if query.every or is_archiver else ""
+        # An archiver copies every partition from its start.
+        without_position = standing if is_archiver else max(standing, Standing.NO_POSITION)
         for topic_id in sorted(topic_ids):
             is_copy = subscribed.is_copy(group, topic_id)
-            rows = lowest.setdefault((alone, is_passed_over, standing, is_copy), {})
+            positioned = lowest.setdefault(_Class(alone, standing, is_copy), {})
+            unpositioned = lowest.setdefault(_Class(alone, without_position, is_copy), {})
             for partition in asked[topic_id]:
+                position = group.position(partition)
                 committed = group.offsets.get(partition)
-                if committed is None and reads_only_committed:
-                    continue
-                offset = _needed_from(group, committed)
+                rows = unpositioned if position is None else positioned
+                offset = 0 if position is None or (is_archiver and _is_of_another_log(committed)) else position
                 if partition not in rows or offset < rows[partition].offset:
                     rows[partition] = _Row(offset, group, committed)
     answer = ReadersAnswer()
-    for (_, _, standing, is_copy), rows in lowest.items():
+    for alike, rows in lowest.items():
         for partition, row in rows.items():
-            answer.readers.append(_to_wire(partition, row, standing, is_copy))
+            answer.readers.append(_to_wire(partition, row, alike.standing, alike.is_copy))
     for name in query.share_groups:
         if name in state.groups:
-            answer.share_standings[name] = standing_of(state.groups[name], state.hours, retention_hours)
+            answer.share_standings[name] = standing_of(state.groups[name], state.hours)
     return answer
 
 
-def _needed_from(group: Group, committed: CommittedOffset | None) -> int:
-    if committed is None:
-        return 0
-    if is_archive_group(group.name) and not committed.leader_epoch and Report.from_metadata(committed.metadata).path:
-        return 0  # a restore or a mirror has brought the commit from another log, which the archive may differ from
-    return max(0, committed.offset)
+def _is_of_another_log(committed: CommittedOffset | None) -> bool:
+    """Whether a restore or a mirror has brought an archiver's commit. Its archive may then differ from this log."""
+    return committed is not None and not committed.leader_epoch and bool(Report.from_metadata(committed.metadata).path)
 
 
 def _to_wire(partition: TopicPartition, row: _Row, standing: int, is_copy: bool) -> GroupReader:

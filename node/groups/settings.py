@@ -12,8 +12,8 @@ class GroupSettings:
     the first change that asks for one, and no sooner than `target_interval_seconds` after the group's last one, so that
     a burst of joins costs few rounds of reassignment. A session that has not joined within `join_timeout_seconds` is
     closed. A join that names a topic not known here is refused only after `topic_wait_seconds`, since a topic that was
-    created a moment ago on another node may not have arrived yet. A group that has had neither members nor commits for
-    `retention_seconds` is forgotten with its offsets, unless it has a backlog.
+    created a moment ago on another node may not have arrived yet. A group without a backlog that has had neither
+    members nor commits for `retention_seconds` is deleted, if it is a throw-away one or has no topic left.
 
     A node that is silent for a second is taken for dead, which bounds what a tick may do. A target costs some
     microseconds for each subscription, that is for each topic of each member, of which a group may have
@@ -30,6 +30,8 @@ class GroupSettings:
     target_delay_seconds: float = 0.05
     target_interval_seconds: float = 0.5
     retention_seconds: float = 7 * 24 * 3600.0
+    is_retention_set: bool = False
+    """Whether the operator has chosen `retention_seconds`. Then it applies to lasting groups too."""
     hour_seconds: float = 3600.0
     """The step of the clock by which groups expire. Only a simulation shortens it."""
     members_max: int = 1000
@@ -44,6 +46,11 @@ class GroupSettings:
     kafka_id_characters_max: int = 1024
     classic_bytes_max: int = 4 * 1024 * 1024
     """For the subscriptions of a classic group, and again for its assignments: one command stores both."""
+
+    @classmethod
+    def with_retention(cls, seconds: float) -> GroupSettings:
+        """The defaults, with the node's `group_retention_seconds`."""
+        return cls(retention_seconds=seconds, is_retention_set=True) if seconds else cls()
 
     @property
     def retention_hours(self) -> int:

@@ -114,6 +114,7 @@ class GroupsState:
         if command.group in self.groups:
             if not isinstance(result, pb.Error) and not result.fenced:
                 self.groups[command.group].last_active_hour = self.hours
+                self.groups[command.group].is_kept |= command.continues
             if self.groups[command.group].missed:
                 commits = (*command.commit_offsets.offsets, *command.kafka_commit.offsets)
                 discount_processed(self.groups[command.group], commits)

@@ -6,11 +6,10 @@ from typing import Final
 
 from quorumlog.node.groups.group import Group
 from quorumlog.proto.findings.archives import is_archive_group
+from quorumlog.proto.internal_pb2 import GroupCommand
 
-BRIEF_HOURS: Final = 24
-"""A reader that was in use for longer is taken for a service, unless its name is generated."""
-NEARLY: Final = 6 / 7
-"""Of the offsets' retention."""
+PRESENT_HOURS: Final = 24
+"""A reader that commits without being a member, as Flink does, counts as present for this long."""
 
 _GENERATED: Final = re.compile(
     r"""
@@ -24,14 +23,14 @@ _GENERATED: Final = re.compile(
 
 
 class Standing(IntEnum):
-    """What a filling disk may do about a reader's overdue records. The numbers are sent to peers."""
+    """Whether a reader's hold is firm, or soft and why. A soft one gives way to a filling disk. Sent to peers."""
 
     FIRM = 0
-    """They stay, and their topic refuses writes."""
-    UNPROVEN = 1
-    """It looks like a throw-away one, but may yet resume. They stay, and their topic takes writes."""
+    """The position of a lasting or present reader."""
+    NO_POSITION = 1
+    """Such a reader, in a partition in which it has no position."""
     THROW_AWAY = 2
-    """The reader is ended."""
+    """A throw-away reader that has left."""
 
 
 def has_generated_part(name: str) -> bool:
@@ -39,19 +38,29 @@ def has_generated_part(name: str) -> bool:
     return _GENERATED.search(name) is not None
 
 
-def standing_of(group: Group, hours: int, retention_hours: int) -> Standing:
-    """Judge a group. `hours` is the clock of `GroupsState`, and `retention_hours` the retention of offsets."""
-    if group.is_kept or is_archive_group(group.name):
+def standing_of(group: Group, hours: int) -> Standing:
+    """The standing of a group's positions. `hours` is the clock of `GroupsState`."""
+    if group.is_kept or group.size or group.transactions.open or _commits_from_outside(group, hours):
         return Standing.FIRM
-    is_generated = has_generated_part(group.name)
-    was_brief = group.joined_hour is not None and group.last_active_hour - group.joined_hour < BRIEF_HOURS
-    if group.has_expired(hours, retention_hours):
-        return Standing.THROW_AWAY if is_generated or was_brief else Standing.FIRM
-    if not is_generated:
-        # The groups' clock loses time at each change of coordinator, so records are overdue before their group expires.
-        is_nearly_expired = group.has_expired(hours, int(NEARLY * retention_hours))
-        return Standing.UNPROVEN if was_brief and is_nearly_expired else Standing.FIRM
-    is_long_running = group.joined_hour is not None and hours - group.joined_hour > BRIEF_HOURS
-    # Members that never commit keep their position to themselves. Such a group would hold everything while it runs.
-    never_commits = group.size > 0 and is_long_running and not (group.offsets or group.share)
-    return Standing.THROW_AWAY if never_commits else Standing.UNPROVEN
+    return Standing.THROW_AWAY if has_generated_part(group.name) and not is_archive_group(group.name) else Standing.FIRM
+
+
+def continues(group: Group, command: GroupCommand, hours: int) -> bool:
+    """Whether a command shows that somebody goes on from where another has been, as in a rolling deployment."""
+    match command.WhichOneof("command"):
+        case "add_member" if group.share:
+            # Its positions are in its queues. Members that begin together are one run.
+            is_late = group.joined_hour is not None and hours > group.joined_hour + 1
+            return is_late and command.add_member.member_id not in group.members
+        case "add_member":
+            return bool(group.offsets) and command.add_member.member_id not in group.members
+        case "set_classic":
+            before = group.members.keys() if group.classic is None else group.classic.members.keys()
+            return bool(group.offsets) and any(one not in before for one in command.set_classic.members)
+        case "kafka_commit":
+            return bool(group.offsets) and group.joined_hour is None and not _commits_from_outside(group, hours)
+    return False
+
+
+def _commits_from_outside(group: Group, hours: int) -> bool:
+    return group.joined_hour is None and hours <= group.last_active_hour + PRESENT_HOURS

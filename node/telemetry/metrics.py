@@ -378,7 +378,7 @@ class Metric(Enum):
         "quorumlog.unread.released.readers",
         "counter",
         "{reader}",
-        "Throw-away readers that were given up, for space or at a limit",
+        "Unused readers that were ended to make room at a limit",
     )
     RELEASED_RECORDS = "quorumlog.unread.released.records", "counter", "{record}", "What those readers had not read"
     ARCHIVE_BEHIND = (

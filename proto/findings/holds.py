@@ -45,14 +45,3 @@ def release_command(kind: pb.ReaderKind.ValueType, name: str, topic: str) -> str
     options = [f"--topic={topic}"] if kind in (pb.READER_GROUP, pb.READER_SHARE_GROUP) else []
     arguments = [*options, "--", name] if name.startswith("-") else [name, *options]
     return f"quorumlog {verbs} {shlex.join(arguments)}"
-
-
-def ways_out(kind: pb.ReaderKind.ValueType, name: str, cause: pb.HoldCause.ValueType, topic: str) -> str:
-    """What ends a hold."""
-    command = release_command(kind, name, topic) or "ask an administrator to remove it"
-    ways = f"let it read on; or give up its backlog: {command}"
-    if cause == pb.HELD_FROM_AGE:
-        return f"{ways}; or set a retention, which no reader holds: quorumlog topic alter {topic} -c retention.ms=7d"
-    if cause == pb.HELD_FROM_MIRROR or kind in (pb.READER_MQTT_SESSION, pb.READER_MQTT_SHARE):
-        return ways
-    return f"{ways}. No retention applies to this topic"

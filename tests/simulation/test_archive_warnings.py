@@ -101,7 +101,8 @@ def test_an_archiver_that_has_finished_may_return_the_next_day():
 @pytest.mark.parametrize("seed", range(2))
 def test_a_dead_archiver_is_reported_after_other_groups_have_expired_and_until_its_group_is_deleted(seed, monkeypatch):
     monkeypatch.setattr(
-        "tests.simulation.scenes.GroupSettings", partial(GroupSettings, retention_seconds=2, hour_seconds=1)
+        "tests.simulation.scenes.GroupSettings",
+        partial(GroupSettings, retention_seconds=2, is_retention_set=True, hour_seconds=1),
     )
     world, _ = with_topic(seed)
     commit(world, 0)

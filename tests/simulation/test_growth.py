@@ -72,7 +72,7 @@ class VisitedCluster:
 
     def __init__(self):
         # Groups count the hours that their coordinator has seen end, and a leap of the clocks ends only one.
-        self.world = with_kafka(seed=1, group_settings=GroupSettings(retention_seconds=3600), groups_partitions=3)
+        self.world = with_kafka(seed=1, group_settings=GroupSettings.with_retention(3600), groups_partitions=3)
         self.world.found()
         for broker in self.world.brokers().values():
             broker.context.conversions._size_bytes_max = 1000  # so that this cache is full after the warm-up

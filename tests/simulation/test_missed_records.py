@@ -6,7 +6,6 @@ import random
 import pytest
 
 from quorumlog.node.api.context import RequestContext
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.groups import GroupSurvey
 from quorumlog.node.telemetry.metrics import Metric, Sample
@@ -80,23 +79,12 @@ def test_no_offset_is_counted_twice_or_forgotten_when_nodes_restart(seed):
     assert missed(world, "away") == log_start(world) - 1 == replica_of(leader(world)).high_watermark - 1
 
 
-def test_a_deletion_below_the_feature_level_is_counted_after_the_upgrade():
-    world, _ = with_topic()
-    store(world, *[b"x"] * 5)
-    commit(world, "away", 1)
-    for level, count in (FeatureLevel.MISSED_RECORDS - 1, 0), (FeatureLevel.MISSED_RECORDS, 3):
-        for broker in world.brokers().values():
-            broker.catalogue.feature_level = level
-        compaction.call(leader(world), "delete_records", pb.DeleteRecordsRequest(topic="t", before_offset=4))
-        world.run(3)
-        assert (log_start(world), missed(world, "away")) == (4, count)
-
-
-def test_a_new_leader_reports_what_the_last_one_could_not():
+def test_a_new_leader_reports_what_the_last_one_could_not(monkeypatch):
     world, _ = with_topic(configs=ONE_DAY)
     store(world, *[b"x"] * 5)
     commit(world, "away", 1)
-    (crashing := leader(world)).broker.catalogue.feature_level = FeatureLevel.MISSED_RECORDS - 1  # so its report waits
+    crashing = leader(world)
+    monkeypatch.setattr(crashing.broker.parts.retention._deletions, "report", lambda *_: None)
     pass_days(world, 2)
     assert log_start(world) == 5
     restart(world, crashing)

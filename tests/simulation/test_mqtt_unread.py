@@ -13,7 +13,7 @@ from quorumlog.node.mqtt.packets import NO_LOCAL, PUBACK
 from quorumlog.node.mqtt.session import NEVER
 from quorumlog.node.mqtt.wire import Reason
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_space, stored_offsets
+from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_margin, set_space, stored_offsets
 from tests.simulation.mqtt_scene import subscribe_all
 from tests.simulation.scenes import fetch, fetched, restart
 
@@ -183,7 +183,8 @@ def fill_disks(fleet, seconds):
 
 
 @pytest.mark.parametrize("name", ["other", "$share/g/other"])
-def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_it_has_read(fleet, name):
+def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_it_has_read(fleet, name, monkeypatch):
+    set_margin(monkeypatch, 1 << 20)
     old_device(fleet, "service").subscribe(name).disconnect()
     for _ in range(3):
         fleet.produce(*noise(500))

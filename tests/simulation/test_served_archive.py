@@ -258,7 +258,9 @@ def test_groups_hold_back_trims_unless_every_node_serves_that_archive(tmp_path):
 
 
 def test_a_backlog_that_only_the_archive_has_keeps_its_group(tmp_path):
-    world = with_archive(tmp_path, hour_seconds=HOUR_SECONDS, retention_seconds=RETENTION_SECONDS)
+    world = with_archive(
+        tmp_path, hour_seconds=HOUR_SECONDS, retention_seconds=RETENTION_SECONDS, is_retention_set=True
+    )
     world.write(10)
     for group, offset in ("behind", 1), ("done", 9):
         commit(world, group, offset)

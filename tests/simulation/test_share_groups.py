@@ -422,7 +422,7 @@ def test_a_group_id_has_one_type_also_in_a_snapshot():
 
 def test_idle_groups_and_queues_without_a_group_expire_unless_they_have_a_backlog(monkeypatch):
     monkeypatch.setattr(service, "SWEEP_SECONDS", 0.5)
-    short = partial(GroupSettings, hour_seconds=1, retention_seconds=3)
+    short = partial(GroupSettings, hour_seconds=1, retention_seconds=3, is_retention_set=True)
     monkeypatch.setattr("tests.simulation.scenes.GroupSettings", short)
     world, admin, _, _ = started()
     join(at_coordinator(world, "idle")).heartbeat(-1)  # it starts at the earliest record

@@ -5,8 +5,6 @@ import pytest
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.node.broker.readers.commits import CommitCalls
-from quorumlog.node.broker.readers.current_replicas import CurrentReplicas
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.replica.searches import LogSearches
 from quorumlog.node.telemetry.metrics import Metric
@@ -23,11 +21,8 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.main_path
-@pytest.mark.parametrize("level", [FeatureLevel.RELEASE_0_7, FeatureLevel.READER_FLOOR])
-def test_a_group_without_members_holds_what_it_has_not_read_and_no_more(level):
+def test_a_group_without_members_holds_what_it_has_not_read_and_no_more():
     world, _ = with_topic()
-    for broker in world.brokers().values():
-        broker.catalogue.feature_level = level
     fill(world, 10)
     commit(world, "billing", 3)
     commit(world, "audit", 6)
@@ -212,18 +207,3 @@ def test_a_held_partition_costs_no_message_and_no_read_while_nothing_changes(mon
     world.run(10)
     assert not any(broker.context.supervisor.failures for broker in world.brokers().values())
     assert reported(world, "topic t", Metric.UNREAD_HELD).total > 8 * 100
-
-
-def test_below_the_feature_level_a_node_without_all_groups_deletes_nothing_and_says_so(monkeypatch):
-    world, _ = with_topic()
-    fill(world, 3)
-    for broker in world.brokers().values():
-        broker.catalogue.feature_level = FeatureLevel.RELEASE_0_7
-    monkeypatch.setattr(CurrentReplicas, "local", lambda *_: None)
-    pass_days(world, 8)
-    assert log_start(world) == 0
-    assert "RETENTION_AWAITS_UPGRADE" in {one.code for one in leader(world).broker.parts.reporting.status().findings}
-    for broker in world.brokers().values():
-        broker.catalogue.feature_level = FeatureLevel.READER_FLOOR
-    world.run(2)
-    assert log_start(world) == 3

@@ -12,7 +12,7 @@ from math import inf
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from quorumlog.node.broker.cleanup.held_messages import Gains, HeldMessages, Thresholds, gain_search
+from quorumlog.node.broker.cleanup.held_messages import Gains, HeldMessages, Thresholds, gain_search, is_copied_for
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
@@ -20,7 +20,6 @@ from quorumlog.node.broker.core.resources.cold_reads import ColdReader
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.core.supervisor import Part
 from quorumlog.node.broker.readers.floor import Floor
-from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.compaction.cleaner import Cleaner, PassPlan
 from quorumlog.node.compaction.kept_tombstones import KeyQuestion
 from quorumlog.node.compaction.queue_cleaner import QueueCleaner, QueuePassPlan
@@ -372,12 +371,7 @@ class Compactor(Service):
             return
         held = self._held.setdefault(replica, HeldMessages(self.held_thresholds))
         queues = partial(self._catalogue.queues_of, replica.descriptor.topic_id)
-        holders = {queue.name for queue in queues() if not queue.policy.follows_retention}
-
-        def is_holder(reader: Reader) -> bool:
-            """The pass itself keeps what these need."""
-            return reader.kind == pb.READER_QUEUE and reader.name in holders
-
+        is_holder = partial(is_copied_for, queues())
         if (search := held.search(replica, queues(), now, self._floor.estimate(leader, is_holder))) is None:
             return
 

@@ -6,6 +6,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
+from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.compaction.queue_cleaner import QueuePassPlan
 from quorumlog.node.queues.unsettled import Unsettled, estimate_open_bytes, estimate_open_count, estimate_waiting_bytes
 from quorumlog.node.replica.records import Extent, extent_of
@@ -177,6 +178,20 @@ class HeldMessages:
     def decline(self) -> None:
         """The estimate was wrong, as with large headers. Measure again once the gain doubles or the copy halves."""
         self._declined = self._planned
+
+
+def handed_out_end(replica: Replica) -> int:
+    """The offset up to which a pass could drop settled messages."""
+    assert replica.partition is not None
+    states = replica.partition.queues.holding.values()
+    cursors = [backlog.cursor for state in states for backlog in state.backlogs.values()]
+    return min((max(cursors, default=0), *(state.scanned for state in states)))
+
+
+def is_copied_for(queues: Sequence[pb.Queue], reader: Reader) -> bool:
+    """Whether a pass itself keeps what this reader needs."""
+    is_queue = reader.kind == pb.READER_QUEUE
+    return is_queue and any(queue.name == reader.name and not queue.policy.follows_retention for queue in queues)
 
 
 def _has_applied(replica: Replica, queues: Sequence[pb.Queue]) -> bool:

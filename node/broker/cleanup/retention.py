@@ -18,6 +18,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from quorumlog.node.broker.cleanup.expiry import Aged, Expiry, ExpirySearch
+from quorumlog.node.broker.cleanup.held_messages import Thresholds, handed_out_end, is_copied_for
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.replica_progress import ReplicaProgress
@@ -56,6 +57,9 @@ QUEUE_TRIM_ERASE_SHARE: Final = 1 / 32
 """Unless it frees space, the trim of a queue's own topic waits for the least of these three. Settled messages must
 still leave the disk within `erase_seconds`, and within a minute if they are most of it.
 """
+
+LARGE_QUEUE_BYTES: Final = Thresholds().freed_bytes
+"""A smaller log of a queue is not compacted."""
 
 TRAILING_MARKERS_MAX: Final = 64
 """Transaction markers at the end of a log do not expire: an idle consumer's committed offset may point at them."""
@@ -156,6 +160,11 @@ class Retention(Service):
             for partition in topic.partitions if topic is not None else ():
                 self._idle_until_ms.pop(partition.group_id, None)
 
+    def check_soon(self, leader: LeaderTerm) -> None:
+        """Check a partition with the next tick, and not only in the next round."""
+        if leader.replica.group_id not in self._unchecked[: self.groups_per_tick_max]:
+            self._unchecked.insert(0, leader.replica.group_id)
+
     def tick(self, now: float) -> None:
         """Check the led Raft groups periodically."""
         self._were_active.update(self._multi.active)
@@ -218,7 +227,8 @@ class Retention(Service):
             self._note_held(replica, slowest, match_index, wanted)
             return
         only_for_space = not up_to_date and self._awaits_its_round(replica)
-        if only_for_space and group_id not in self.held and not self._droppable_snapshot(replica, replica.applied):
+        may_wait = only_for_space and group_id not in self.held and leader in self._holds.examined
+        if may_wait and not self._droppable_snapshot(replica, replica.applied):
             return
         if (rules := self._rules_of(replica)) is None:
             return
@@ -240,8 +250,10 @@ class Retention(Service):
                 return
             if self._rules_of(replica) == rules:
                 self._idle_until_ms.pop(group_id, None)
-                is_held = self._note_hold(leader, rules, expiry)
+                is_held = not awaits_clock and self._note_hold(leader, rules, expiry)
                 done = self._trim_to(leader, rules, expiry, up_to_date, only_for_space)
+                if not (leader in self._holds.examined or up_to_date or awaits_clock or group_id in self._asking):
+                    self._ask_for_floor(leader)
                 if done and idle and position == _position(replica) and (is_held or expiry.start == expiry.wanted):
                     idle_ms = max(_idle_ms(search, expiry), HELD_IDLE_MS_MIN if is_held else 0)
                     if search.oldest_ms == 0 and rules.restored_at_ms and rules.config.retention_ms is not None:
@@ -268,10 +280,21 @@ class Retention(Service):
         def check_again() -> None:
             self._idle_until_ms.pop(leader.replica.group_id, None)
 
-        if rules.hold_cause is None or expiry.start == expiry.wanted:
+        replica = leader.replica
+        end = expiry.wanted
+        ignores = None
+        if rules.hold_cause == pb.HELD_FROM_QUEUE and replica.log.size_bytes >= LARGE_QUEUE_BYTES:
+            # A reader also holds the settled messages behind an unsettled one, which compaction would free.
+            end = max(end, handed_out_end(replica))
+            ignores = partial(is_copied_for, rules.queues)
+        may_be_held = rules.hold_cause is not None and end > replica.log_start_offset
+        is_first = leader not in self._holds.examined
+        if not may_be_held or self._floor.is_complete(leader):
+            self._holds.examined.add(leader)
+        if rules.hold_cause is None or not may_be_held or (expiry.start == end and not is_first):
             self._holds.end(leader, pb.HELD_FROM_AGE, pb.HELD_FROM_QUEUE)
             return False
-        hold = self._holds.note(leader, Deletion(rules.hold_cause, expiry.wanted, check_again))
+        hold = self._holds.note(leader, Deletion(rules.hold_cause, end, check_again, ignores))
         return hold is not None and hold.overdue[0].offsets.start <= expiry.start
 
     def _ask_for_floor(self, leader: LeaderTerm) -> None:

@@ -53,10 +53,10 @@ class Registry:
         """Awaited with a topic's queues that are ordered by key, if it has any. An error refuses the partitions."""
         self.before_queue_deletion: BeforeDeletion = lambda _: Callback(lambda done: done(None))
         """A hook that the leader of `__cluster` awaits before any queue deletion. An error cancels the deletion."""
-        self.make_room_for_group: Callable[[], bool] = lambda: False
-        """At the limit on consumer groups: starts to delete a throw-away one. Returns whether there is one."""
+        self.make_room_for_group: Callable[[pb.Error], pb.Error | None] = lambda refusal: refusal
+        """Takes the refusal at the limit on consumer groups. Returns None if it deletes an unused one instead."""
         self.make_room_for_queue: MakeRoom = lambda _: Callback(lambda done: done(False))
-        """At a limit on queues: deletes a throw-away share group that has one of these. Returns whether it did."""
+        """At a limit on queues: deletes an unused share group that has one of these. Returns whether it did."""
         self.may_see_reader: Callable[[pb.ReaderKind.ValueType, str], bool] = lambda _kind, _name: True
         """Whether the user of the current request may learn a reader's name."""
         self.audit: Callable[[str, Mapping[str, object]], None] = lambda _event, _details: None

@@ -18,6 +18,7 @@ from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Holds
 from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.compaction.queue_cleaner import QueuePassPlan
+from quorumlog.node.mqtt.expiry import is_throw_away
 from quorumlog.node.mqtt.owed import OwedRecords, first_owed
 from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.queues.unsettled import Unsettled
@@ -60,7 +61,10 @@ class OverdueCompaction:
 
     def tick(self, now: float) -> None:
         hold = self._holds.by_leader.get(self._leader)
-        if hold is not None and now >= self._check_at and self._keeper.state.keeps_backlogs:
+        if hold is None:
+            return
+        hold.is_too_much_to_copy = self._declined is not None
+        if now >= self._check_at and self._keeper.state.keeps_backlogs:
             self._check_at = inf
             self._keeper.context.tasks.spawn(self._check(hold.deletion.before_offset))
 
@@ -82,19 +86,24 @@ class OverdueCompaction:
             return
         readers = await self._floor.readers(self._leader)
         end = min((expired_end, *(one.offset for one in readers if not self._is_copied_for(one))))
+        # Throw-away sessions that have given way get no copies, so the pass ends where they hold again.
+        has_given_way = self._floor.given_up(self._leader) > extent.dirty_offset
+        if has_given_way:
+            end = min(end, self._floor.given_up(self._leader))
         if end <= extent.dirty_offset:
             return
         search = GainSearch(extent, start, [end])
         gains = await Callback[Gains | Missed](partial(context.multi.searches.submit, replica, search.run))
         if isinstance(gains, Missed) or gains.freed_bytes[end] < THRESHOLDS.freed_bytes:
             return
-        owed = await self._owed_below(end)
+        owed = await self._owed_below(end, for_throw_aways=not has_given_way)
 
         # Nothing is awaited from here on, so the plan has the log and the queues as they are.
         partition = replica.partition
         assert partition is not None
         is_unchanged = (replica.log_start_offset, partition.compaction.passes) == (start, extent.compaction.passes)
-        shares = [(state, queue) for state, queue in self._shares() if state.floor() < end]
+        behind = {one.name for one in self._floor.known(self._leader) if one.offset < end}
+        shares = [(state, queue) for state, queue in self._shares() if queue.name in behind]
         waiting_count = sum(backlog.count for state, _ in shares for backlog in state.backlogs.values())
         forecast = _Forecast(gains.freed_bytes[end], owed.count_max + waiting_count)
         if not (self._keeper.is_active and is_unchanged and self._is_promising(forecast)):
@@ -148,14 +157,16 @@ class OverdueCompaction:
         queue = self._keeper.context.catalogue.queues.get(reader.name)
         return queue is not None and self._share_state(queue) is not None
 
-    async def _owed_below(self, end: int) -> OwedRecords:
+    async def _owed_below(self, end: int, *, for_throw_aways: bool) -> OwedRecords:
         owed = OwedRecords(end)
         for number, key in enumerate(list(self._keeper.state.by_key), 1):
             state = self._keeper.state
             session = state.by_key.get(key)
             offset = None if session is None else first_owed(state, session, self._leader.replica.log_start_offset)
             if session is not None and offset is not None and offset < end:
-                owed.add(state, session)
+                is_soft = not session.hub and is_throw_away(session)
+                if for_throw_aways or not is_soft:
+                    owed.add(state, session)
             if not number % SESSIONS_PER_SLICE:
                 await pause()
         return owed

@@ -11,7 +11,7 @@ from itertools import islice
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP
 from quorumlog.node.broker.mqtt.session_review import Absent, SessionReview, Survey
 from quorumlog.node.broker.readers.reader import LocalReaders, Reader
-from quorumlog.node.broker.readers.releases import FOR_LIMIT, ReleaseReports
+from quorumlog.node.broker.readers.releases import ReleaseReports
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.mqtt.usage import client_id_of, user_of
 from quorumlog.node.replica.replica import Replica
@@ -75,7 +75,7 @@ class SessionReaders(LocalReaders):
             await keeper.end_sessions([mq.Ending(key=one.key, left_ms=one.left_ms) for one in chosen])
             for session in sessions:
                 if not session.expiry_seconds:  # the mark of an ended one
-                    self._releases.report(pb.READER_MQTT_SESSION, _name_of(session.key), lost[session.key], FOR_LIMIT)
+                    self._releases.report(pb.READER_MQTT_SESSION, _name_of(session.key), lost[session.key])
 
 
 def _spare_sessions(review: SessionReview, user: bytes, count: int) -> list[Absent]:

@@ -24,8 +24,6 @@ async def describe_archived(context: BrokerContext, commits: CommitCalls, name: 
     query = ReadersQuery()
     query.topics.add(topic_id=topic.topic_id, name=name, partitions=range(len(topic.partitions)))
     for answer in await Callback[Sequence[ReadersAnswer]](partial(commits.ask, query)):
-        if answer.error.code == pb.UNSUPPORTED_VERSION:
-            raise Refused(answer.error)
         if answer.error.code:
             raise Refused(make_error(pb.NOT_YET_AVAILABLE, f"cannot ask for archives: {answer.error.message}"))
         response.archived.extend(row.archived for row in answer.readers if row.HasField("archived"))

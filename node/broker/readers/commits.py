@@ -8,9 +8,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.readers.current_replicas import CurrentReplicas
 from quorumlog.node.groups.readers import find_readers
-from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.groups.state import GroupsState
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import Replica
@@ -28,10 +26,9 @@ UNSEEN_SECONDS: Final = 30.0
 class CommitCalls:
     """Sends queries about groups' positions, and answers them as a coordinator."""
 
-    def __init__(self, context: BrokerContext, settings: GroupSettings) -> None:
+    def __init__(self, context: BrokerContext) -> None:
         self._context = context
         self._catalogue = context.catalogue
-        self._retention_hours = settings.retention_hours
         self._current = CurrentReplicas(context)
         self._rpc = LeaderRpc(
             context,
@@ -49,15 +46,12 @@ class CommitCalls:
 
     def ask(self, query: ReadersQuery, done: Callable[[Sequence[ReadersAnswer]], None]) -> None:
         """Call `done` with one answer for each partition of `__groups`. Some may be errors."""
-        if self._catalogue.feature_level < FeatureLevel.READER_FLOOR:
-            done([self._answer_locally(group_id, query) for group_id in self._raft_groups()])
-        else:
-            self._current.find(self._raft_groups(), partial(self._ask_the_rest, query, done))
+        self._current.find(self._raft_groups(), partial(self._ask_the_rest, query, done))
 
     def _ask_the_rest(
         self, query: ReadersQuery, done: Callable[[Sequence[ReadersAnswer]], None], current: dict[int, Replica]
     ) -> None:
-        known = [find_readers(groups_of(replica), query, self._retention_hours) for replica in current.values()]
+        known = [find_readers(groups_of(replica), query) for replica in current.values()]
         starts = []
         for group_id in [one for one in self._raft_groups() if one not in current]:
             addressed = ReadersQuery(raft_group_id=group_id)
@@ -68,18 +62,6 @@ class CommitCalls:
     def _raft_groups(self) -> list[int]:
         return [partition.group_id for partition in self._catalogue.topics[GROUPS_TOPIC].partitions]
 
-    def _answer_locally(self, group_id: int, query: ReadersQuery) -> ReadersAnswer:
-        """A node of release 0.7 cannot be asked. But a follower's state is hardly older than its coordinator's."""
-        replica = self._current.local(group_id)
-        if replica is None:
-            error = self._catalogue.require(FeatureLevel.READER_FLOOR, "asking other nodes for unread records")
-            return ReadersAnswer(error=error)
-        has_leader = self._context.router.live_leader(group_id)[0] != 0
-        is_current = replica.log.term(replica.applied) == replica.raft.term
-        if not (has_leader and is_current):
-            return ReadersAnswer(error=make_error(pb.NOT_YET_AVAILABLE, "this node's copy of the groups is behind"))
-        return find_readers(groups_of(replica), query, self._retention_hours)
-
     def _serve(self, query: ReadersQuery, reply: Callable[[ReadersAnswer], None]) -> None:
         leader = self._context.leaders.serving.get(query.raft_group_id)
         if leader is None:
@@ -88,7 +70,7 @@ class CommitCalls:
 
         def answer(leads: bool) -> None:
             if leads:
-                reply(find_readers(groups_of(leader.replica), query, self._retention_hours))
+                reply(find_readers(groups_of(leader.replica), query))
             else:
                 reply(ReadersAnswer(error=leader.not_leader()))
 

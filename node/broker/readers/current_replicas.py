@@ -20,7 +20,7 @@ CALL_SECONDS: Final = 0.25
 
 
 class CurrentReplicas:
-    """Asks the peers where their logs end, and answers them. Needs `FeatureLevel.READER_FLOOR`."""
+    """Asks the peers where their logs end, and answers them."""
 
     def __init__(self, context: BrokerContext) -> None:
         self._multi = context.multi

@@ -1,6 +1,7 @@
 """Tells the coordinators of records that were deleted without regard to readers, so that groups count what they miss.
 
-Only a set retention or an explicit deletion does that. Neither waits for the coordinators. Queues count for themselves.
+A set retention or an explicit deletion does that, and so does a soft hold that gives way. None waits for the
+coordinators. Queues count for themselves.
 """
 
 from collections.abc import Callable
@@ -13,7 +14,6 @@ from quorumlog.node.broker.readers.commits import CALL_SECONDS, RESEND_SECONDS, 
 from quorumlog.node.containment import RequestOwner
 from quorumlog.node.groups.missed import find_overtaken
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.proto import client_pb2 as pb
@@ -70,8 +70,6 @@ class DeletionReports:
 
     async def _send(self, deleted: dict[TopicPartition, range]) -> bool:
         """Returns whether every coordinator has stored it. One may get it again: no offset is counted twice."""
-        if self._catalogue.feature_level < FeatureLevel.MISSED_RECORDS:
-            return False
         topics: dict[bytes, DeletedRecords.Topic] = {}
         for place, offsets in deleted.items():
             if (topic := self._catalogue.topic_by_id(place.topic_id)) is not None:

@@ -6,9 +6,9 @@ deleted, so producing, fetching and committing cost nothing more. Without an ans
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from quorumlog.node.broker.core.context import BrokerContext
@@ -46,7 +46,7 @@ class _Groups:
     readers: list[Reader] = field(default_factory=list)
     share_standings: Mapping[str, int] = field(default_factory=dict)
     error: pb.Error | None = None
-    """Set if a coordinator has not answered. Then `readers` is incomplete."""
+    """Set if a coordinator has not answered. Then the two fields above are those of the answer before."""
 
 
 class Floor(Service):
@@ -69,7 +69,7 @@ class Floor(Service):
         self._waiting: dict[LeaderTerm, list[Callable[[], None]]] = {}
         """The partitions for the next query, and who is told of its answer."""
         self._is_asking = False
-        self._passed_over: set[LeaderTerm] = set()
+        self._given_up: dict[LeaderTerm, int] = {}
 
     def add(self, kind: pb.ReaderKind.ValueType, readers: LocalReaders) -> None:
         """Make every deleting path respect another kind of readers."""
@@ -80,7 +80,7 @@ class Floor(Service):
         answers = await Callback[dict[LeaderTerm, _Groups]](partial(self._query, [leader], every=True))
         if not leader.active:
             raise Refused(leader.not_leader())
-        if (error := self._obstacle(leader.replica, answers[leader])) is not None:
+        if (error := answers[leader].error) is not None:
             raise Refused(error)
         self._groups[leader] = answers[leader]
         return self.known(leader)
@@ -92,19 +92,15 @@ class Floor(Service):
 
     def is_complete(self, leader: LeaderTerm) -> bool:
         """Whether all coordinators have answered the last query."""
-        return leader in self._groups and self._obstacle(leader.replica, self._groups[leader]) is None
+        return leader in self._groups and self._groups[leader].error is None
 
-    def topics_awaiting_upgrade(self) -> list[str]:
-        """The topics that lose no record by default until the feature level is raised; see `CommitCalls`."""
-        if self._catalogue.feature_level >= FeatureLevel.READER_FLOOR:
-            return []
-        obstacles = {one.replica: self._obstacle(one.replica, groups) for one, groups in self._groups.items()}
-        waiting = (replica for replica, error in obstacles.items() if error and error.code == pb.UNSUPPORTED_VERSION)
-        return sorted({replica.descriptor.topic for replica in waiting})
+    def give_way(self, leader: LeaderTerm, offset: int) -> None:
+        """For the rest of the term, keep nothing below `offset` for soft holds. One that turns firm holds again."""
+        self._given_up[leader] = max(offset, self.given_up(leader))
 
-    def pass_over(self, leader: LeaderTerm) -> None:
-        """For the rest of the term, keep nothing for throw-away groups that have members."""
-        self._passed_over.add(leader)
+    def given_up(self, leader: LeaderTerm) -> int:
+        """The offset below which soft holds have given way."""
+        return self._given_up.get(leader, 0)
 
     def is_current(self, leader: LeaderTerm, version: tuple[int, ...]) -> bool:
         """Whether there is a complete answer from the time of this `version`."""
@@ -118,9 +114,7 @@ class Floor(Service):
     def permitted(self, leader: LeaderTerm, ignores: Callable[[Reader], bool] | None = None) -> int:
         """The offset below which records may be deleted now; 0 without a fresh answer."""
         groups = self._groups.get(leader)
-        if groups is None or self._clock.now() > groups.answered_at + FRESH_SECONDS:
-            return 0
-        if self._obstacle(leader.replica, groups) is not None:
+        if groups is None or groups.error is not None or self._clock.now() > groups.answered_at + FRESH_SECONDS:
             return 0
         return _lowest(self._all(leader, groups), ignores, groups.end_offset)
 
@@ -131,7 +125,7 @@ class Floor(Service):
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._groups.pop(leader, None)
-        self._passed_over.discard(leader)
+        self._given_up.pop(leader, None)
 
     def tick(self, now: float) -> None:
         """Send the next query."""
@@ -161,18 +155,17 @@ class Floor(Service):
         by_place = {_place_of(leader.replica): leader for leader in leaders}
 
         def on_answers(answers: Sequence[ReadersAnswer]) -> None:
-            errors = [one.error for one in answers if one.error.code]
-            error = min(errors, key=lambda one: one.code == pb.UNSUPPORTED_VERSION, default=None)  # see `_obstacle`
+            error = next((one.error for one in answers if one.error.code), None)
             standings = {name: standing for one in answers for name, standing in one.share_standings.items()}
-            for groups in found.values():
+            for leader, groups in found.items():
                 groups.answered_at = self._clock.now()
                 groups.share_standings = standings
-                groups.error = error
-            for answer in answers:
-                for row in answer.readers:
-                    leader = by_place[TopicPartition.of(row.partition)]
-                    if leader.active:
-                        found[leader].readers.append(_group_reader(leader.replica, row))
+                if error is not None:  # so that a hold, and its refusal of writes, outlasts a change of coordinator
+                    found[leader] = replace(self._groups.get(leader, groups), error=error)
+            for row in (row for answer in answers for row in answer.readers) if error is None else ():
+                leader = by_place[TopicPartition.of(row.partition)]
+                if leader.active:
+                    found[leader].readers.append(_group_reader(leader.replica, row))
             done(found)
 
         self._commits.ask(self._query_for(leaders, every), on_answers)
@@ -189,22 +182,20 @@ class Floor(Service):
             topics[place.topic_id].partitions.append(place.partition)
         return query
 
-    def _obstacle(self, replica: Replica, groups: _Groups) -> pb.Error | None:
-        if groups.error is None or groups.error.code != pb.UNSUPPORTED_VERSION:
-            return groups.error
-        # Until the cluster is upgraded, some groups cannot be seen from here. Settled jobs would fill the disk
-        # meanwhile, so a queue's own topic goes by the groups that can.
-        is_own_topic = any(queue.owns_topic for queue in self._catalogue.queues_of(replica.descriptor.topic_id))
-        return None if is_own_topic else groups.error
-
     def _all(self, leader: LeaderTerm, groups: _Groups | None) -> Iterator[Reader]:
         replica = leader.replica
-        yield from self._queue_readers(replica, {} if groups is None else groups.share_standings)
-        for kind in self.kinds.values():
-            yield from kind.readers(replica)
-        for reader in () if groups is None else groups.readers:
-            if not (reader.standing is Standing.THROW_AWAY and reader.is_connected and leader in self._passed_over):
+        given_up = self.given_up(leader)
+        for reader in chain(
+            self._queue_readers(replica, {} if groups is None else groups.share_standings),
+            *(kind.readers(replica) for kind in self.kinds.values()),
+            () if groups is None else groups.readers,
+        ):
+            if reader.standing is Standing.FIRM:
                 yield reader
+            elif self._catalogue.feature_level < FeatureLevel.SOFT_HOLDS:  # a coordinator of 0.8 judges by other rules
+                yield reader._replace(standing=Standing.FIRM)
+            else:
+                yield reader._replace(offset=max(reader.offset, given_up))
 
     def _queue_readers(self, replica: Replica, share_standings: Mapping[str, int]) -> Iterator[Reader]:
         assert replica.partition is not None
@@ -217,7 +208,8 @@ class Floor(Service):
                 yield Reader(pb.READER_SHARE_GROUP, queue.group, offset, standing, is_connected)
             elif is_share_queue(queue):
                 unread = None if state is None else state.count_unsettled()
-                yield Reader(pb.READER_MQTT_SHARE, queue.name, offset, Standing.FIRM, is_connected, unread_max=unread)
+                standing = self.kinds[pb.READER_MQTT_SESSION].standing_of_queue(replica, queue)
+                yield Reader(pb.READER_MQTT_SHARE, queue.name, offset, standing, is_connected, unread_max=unread)
             else:
                 yield Reader(pb.READER_QUEUE, queue.name, offset, Standing.FIRM, is_connected)
 

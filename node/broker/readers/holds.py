@@ -1,6 +1,6 @@
 """Tracks the partitions in which a reader *holds* records that would otherwise be deleted. Those are *overdue*."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
@@ -49,6 +49,11 @@ class Overdue(NamedTuple):
     oldest_ms: int = 0
     """When the first of them was appended. This and the size are 0 until they are measured."""
 
+    @property
+    def records(self) -> int:
+        """At most how many of the records it needs."""
+        return min(len(self.offsets), self.reader.unread_max or len(self.offsets))
+
     def is_lasting(self, now_ms: int) -> bool:
         """Whether this is measured, and more than the lag of a reader at work."""
         if not self.oldest_ms:
@@ -73,11 +78,29 @@ class Hold:
     """How often the partition had been compacted by then."""
     is_measuring: bool = False
     is_asking: bool = False
+    is_too_much_to_copy: bool = False
+    """Whether the readers that need only some records need so many that they hold those in between too."""
 
     def of(self, standing: Standing) -> Overdue | None:
         """What the reader of this standing holds that holds most."""
         alike = [one for one in self.overdue if one.reader.standing is standing]
         return max(alike, key=lambda one: one.size_bytes, default=None)
+
+    def firm_bytes(self, now_ms: int) -> int:
+        """How many bytes are held firmly, unless that is only the lag of a reader at work."""
+        overdue = self.of(Standing.FIRM)
+        if overdue is None or not overdue.is_lasting(now_ms):
+            return 0
+        if self.is_too_much_to_copy:
+            return overdue.size_bytes
+        return overdue.size_bytes * overdue.records // len(overdue.offsets)
+
+    def size_for(self, standings: Container[Standing]) -> int:
+        """How many bytes only the readers of these standings hold."""
+        theirs = [one.size_bytes for one in self.overdue if one.reader.standing in standings]
+        others = [one for one in self.overdue if one.reader.standing not in standings]
+        staying = [one.size_bytes for one in others if not one.reader.needs_only_some]
+        return max(0, max(theirs, default=0) - max(staying, default=0))
 
 
 class Holds(Service):
@@ -88,6 +111,8 @@ class Holds(Service):
 
     def __init__(self, context: BrokerContext, floor: Floor) -> None:
         self.by_leader: dict[LeaderTerm, Hold] = {}
+        self.examined: set[LeaderTerm] = set()
+        """The terms in which retention has once learned whether a reader is in its way."""
         self._floor = floor
         self._searches = context.multi.searches
         self._supervisor = context.supervisor
@@ -123,9 +148,15 @@ class Holds(Service):
         if leader in self.by_leader and self.by_leader[leader].deletion.cause in causes:
             del self.by_leader[leader]
 
+    def is_counted(self, leader: LeaderTerm) -> bool:
+        """Whether this term knows how much is held, if anything is."""
+        hold = self.by_leader.get(leader)
+        return leader in self.examined and (hold is None or hold.measured is not None)
+
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self.by_leader.pop(leader, None)
+        self.examined.discard(leader)
 
     def on_metadata(self, change: CatalogueChange) -> None:
         """New configs may mean that the topic has left its archiver. If not, that asks again."""

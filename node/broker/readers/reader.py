@@ -3,7 +3,6 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
@@ -51,9 +50,6 @@ class LocalReaders:
         """
         raise NotImplementedError
 
-    def release(self, leader: LeaderTerm, reader: Reader, records: int) -> None:
-        """End a throw-away reader of this kind, because a disk fills. It loses `records` overdue records.
-
-        Called again after a while, for as long as `readers` returns it.
-        """
+    def standing_of_queue(self, replica: Replica, queue: pb.Queue) -> Standing:
+        """The standing of a queue through which readers of this kind share messages."""
         raise NotImplementedError

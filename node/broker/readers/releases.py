@@ -1,4 +1,4 @@
-"""Tells of the throw-away readers that the cluster has ended, in the log, the audit log, `doctor` and two counters."""
+"""Tells of the readers that were ended to make room at a limit: in the log, the audit log, `doctor` and counters."""
 
 import logging
 from collections import deque
@@ -12,8 +12,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
 from quorumlog.proto.findings.holds import KIND_NAMES, reader_named
 
-FOR_SPACE: Final = "space is short"
-FOR_LIMIT: Final = "a limit is reached"
 SHOWN_SECONDS: Final = 24 * 3600.0
 SHOWN_MAX: Final = 1000
 
@@ -36,14 +34,14 @@ class ReleaseReports(Service):
         self._context = context
         self._latest: deque[_Release] = deque(maxlen=SHOWN_MAX)
 
-    def report(self, kind: pb.ReaderKind.ValueType, name: str, records: int, reason: str) -> None:
-        """Call this once the reader is gone. `reason` completes "because", as FOR_SPACE does."""
+    def report(self, kind: pb.ReaderKind.ValueType, name: str, records: int) -> None:
+        """Call this once the reader is gone."""
         reader = reader_named(kind, name)
         self.readers += 1
         self.records += records
         self._latest.append(_Release(self._context.clock.now(), reader, records))
-        log.warning("gave up the throw-away %s with %d unread records, because %s", reader, records, reason)
-        details = {"kind": KIND_NAMES[kind], "name": name, "records": records, "reason": reason}
+        log.warning("ended the unused %s with %d unread records, because a limit is reached", reader, records)
+        details = {"kind": KIND_NAMES[kind], "name": name, "records": records}
         self._context.registry.audit("reader_released", details)
 
     def findings(self) -> Iterator[pb.Finding]:
@@ -55,7 +53,7 @@ class ReleaseReports(Service):
                 pb.WARNING,
                 "READERS_RELEASED",
                 self._context.node_id,
-                f"space was short or a limit was reached, so it gave up throw-away readers: {readers}",
+                f"a limit was reached, so it ended unused readers to make room: {readers}",
                 "none, unless one of them returns; this warning ends after a day. "
                 "A program that takes a new group name at each start should delete its group when it ends",
             )

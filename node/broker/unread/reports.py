@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from quorumlog.common.text import first_few, size
+from quorumlog.common.text import size
 from quorumlog.node.broker.core.cluster.stored_bytes import HeldPartition
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -13,11 +13,13 @@ from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Hold, Holds, Overdue
 from quorumlog.node.broker.readers.reader import Reader
+from quorumlog.node.broker.unread.filling_disk import SOFT, FillingDisk
+from quorumlog.node.broker.unread.ways_out import ways_out
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.holds import DELETERS, reader_named, ways_out
+from quorumlog.proto.findings.holds import DELETERS, reader_named
 
 FINDINGS_MAX: Final = 20
 """A node's findings name only its largest holders."""
@@ -29,7 +31,8 @@ class Holder:
 
     topic: str
     reader: Reader
-    cause: pb.HoldCause.ValueType
+    hold: Hold
+    """Of one of those partitions."""
     oldest_ms: int
     size_bytes: int = 0
     stops_writes: bool = False
@@ -38,7 +41,10 @@ class Holder:
 class HoldReports(Service):
     """Reads `Holds`, and changes nothing but the teams' counts."""
 
-    def __init__(self, context: BrokerContext, floor: Floor, holds: Holds, commits: CommitCalls) -> None:
+    def __init__(
+        self, context: BrokerContext, floor: Floor, holds: Holds, commits: CommitCalls, filling_disk: FillingDisk
+    ) -> None:
+        self._filling_disk = filling_disk
         self._commits = commits
         self._context = context
         self._floor = floor
@@ -56,8 +62,9 @@ class HoldReports(Service):
                 stops_writes = self._stops_writes(hold, overdue)
                 # Two archivers of a topic are always apart, and one that stalls has its own warning.
                 is_usual = reader.kind == pb.READER_ARCHIVE and hold.deletion.cause == pb.HELD_FROM_ARCHIVER
-                if overdue.is_lasting(now_ms) and (stops_writes or not is_usual):
-                    new = Holder(topic, reader, hold.deletion.cause, overdue.oldest_ms)
+                is_covered = reader.standing in SOFT and not hold.size_for(SOFT)  # by a firm hold
+                if overdue.is_lasting(now_ms) and not is_covered and (stops_writes or not is_usual):
+                    new = Holder(topic, reader, hold, overdue.oldest_ms)
                     holder = found.setdefault((topic, reader.kind, reader.name), new)
                     holder.size_bytes += overdue.size_bytes
                     holder.oldest_ms = min(holder.oldest_ms, overdue.oldest_ms)
@@ -69,26 +76,21 @@ class HoldReports(Service):
         now_ms = self._context.clock.wall_ms()
         for holder in self.holders()[:FINDINGS_MAX]:
             reader = holder.reader
+            holds = "has no position, and so holds" if reader.standing is Standing.NO_POSITION else "has not read"
             message = (
-                f"{reader_named(reader.kind, reader.name)} has not read {size(holder.size_bytes)} of records "
-                f"{DELETERS[holder.cause]}, in the partitions that node {self._context.node_id} leads; "
+                f"{reader_named(reader.kind, reader.name)} {holds} {size(holder.size_bytes)} of records "
+                f"{DELETERS[holder.hold.deletion.cause]}, in the partitions that node {self._context.node_id} leads; "
                 f"the oldest is {_age(now_ms - holder.oldest_ms)} old"
             )
+            if reader.standing in SOFT:
+                message += ". They will be deleted if a disk fills"
             subject = f"topic {holder.topic}"
-            fix = ways_out(reader.kind, reader.name, holder.cause, holder.topic)
+            fix = ways_out(holder.hold, reader)
             if holder.stops_writes:
                 message = f"it takes no writes, because a disk is nearly full and {message}"
                 yield finding(pb.PROBLEM, "UNREAD_STOPS_WRITES", subject, message, fix)
             else:
                 yield finding(pb.WARNING, "UNREAD_HELD", subject, message, fix)
-        if topics := self._floor.topics_awaiting_upgrade():
-            yield finding(
-                pb.WARNING,
-                "RETENTION_AWAITS_UPGRADE",
-                self._context.node_id,
-                f"it cannot learn yet which records consumer groups need, so it deletes none of {first_few(topics)}",
-                "install this version on every node, then run: quorumlog cluster upgrade",
-            )
 
     async def describe_readers(self, request: pb.DescribeReadersRequest) -> pb.DescribeReadersResponse:
         """Answer with all names. The caller hides those that its user may not see."""
@@ -114,20 +116,20 @@ class HoldReports(Service):
         return pb.Hold(
             reader=overdue.reader.to_wire(hold.leader.replica.descriptor.partition),
             cause=hold.deletion.cause,
-            records=min(len(overdue.offsets), overdue.reader.unread_max or len(overdue.offsets)),
+            records=overdue.records,
             size_bytes=overdue.size_bytes,
             oldest_ms=overdue.oldest_ms,
             stops_writes=self._stops_writes(hold, overdue),
         )
 
     def _stops_writes(self, hold: Hold, overdue: Overdue) -> bool:
-        is_refused = hold.leader.replica.group_id in self._context.gate.held_partitions
+        is_refused = self._filling_disk.is_refusing(hold.leader)
         return is_refused and overdue.reader.standing is Standing.FIRM
 
     def _held_by_readers(self) -> Iterable[HeldPartition]:
         for hold in self._holds.by_leader.values():
-            overdue = hold.overdue[0]
-            if overdue.reader.kind in (pb.READER_GROUP, pb.READER_SHARE_GROUP, pb.READER_QUEUE):
+            overdue = hold.of(Standing.FIRM)  # a soft hold must not stop the writes of its reader's team
+            if overdue is not None and overdue.reader.kind in (pb.READER_GROUP, pb.READER_SHARE_GROUP, pb.READER_QUEUE):
                 are_settled = hold.deletion.cause == pb.HELD_FROM_QUEUE
                 yield HeldPartition(hold.leader.replica.group_id, overdue.reader.name, overdue.size_bytes, are_settled)
 

@@ -25,13 +25,15 @@ MARGIN_BYTES_MIN: Final = 32 << 20
 
 
 def copy_floor_bytes(free_bytes_min: int, total_bytes: int) -> int:
-    """The free space that copies leave on a disk: `disk_free_bytes_min`, and a margin above it.
+    """The free space that copies leave on a disk: `disk_free_bytes_min`, and a margin above it."""
+    return free_bytes_min + margin_bytes(free_bytes_min, total_bytes)
 
-    The margin takes what is in flight when a copy is paused, and what clients write until an operator has acted.
-    """
+
+def margin_bytes(free_bytes_min: int, total_bytes: int) -> int:
+    """Room for what is in flight when a copy is paused, and for what clients write until an operator has acted."""
     # 5% of the disk, but from half to four times `free_bytes_min`.
     margin = min(max(total_bytes // 20, free_bytes_min // 2), 4 * free_bytes_min)
-    return free_bytes_min + max(margin, MARGIN_BYTES_MIN)
+    return max(margin, MARGIN_BYTES_MIN)
 
 
 @dataclass(frozen=True, slots=True)

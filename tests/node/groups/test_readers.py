@@ -1,13 +1,11 @@
 """Which partitions a group needs, and how it stands, as its hours pass."""
 
-from quorumlog.node.groups.group import PAUSE_HOURS, PROOF_HOURS, CommittedOffset, stored_offset
+from quorumlog.node.groups.group import CommittedOffset, Group, stored_offset
 from quorumlog.node.groups.readers import find_readers
 from quorumlog.node.groups.state import GroupsState
-from quorumlog.node.groups.throw_away import Standing, standing_of
-from quorumlog.proto.internal_pb2 import GroupCommand, ReadersQuery
+from quorumlog.node.groups.throw_away import PRESENT_HOURS, Standing, continues
+from quorumlog.proto.internal_pb2 import ClassicState, GroupCommand, ReadersQuery
 from tests.node.groups.script import ORDERS, P0, Script
-
-WEEK_HOURS = 168
 
 
 def pass_hours(script, hours):
@@ -17,44 +15,41 @@ def pass_hours(script, hours):
 
 def commit_by_hand(script):
     offsets = [stored_offset(P0, CommittedOffset(7, None, "", 0))]
-    script.apply(kafka_commit={"generation": -1, "offsets": offsets}, notes_use=True)
+    commit = {"generation": -1, "offsets": offsets}
+    state = script.state
+    has_returned = any(continues(one, GroupCommand(kafka_commit=commit), state.hours) for one in state.groups.values())
+    script.apply(kafka_commit=commit, notes_use=True, continues=has_returned)
 
 
 def needed(script):
-    """The offsets by partition, according to a replica that has started from a snapshot."""
+    """The offsets and standings by partition, according to a replica that has started from a snapshot."""
     state = GroupsState()
     state.restore(script.state.snapshot())
     query = ReadersQuery(topics=[{"topic_id": ORDERS, "name": "orders", "partitions": [0, 1]}])
-    return {one.partition.partition: one.offset for one in find_readers(state, query, WEEK_HOURS).readers}
+    return {one.partition.partition: (one.offset, one.standing) for one in find_readers(state, query).readers}
 
 
-def test_a_consumer_that_runs_on_one_partition_does_not_hold_the_others():
-    script = Script()
-    for _ in range(2):  # after a pause, the other partition may be its own, and have a backlog
-        commit_by_hand(script)
-        assert needed(script) == {0: 7, 1: 0}
-        pass_hours(script, PROOF_HOURS)
-        commit_by_hand(script)
-        assert needed(script) == {0: 7}
-        pass_hours(script, PAUSE_HOURS + 1)
-        assert needed(script) == {0: 7, 1: 0}
-
-
-def test_a_member_needs_all_partitions_of_a_group_that_had_none():
+def test_a_named_group_holds_its_position_firmly_and_a_partition_without_one_softly():
     script = Script()
     commit_by_hand(script)
-    pass_hours(script, PROOF_HOURS)
-    commit_by_hand(script)
-    script.apply(add_member={"member_id": "a", "topics": ["orders"]}, notes_use=True)
-    assert needed(script) == {0: 7, 1: 0}
+    pass_hours(script, 1000)
+    assert needed(script) == {0: (7, Standing.FIRM), 1: (0, Standing.NO_POSITION)}
 
 
-def test_a_brief_group_stops_no_topic_just_before_it_is_a_throw_away_one():
-    script = Script("run-x7Kq")
-    script.apply(add_member={"member_id": "a", "topics": ["orders"]}, notes_use=True)
-    script.apply(remove_members={"member_ids": ["a"]}, notes_use=True)
+def test_a_random_name_without_members_is_present_for_a_day_and_lasting_once_it_returns():
+    script = Script("job-1234567890")
     standings = []
-    for hours in WEEK_HOURS // 2, WEEK_HOURS // 2 - 2, 3:
+    for hours in PRESENT_HOURS, PRESENT_HOURS + 1, 1000:
+        commit_by_hand(script)
         pass_hours(script, hours)
-        standings.append(standing_of(script.group, script.state.hours, WEEK_HOURS))
-    assert standings == [Standing.FIRM, Standing.UNPROVEN, Standing.THROW_AWAY]
+        standings.append(needed(script)[0][1])
+    assert standings == [Standing.FIRM, Standing.THROW_AWAY, Standing.FIRM]
+
+
+def test_only_a_new_member_of_a_group_with_commits_continues():
+    group = Group("g", classic=ClassicState(members={"a": {}}))
+    same = GroupCommand(set_classic={"members": {"a": {}}})
+    more = GroupCommand(set_classic={"members": {"a": {}, "b": {}}})
+    assert not continues(group, more, 0)
+    group.offsets[P0] = CommittedOffset(7, None, "", 0)
+    assert (continues(group, same, 0), continues(group, more, 0)) == (False, True)

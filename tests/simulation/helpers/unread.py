@@ -44,6 +44,11 @@ def set_space(node, *, is_low):
     node.broker.gate.copy_floor_bytes = 1 << 41 if is_low else 0
 
 
+def set_margin(monkeypatch, size_bytes=1000):
+    """Shrink the room between a filling disk and a full one, so that a hold of a tenth of this matters."""
+    monkeypatch.setattr("quorumlog.node.broker.unread.filling_disk.margin_bytes", lambda *_: size_bytes)
+
+
 def pass_days(world, days, seconds=2.0):
     """Set all wall clocks to so many days after the start, and give retention time to act."""
     for node in world.nodes.values():

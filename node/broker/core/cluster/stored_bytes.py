@@ -44,7 +44,7 @@ Otherwise a dead-letter cycle could multiply messages without end.
 
 
 class HeldPartition(NamedTuple):
-    """The overdue records of one partition, and the reader that is furthest behind."""
+    """The overdue records of one partition, and the reader with a firm hold that is furthest behind."""
 
     group_id: int
     reader: str

@@ -16,8 +16,8 @@ class ProduceGate:
     disk_free_bytes: float = float("inf")
     copy_floor_bytes: int = 0
     """With less free space than this, no new replica is built on this node."""
-    held_partitions: dict[int, Callable[[], pb.Error]] = field(default_factory=dict)
-    """By Raft group id: the refusal of a partition whose topic has overdue records on a filling disk."""
+    held_partitions: dict[int, Callable[[], pb.Error | None]] = field(default_factory=dict)
+    """By Raft group id: gives the refusal of a partition that has, or may have, overdue records on a filling disk."""
     quarantine_bytes: int = 0
     """The disk space that `quarantine/` takes. Only an operator frees it."""
     pressure: float = 0.0

@@ -83,7 +83,7 @@ def broker_configs(config: NodeConfig, cluster: pb.MetadataResponse, *, needs_lo
         "node.id": config.node_id,
         "num.partitions": config.kafka_auto_create_partitions,
         "offset.metadata.max.bytes": _GROUPS.metadata_size_bytes_max,
-        "offsets.retention.minutes": int(config.group_retention_seconds // 60),
+        "offsets.retention.minutes": int((config.group_retention_seconds or _GROUPS.retention_seconds) // 60),
         "offsets.topic.num.partitions": GROUPS_PARTITIONS,
         "offsets.topic.replication.factor": min(INTERNAL_REPLICAS_MAX, nodes),
         "process.roles": "broker,controller",
