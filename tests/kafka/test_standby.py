@@ -466,7 +466,7 @@ def test_commits_of_many_groups_take_few_round_trips(east, west, mirror_into, mo
     for version in 8, 99:  # a broker that lacks the version is asked as one before Kafka 3.0
         monkeypatch.setattr(kafka_wire.GroupOffsets, "API_VERSION", version)
         trips.clear()
-        assert asyncio.run(read()) == {f"many-{n}": {(topic, 0): (n, "")} for n in range(60)}
+        assert asyncio.run(read()) == {f"many-{n}": {(topic, 0): (n, "", False)} for n in range(60)}
         assert len(trips) <= 4
 
     (mirror := mirror_into(west)).start("--from", east.bootstrap, "--topics", topic)
