@@ -11,10 +11,10 @@ class ShareClient(AmqpClient):
 
     listener = "kafka"
 
-    def __init__(self, world, node, member="m", group=GROUP, principal=None):
+    def __init__(self, world, node, member="m", group=GROUP, principal=None, host="127.0.0.1"):
         self.principal, self.ids, self.epoch = principal, {"group_id": group, "member_id": member}, 0
         self.asked = []
-        super().__init__(world, node)
+        super().__init__(world, node, host)
         self.topic = node.broker.catalogue.topics["t"]
 
     def write(self, data):

@@ -1,8 +1,10 @@
 """One client for each kind of reader whose position the cluster has.
 
-`read` connects, settles all that is there, leaves, and returns the offsets that it got. Each topic has one partition,
-and a record's value is its offset.
+`read` connects, settles all that is there, leaves, and returns the places of what it got. A record's value is its
+offset, perhaps followed by spaces. Only the topic `wide` has several partitions.
 """
+
+from typing import NamedTuple
 
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT
 from quorumlog.chaos.sim.clients.members import SimMember
@@ -11,27 +13,51 @@ from quorumlog.proto.findings.archives import GROUP_PREFIX
 from quorumlog.proto.names import ROCKETMQ_GROUP, group_queue_name
 from tests.simulation import consumers
 from tests.simulation.helpers.kafka import EARLIEST, at_coordinator, join
-from tests.simulation.helpers.unread import DAY_SECONDS, commit, stored_offsets
+from tests.simulation.helpers.unread import DAY_SECONDS, commit, group_names, stored_offsets
 from tests.simulation.mqtt_client import MqttClient
-from tests.simulation.scenes import leader
+from tests.simulation.scenes import leader, replica_of
 from tests.simulation.share_client import ShareClient
 
 READ_SECONDS = 1.5
 
 
+class Place(NamedTuple):
+    partition: int
+    offset: int
+
+
 class Kind:
     topic = "t"
+    may_be_throw_away = True
+    """Whether a generated name makes it a throw-away reader."""
+    resets_to_latest = False
+    """If so, a deleted record makes it skip the later ones too."""
 
     def __init__(self, world, name):
         self.world = world
         self.name = name
 
-    def wants(self, offset):
+    def wants(self, key):
         return True
+
+    def begin(self, write):
+        """Read for the first time. `write` appends a record, so that there is something to commit."""
+        write()
+        return self.read()
+
+    def read(self):
+        return {Place(0, offset) for offset in self._read_offsets()}
+
+    def has_position(self):
+        """Whether the cluster can know where it stands."""
+        return True
+
+    def exists(self):
+        return self.name in group_names(self.world)
 
 
 class Group(Kind):
-    def read(self):
+    def _read_offsets(self):
         deliveries = []
         member = SimMember(self.world, self.world.rng.randrange(1 << 20), self.name, [self.topic], deliveries)
         self.world.run(READ_SECONDS)
@@ -51,14 +77,19 @@ class GroupOnTombstones(Group):
 class Archiver(Kind):
     """It commits without being a member."""
 
-    def read(self):
+    may_be_throw_away = False
+
+    def exists(self):
+        return GROUP_PREFIX + self.name in group_names(self.world)
+
+    def _read_offsets(self):
         offsets = stored_offsets(self.world, self.topic)
         commit(self.world, GROUP_PREFIX + self.name, max(offsets) + 1 if offsets else 0)
         return set(offsets)
 
 
 class ConsumeGroup(Kind):
-    def read(self):
+    def _read_offsets(self):
         return self._drain(self.topic, self.name)
 
     def _drain(self, source, group):
@@ -71,13 +102,19 @@ class ConsumeGroup(Kind):
 
 class Workers(ConsumeGroup):
     topic = "jobs"
+    may_be_throw_away = False
 
-    def read(self):
+    def exists(self):
+        return self.topic in leader(self.world).broker.catalogue.queues
+
+    def _read_offsets(self):
         return self._drain(self.topic, "")
 
 
 class RocketMqGroup(ConsumeGroup):
     """The bridge makes such a queue for a group, and works on it."""
+
+    may_be_throw_away = False
 
     def __init__(self, world, name):
         super().__init__(world, name)
@@ -86,14 +123,17 @@ class RocketMqGroup(ConsumeGroup):
         request.policy.follows_retention = True
         consumers.change_queue(world, request)
 
-    def read(self):
+    def exists(self):
+        return self._queue in leader(self.world).broker.catalogue.queues
+
+    def _read_offsets(self):
         return self._drain(self._queue, "")
 
 
 class ShareGroup(Kind):
     _configs = EARLIEST
 
-    def read(self):
+    def _read_offsets(self):
         member = join(at_coordinator(self.world, self.name), self._configs)
         self._configs = None
         client = ShareClient(self.world, leader(self.world), group=self.name)
@@ -108,18 +148,25 @@ class ShareGroup(Kind):
 
 
 class OldMqttSession(Kind):
-    """MQTT 3.1.1, which names no expiry. It subscribes to the records with even offsets."""
+    """MQTT 3.1.1, which names no expiry. It subscribes to the records with the key `wanted`."""
 
     topic = "mqtt"
-    filter = "even"
+    filter = "wanted"
 
-    def wants(self, offset):
-        return offset % 2 == 0
+    def wants(self, key):
+        return key == b"wanted"
+
+    def begin(self, write):
+        return self.read()
+
+    def exists(self):
+        sessions = replica_of(leader(self.world, topic=self.topic), topic=self.topic).partition.mqtt
+        return b"\0" + self.name.encode() in sessions.by_key
 
     def connect(self, node):
         return MqttClient(node, version=4).connect(self.name, clean=False)
 
-    def read(self):
+    def _read_offsets(self):
         device = self.connect(self.world.rng.choice(list(self.world.nodes.values())))
         if not device.session_present:
             device.subscribe(self.filter)
@@ -130,14 +177,16 @@ class OldMqttSession(Kind):
 
 
 class MqttSession(OldMqttSession):
+    may_be_throw_away = False
+
     def connect(self, node):
-        return MqttClient(node).resume(self.name, SessionExpiryInterval=365 * DAY_SECONDS)
+        return MqttClient(node).resume(self.name, SessionExpiryInterval=3650 * DAY_SECONDS)
 
 
 class MqttShare(OldMqttSession):
     @property
     def filter(self):
-        return f"$share/{self.name}/even"
+        return f"$share/{self.name}/wanted"
 
 
 KINDS = (
