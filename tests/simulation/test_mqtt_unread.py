@@ -6,13 +6,16 @@ from random import Random
 import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
+from quorumlog.node.broker.cleanup.compaction import Compactor
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.mqtt import state, usage
 from quorumlog.node.mqtt.expiry import ExpiryLimits
 from quorumlog.node.mqtt.packets import NO_LOCAL, PUBACK
 from quorumlog.node.mqtt.session import NEVER
 from quorumlog.node.mqtt.wire import Reason
+from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
+from tests.simulation.helpers.queues import transfer
 from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_margin, set_space, stored_offsets
 from tests.simulation.mqtt_scene import subscribe_all
 from tests.simulation.scenes import fetch, fetched, restart
@@ -176,25 +179,103 @@ def test_at_the_limit_a_shared_subscription_makes_room_if_all_its_sessions_do(fl
     assert old_device(fleet, "valve").take_payloads(2) == [b"x"]
 
 
-def fill_disks(fleet, seconds):
-    for node in fleet.nodes:
-        set_space(node, is_low=True)
-    fleet.world.run(seconds)
+@pytest.fixture
+def fill_disks(fleet, monkeypatch):
+    """A function that makes all disks filling ones, and runs for some seconds. A hold of 100 kB then matters."""
+    set_margin(monkeypatch, 1_000_000)
+
+    def fill(seconds):
+        for node in fleet.nodes:
+            set_space(node, is_low=True)
+        fleet.world.run(seconds)
+
+    return fill
 
 
 @pytest.mark.parametrize("name", ["other", "$share/g/other"])
-def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_it_has_read(fleet, name, monkeypatch):
-    set_margin(monkeypatch, 1 << 20)
+def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_it_has_read(fleet, fill_disks, name):
     old_device(fleet, "service").subscribe(name).disconnect()
     for _ in range(3):
         fleet.produce(*noise(500))
     fleet.world.run(6)
     pass_days(fleet.world, 8, seconds=15)
-    fill_disks(fleet, seconds=10)
+    fill_disks(seconds=10)
     sender = fleet.client(1).connect()
     assert sender.publish("a", b"x") == Reason.QUOTA_EXCEEDED
     assert len(old_device(fleet, "service").take_payloads(15)) == 1500
     assert sender.publish("a", b"x") == Reason.SUCCESS
+
+
+@pytest.mark.parametrize("name", ["other", "$share/g/other"])
+@pytest.mark.parametrize("has_lasting_device", [False, True])
+def test_on_a_filling_disk_a_throw_away_session_loses_only_its_overdue_messages(
+    fleet, fill_disks, name, has_lasting_device
+):
+    if has_lasting_device:
+        old_device(fleet, "valve").subscribe("valves/#").disconnect()
+        fleet.produce(pb.Record(key=b"valves/7", value=b"close"))
+    old_device(fleet, RANDOM).subscribe(name).disconnect()
+    for _ in range(3):
+        fleet.produce(*noise(500))
+    fleet.world.run(6)
+    pass_days(fleet.world, 8, seconds=15)
+    fleet.produce(pb.Record(key=b"other", value=b"recent"))
+    assert len(stored_offsets(fleet.world, "mqtt")) > 1500
+    sender = fleet.client(1).connect()
+    for _ in range(30):
+        fill_disks(seconds=1)
+        assert sender.publish("a", b"x") == Reason.SUCCESS
+    assert len(stored_offsets(fleet.world, "mqtt")) < 100
+    device = old_device(fleet, RANDOM)
+    assert device.session_present
+    assert device.take_payloads(2)[-1:] == [b"recent"]
+    if not name.startswith("$"):  # the queue of a shared subscription counts for itself
+        assert "MQTT_MESSAGES_MISSED" in fleet.findings()
+    if has_lasting_device:
+        assert old_device(fleet, "valve").take_payloads() == [b"close"]
+
+
+def test_the_loss_of_a_throw_away_session_is_counted_if_it_expires_without_returning(fleet, fill_disks):
+    old_device(fleet, RANDOM).subscribe("other").disconnect()
+    fleet.produce(*noise(500))
+    fleet.world.run(6)
+    pass_days(fleet.world, 8, seconds=15)
+    fill_disks(seconds=20)
+    assert keys(fleet) == []
+    assert fleet.keeper.broker.context.drops[Drop.MQTT_MISSED] == 500
+    assert "MQTT_MESSAGES_MISSED" in fleet.findings()
+
+
+def test_one_absent_device_never_stops_the_topic_on_a_disk_that_is_already_filling(fleet, fill_disks):
+    old_device(fleet, "valve").subscribe("valves/#").disconnect()
+    fleet.produce(pb.Record(key=b"valves/7", value=b"close"))
+    for _ in range(6):
+        fleet.produce(*noise(500))
+    fill_disks(seconds=6)
+    sender = fleet.client(1).connect()
+    for _ in range(60):
+        pass_days(fleet.world, 8, seconds=0.5)
+        assert sender.publish("a", b"x") == Reason.SUCCESS
+    assert len(stored_offsets(fleet.world, "mqtt")) < 100
+    assert old_device(fleet, "valve").take_payloads() == [b"close"]
+
+
+def test_a_fleet_that_is_owed_everything_stops_writes_under_each_leader(fleet, fill_disks, monkeypatch):
+    for number in range(20):
+        old_device(fleet, f"valve {number}").subscribe(f"valves/{number}").disconnect()
+    for _ in range(3):
+        fleet.produce(*(pb.Record(key=b"valves/%d" % (at % 20), value=bytes(1000)) for at in range(500)))
+    fleet.world.run(6)
+    pass_days(fleet.world, 8, seconds=15)
+    fill_disks(seconds=2)
+    monkeypatch.setattr(Compactor, "copy_forward", lambda *_: None)  # the new leader's pass may take long
+    transfer(fleet.world, "mqtt")
+    request = pb.ProduceRequest(batches=[{"topic": "mqtt", "rows": {"records": noise(1)}}])
+    for _ in range(200):
+        code = fleet.call(fleet.keeper.api.produce, request).error.code
+        assert code != pb.OK
+        fleet.world.run(0.005)
+    assert code == pb.STORAGE_FULL
 
 
 def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):

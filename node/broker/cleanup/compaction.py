@@ -88,6 +88,8 @@ class CopyOrder(NamedTuple):
     """Asked with current metadata, before the result replaces the records."""
     on_declined: Callable[[], None]
     """Called if there was too much to copy."""
+    on_done: Callable[[], None]
+    """Called once the result has replaced the records."""
 
 
 @dataclass(slots=True)
@@ -497,6 +499,8 @@ class Compactor(Service):
             checked.finished_at = self._clock.now()
             checked.retry_at = 0.0
             self._defer_unchecked(run)
+            if run.order is not None:
+                run.order.on_done()
 
         if not self._continues(run):
             return

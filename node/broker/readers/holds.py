@@ -52,7 +52,8 @@ class Overdue(NamedTuple):
     @property
     def records(self) -> int:
         """At most how many of the records it needs."""
-        return min(len(self.offsets), self.reader.unread_max or len(self.offsets))
+        unread_max = self.reader.unread_max
+        return len(self.offsets) if unread_max is None else min(len(self.offsets), unread_max)
 
     def is_lasting(self, now_ms: int) -> bool:
         """Whether this is measured, and more than the lag of a reader at work."""
@@ -78,8 +79,10 @@ class Hold:
     """How often the partition had been compacted by then."""
     is_measuring: bool = False
     is_asking: bool = False
-    is_too_much_to_copy: bool = False
-    """Whether the readers that need only some records need so many that they hold those in between too."""
+    is_too_much_to_copy: bool | None = None
+    """Whether the readers that need only some records need so many that they hold those in between too. None until
+    that is judged, and if there are no such readers.
+    """
 
     def of(self, standing: Standing) -> Overdue | None:
         """What the reader of this standing holds that holds most."""
@@ -151,7 +154,10 @@ class Holds(Service):
     def is_counted(self, leader: LeaderTerm) -> bool:
         """Whether this term knows how much is held, if anything is."""
         hold = self.by_leader.get(leader)
-        return leader in self.examined and (hold is None or hold.measured is not None)
+        if hold is None:
+            return leader in self.examined
+        is_judged = hold.is_too_much_to_copy is not None or not any(one.reader.needs_only_some for one in hold.overdue)
+        return leader in self.examined and hold.measured is not None and is_judged
 
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
