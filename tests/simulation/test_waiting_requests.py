@@ -178,10 +178,10 @@ def test_metadata_that_is_held_while_the_callers_password_changes(scene):
 def test_a_share_groups_reset_that_waits_for_a_position(scene, user, monkeypatch):
     world, held, results = scene.world, [], []
     node = at_coordinator(world).node
-    monkeypatch.setattr(PositionCalls, "ask", lambda _, topic, queries: Callback(held.append))
+    monkeypatch.setattr(PositionCalls, "ask", lambda *_: Callback(held.append))
     ShareGroupsApi(node.api, RequestContext("kafka", user)).reset(GROUP, {"t": {0: 0}}, results.append)
     world.run_until(lambda: held, 5, "no position is asked for")
-    monkeypatch.undo()  # the search for archived records asks again
+    monkeypatch.undo()  # it asks more than once
     scene.deny()
     held.pop()({})
     error = answer(world, results)
