@@ -9,6 +9,7 @@ from quorumlog.node.groups.throw_away import Standing, standing_of
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.proto.findings.archives import Report, is_archive_group, reported_offsets
 from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
+from quorumlog.proto.mirrors.holds import is_mirror_group
 
 
 class _Row(NamedTuple):
@@ -41,7 +42,7 @@ def find_readers(state: GroupsState, query: ReadersQuery) -> ReadersAnswer:
         if standing is Standing.THROW_AWAY and not group.offsets:
             continue
         is_archiver = is_archive_group(group.name)  # it leaves its own group out, so that one must not stand for others
-        alone = group.name if query.every or is_archiver else ""
+        alone = group.name if query.every or is_archiver or is_mirror_group(group.name) else ""
         # An archiver copies every partition from its start.
         without_position = standing if is_archiver else max(standing, Standing.NO_POSITION)
         for topic_id in sorted(topic_ids):

@@ -9,6 +9,7 @@ from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.replica.searches import LogSearches
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.mirrors.holds import hold_group
 from quorumlog.raft import RawNode
 from tests.simulation.consumers import Reader, call
 from tests.simulation.helpers import compaction
@@ -169,6 +170,30 @@ def test_a_tombstone_stays_until_it_is_read_unless_its_retention_is_set(configs,
     commit(world, "cache", 3)
     world.run(2)
     assert compaction.offsets_on_all_replicas(world) == [2]
+
+
+def test_a_mirror_holds_tombstones_but_no_other_records():
+    mirror = hold_group("1234567890", bytes.fromhex("aa921ad7"))  # which looks generated
+    world, _ = with_topic(configs=compaction.EAGER | {"cleanup.policy": "compact,delete"})
+    compaction.put(world, "a")
+    commit(world, mirror, 1)
+    commit(world, "cache", 2)
+    compaction.put(world, "a", value=None)
+    compaction.put(world, "b")
+    compaction.wait_for_compaction(world)
+    pass_days(world, 2)
+    assert compaction.offsets_on_all_replicas(world) == [1, 2]
+    groups = (group for broker in world.brokers().values() for group in broker.parts.groups.led_groups())
+    assert next(group for group in groups if group.name == mirror).is_kept
+    commit(world, mirror, 2)
+    world.run(2)
+    assert compaction.offsets_on_all_replicas(world) == [2]
+    commit(world, mirror, 0)
+    pass_days(world, 9)
+    assert log_start(world) == 2, "the lower mirror does not stand for the other group"
+    commit(world, "cache", 3)
+    world.run(2)
+    assert log_start(world) == 3
 
 
 def delete_records(world, **fields):

@@ -330,10 +330,9 @@ class Compactor(Service):
         if topic is None or expired_ms < topic.restored_at_ms:
             tombstones_below = 0
         if tombstones_below and config.keeps_unread:
-            if floor is None and first_index is None and expired_below(self._floor.estimate(leader)):
-                self._with_floor(
-                    leader, lambda: self._check(leader, config, self._clock.now(), floor=self._floor.permitted(leader))
-                )
+            if floor is None and first_index is None and expired_below(self._floor.estimate_for_tombstones(leader)):
+                permitted = partial(self._floor.permitted_for_tombstones, leader)
+                self._with_floor(leader, lambda: self._check(leader, config, self._clock.now(), floor=permitted()))
                 return
             tombstones_below = expired_below(floor or 0)
         has_dirty = limit > max(first, checked.empty_below)

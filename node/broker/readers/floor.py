@@ -27,6 +27,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
+from quorumlog.proto.mirrors.holds import is_mirror_group
 from quorumlog.proto.mqtt_shares import is_share_queue
 
 FRESH_SECONDS: Final = 3.0
@@ -43,10 +44,12 @@ class _Groups:
     version: tuple[int, ...]
     """`CommitCalls.version` when they were asked."""
     answered_at: float = 0.0
+    mirrors: list[Reader] = field(default_factory=list)
+    """They hold only tombstones, so that a lost standby never fills the disks of its source with records."""
     readers: list[Reader] = field(default_factory=list)
     share_standings: Mapping[str, int] = field(default_factory=dict)
     error: pb.Error | None = None
-    """Set if a coordinator has not answered. Then the two fields above are those of the answer before."""
+    """Set if a coordinator has not answered. Then the three fields above are those of the answer before."""
 
 
 class Floor(Service):
@@ -118,6 +121,20 @@ class Floor(Service):
             return 0
         return _lowest(self._all(leader, groups), ignores, groups.end_offset)
 
+    def _mirrored_below(self, leader: LeaderTerm) -> int:
+        """The offset below which all mirrors had copied the partition, by the last answer."""
+        groups = self._groups.get(leader)
+        return _lowest(() if groups is None else groups.mirrors, None, leader.replica.high_watermark)
+
+    def estimate_for_tombstones(self, leader: LeaderTerm) -> int:
+        """`estimate`, with the mirrors."""
+        estimate = self.estimate(leader)
+        return min(estimate, self._mirrored_below(leader)) if self.is_current(leader, self.version()) else estimate
+
+    def permitted_for_tombstones(self, leader: LeaderTerm) -> int:
+        """`permitted`, with the mirrors."""
+        return min(self.permitted(leader), self._mirrored_below(leader))
+
     def ask(self, leader: LeaderTerm, done: Callable[[], None]) -> None:
         """Fetch the groups' positions, together with those in other partitions. `done` follows a failure too."""
         self._waiting.setdefault(leader, []).append(self._containment.bind(done))
@@ -165,7 +182,8 @@ class Floor(Service):
             for row in (row for answer in answers for row in answer.readers) if error is None else ():
                 leader = by_place[TopicPartition.of(row.partition)]
                 if leader.active:
-                    found[leader].readers.append(_group_reader(leader.replica, row))
+                    readers = found[leader].mirrors if is_mirror_group(row.group) else found[leader].readers
+                    readers.append(_group_reader(leader.replica, row))
             done(found)
 
         self._commits.ask(self._query_for(leaders, every), on_answers)
