@@ -26,8 +26,6 @@ class FeatureLevel(IntEnum):
     LEADER_COMPRESSION = 10
     """From here on, a topic records that its `compression.type` has named a codec."""
 
-    RELEASE_0_7 = 13
-
     RELEASE_0_8 = 14
     MISSED_RECORDS = 14
     """Consumer groups count the records that were deleted before they had committed them."""
