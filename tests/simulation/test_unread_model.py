@@ -45,8 +45,8 @@ STEPS = 14
 PACE = replace(FAST, tick_seconds=0.05)
 HOUR_SECONDS = 0.05
 """Of the clock by which groups age. A run lasts for months of it."""
-SETTLE_SECONDS = 25
-"""By when the cluster must have acted on a change. The slowest part is MQTT's copying forward."""
+SETTLE_SECONDS = 45
+"""By when the cluster must have acted on a change. Copying forward for an idle `$share` takes longest."""
 MATCH_SECONDS = 7.5
 """By when the cluster knows which MQTT sessions a message is for. A day must not pass sooner."""
 
@@ -389,7 +389,7 @@ class Run:
             if not account.is_throw_away:
                 self.read(account)
         self.wait(days=8)
-        for _ in range(2 * SETTLE_SECONDS):
+        for _ in range(SETTLE_SECONDS):
             self.disks.fill(self.nodes[0])
             if not (held := [topic for topic in KEPT_DAYS if self.is_held(topic)]):
                 break

@@ -107,6 +107,8 @@ class OverdueCompaction:
             return
         readers = await self._floor.readers(self._leader)
         end = min((expired_end, *(one.offset for one in readers if not self._is_copied_for(one))))
+        # A shared subscription would need a copy of every record that its queue has not looked at yet.
+        end = min((end, *(state.scanned for state, _ in self._shares())))
         # Throw-away sessions that have given way get no copies, so the pass ends where they hold again.
         has_given_way = self._floor.given_up(self._leader) > extent.dirty_offset
         if has_given_way:
