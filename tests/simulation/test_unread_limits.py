@@ -22,6 +22,7 @@ from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ClusterCommand
+from quorumlog.proto.mirrors.holds import hold_group
 from tests.simulation.consumers import CALLER, Reader, call, store
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.queues import Worker, transfer, with_queue, work
@@ -328,13 +329,13 @@ def test_at_the_limit_on_groups_throw_away_ones_make_room_and_then_the_longest_a
     caplog.set_level(logging.INFO, "quorumlog.audit")
     world = scene()
     commit(world, "billing", 0)
-    for name in "older", "newer":
+    for name in hold_group("east", b"\xa1" * 16), "older", "newer":
         commit(world, name, 3)
         world.run(1)
     visit(world, "first-1234567890")
     visit(world, "second-1234567890")
     fill(world, 1)
-    set_quotas(world, pb.QuotaSettings(limits={"groups": 5}))
+    set_quotas(world, pb.QuotaSettings(limits={"groups": 6}))
     ended = []
     for name in "abcd":
         before = group_names(world)

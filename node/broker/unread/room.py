@@ -26,6 +26,7 @@ from quorumlog.node.util.tasks import Callback, Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ReadersAnswer, ReadersQuery, ReleaseGroup, ReleaseGroupAnswer
+from quorumlog.proto.mirrors.holds import is_mirror_group
 
 SURVEY_SECONDS: Final = 10.0
 """For how long a survey's candidates, or their absence, count."""
@@ -118,7 +119,9 @@ class GroupRoom:
         found: list[str] = []
         with suppress(Refused):  # a leader is missing
             for position, group in enumerate(groups, 1):
-                if not must_stay(group) and not await backlogs.records_of(group, with_deleted=True):
+                # A mirror's group has no members, and mostly no backlog, even while the mirror runs.
+                is_needed = must_stay(group) or is_mirror_group(group.name)
+                if not is_needed and not await backlogs.records_of(group, with_deleted=True):
                     found.append(group.name)
                 if len(found) > len(groups) // GROUPS_PER_CANDIDATE:
                     break
