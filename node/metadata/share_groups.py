@@ -98,7 +98,7 @@ def start_position(reset: str, now_ms: int) -> pb.ListOffsetsPartition | None:
         return pb.ListOffsetsPartition(latest=True, isolation=pb.READ_COMMITTED) if reset == "latest" else None
     seconds = sum(float(one or 0) * unit for one, unit in zip(duration.groups(), (86_400, 3600, 60, 1), strict=True))
     start_ms = max(0, now_ms - round(seconds * 1000))
-    return pb.ListOffsetsPartition(timestamp_ms=start_ms, isolation=pb.READ_COMMITTED, local_only=True)
+    return pb.ListOffsetsPartition(timestamp_ms=start_ms, isolation=pb.READ_COMMITTED)
 
 
 def queue_of(catalogue: CatalogueState, group: str, topic_id: bytes) -> pb.Queue | None:

@@ -319,6 +319,16 @@ def test_a_group_that_shares_messages_is_refused_a_start_in_the_archive(tmp_path
         assert share.offsets() == [(11, 0) if reset == "latest" else (10, 1)]
 
 
+def test_a_share_group_may_start_at_a_time_after_all_records_of_a_served_archive(tmp_path):
+    world = with_trimmed_records(tmp_path, "served archive")
+    world.run(5)
+    share = ShareClient(world, coordinator(world, "recent"), group="recent")
+    assert not share.configure({"share.auto.offset.reset": "by_duration:PT1S"})
+    assert not share.heartbeat()["error_code"]
+    world.run(3)
+    assert share.offsets() == [(10, 0)]
+
+
 def attach(world, name, *start_offsets, **fields):
     request = pb.CreateQueueRequest(name=name, topic="t", start_offsets=start_offsets, **fields)
     return call(world, lambda api: QueuesApi(api).change_queue, request, leader(world)).error.code

@@ -36,6 +36,7 @@ from quorumlog.node.util import tasks
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
+from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.internal_pb2 import Position, PositionQuery, ShareGroupRequest
 from quorumlog.proto.names import EARLIEST_LOCAL, ROCKETMQ_GROUP
 
@@ -178,12 +179,15 @@ class ShareGroupsHandler(Service):
         self, request: ShareGroupRequest, topic: Topic, partitions: Sequence[int], reset: str, fix: str
     ) -> None:
         """Set the start offsets of these partitions as `reset` says. Raises Refused, with `fix`, if one is archived."""
+        is_served = ARCHIVE_ID in topic.configs
         if (position := shares.start_position(reset, self._context.clock.wall_ms())) is not None:
+            position.local_only = not is_served  # only a served archive can tell whether a time lies in it
             await self._find_starts(request, topic, log_queries(topic, partitions, position))
         if reset not in ("latest", EARLIEST_LOCAL):
             starts = {number: request.start_offsets[number] for number in partitions}
             reader = f"group {request.group!r}"
-            await self._archived_starts.check(reader, topic, starts, fix, by_time=position is not None)
+            by_time = position is not None and not is_served
+            await self._archived_starts.check(reader, topic, starts, fix, by_time=by_time)
 
     async def _find_starts(
         self, request: ShareGroupRequest, topic: Topic, queries: Mapping[int, PositionQuery]
