@@ -64,6 +64,20 @@ def test_a_group_is_sent_to_the_archive_only_if_that_has_its_next_record(make_cl
     }
 
 
+def test_a_group_is_not_sent_to_a_served_archive_for_deleted_records(make_cluster, tmp_path):
+    cluster = make_cluster(nodes=1, settings={"archive": str(tmp_path / "lake")}).up()
+    archive = Archive(cluster, tmp_path / "lake")
+    with cluster.connect() as client:
+        client.topics.create("logs", partitions=1)
+        send(client, "logs", [0, 1])
+        archive.run("logs", "--local", "0s")
+        client.groups.reset("audit", "logs", to={0: 0})
+        client.topics.delete_records("logs", before={0: 1})  # after the archiver's last report
+    findings = json.loads(archive.program.run("doctor", "--output", "json").stdout)["findings"]
+    codes = {one["code"] for one in findings if one["subject"] == "group audit"}
+    assert codes & {"GROUP_IN_ARCHIVE", "GROUP_OUT_OF_RANGE"} == {"GROUP_OUT_OF_RANGE"}
+
+
 def test_doctor_reports_no_refused_requests_after_normal_use_of_an_archive(make_cluster, tmp_path):
     cluster = make_cluster(nodes=1).up()
     archive = Archive(cluster, tmp_path / "lake")

@@ -144,8 +144,11 @@ def _groups_out_of_range(earlier: Sample, later: Sample) -> Iterator[Diagnosis]:
     found: dict[tuple[str, str, str], list[TopicPartition]] = {}
     in_archive: dict[str, list[TopicPartition]] = {}
     archives = [group.archived for name, group in later.groups.items() if is_archive_group(name)]
+    # Nodes that serve an archive know where it begins. An archiver's report may be from before a deletion.
+    served = {one.latest.topic for one in later.partitions.values() if one.latest.HasField("archive_start_offset")}
     for name, place, offset, side in sorted(_out_of_range(earlier) & _out_of_range(later)):
-        if side == "start" and any(offset in archived.get(place, ()) for archived in archives):
+        may_be_archived = side == "start" and place.topic not in served
+        if may_be_archived and any(offset in archived.get(place, ()) for archived in archives):
             in_archive.setdefault(name, []).append(place)
         else:
             found.setdefault((name, place.topic, side), []).append(place)
