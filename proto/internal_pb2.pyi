@@ -2437,20 +2437,53 @@ class TopicStarts(_message.Message):
 Global___TopicStarts: _TypeAlias = TopicStarts  # noqa: Y015
 
 @_typing.final
+class StartChooser(_message.Message):
+    """The member behind an entry of TopicStarts.chosen. From level 15."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    MEMBER_ID_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    """the name, by which the classic protocol assigns"""
+    member_id: _builtins.str
+    @_builtins.property
+    def partition(self) -> Global___TopicPartitionId: ...
+    def __init__(
+        self,
+        *,
+        partition: Global___TopicPartitionId | None = ...,
+        topic: _builtins.str = ...,
+        member_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["member_id", b"member_id", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StartChooser: _TypeAlias = StartChooser  # noqa: Y015
+
+@_typing.final
 class StoreStarts(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     TOPICS_FIELD_NUMBER: _builtins.int
+    CHOOSERS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicStarts]: ...
+    @_builtins.property
+    def choosers(self) -> _containers.RepeatedCompositeFieldContainer[Global___StartChooser]: ...
     def __init__(
         self,
         *,
         topics: _abc.Iterable[Global___TopicStarts] | None = ...,
+        choosers: _abc.Iterable[Global___StartChooser] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choosers", b"choosers", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2697,6 +2730,7 @@ class GroupState(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     STARTS_FIELD_NUMBER: _builtins.int
     HAD_COMMITS_FIELD_NUMBER: _builtins.int
+    CHOOSERS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     group_epoch: _builtins.int
     target_epoch: _builtins.int
@@ -2728,6 +2762,10 @@ class GroupState(_message.Message):
     def starts(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicStarts]:
         """from level 15"""
 
+    @_builtins.property
+    def choosers(self) -> _containers.RepeatedCompositeFieldContainer[Global___StartChooser]:
+        """see Group.choosers; from level 15"""
+
     def __init__(
         self,
         *,
@@ -2746,10 +2784,11 @@ class GroupState(_message.Message):
         missed: _abc.Iterable[Global___MissedRecords] | None = ...,
         starts: _abc.Iterable[Global___TopicStarts] | None = ...,
         had_commits: _builtins.bool = ...,
+        choosers: _abc.Iterable[Global___StartChooser] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "classic", b"classic", "joined_hour", b"joined_hour", "self_assigned_hour", b"self_assigned_hour"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "had_commits", b"had_commits", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "missed", b"missed", "offsets", b"offsets", "self_assigned_hour", b"self_assigned_hour", "share", b"share", "starts", b"starts", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour", "_self_assigned_hour", b"_self_assigned_hour", "choosers", b"choosers", "classic", b"classic", "group", b"group", "group_epoch", b"group_epoch", "had_commits", b"had_commits", "is_kept", b"is_kept", "joined_hour", b"joined_hour", "last_active_hour", b"last_active_hour", "members", b"members", "missed", b"missed", "offsets", b"offsets", "self_assigned_hour", b"self_assigned_hour", "share", b"share", "starts", b"starts", "target_epoch", b"target_epoch", "transactions", b"transactions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__joined_hour: _TypeAlias = _typing.Literal["joined_hour"]  # noqa: Y015
     _WhichOneofArgType__joined_hour: _TypeAlias = _typing.Literal["_joined_hour", b"_joined_hour"]  # noqa: Y015

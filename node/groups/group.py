@@ -93,6 +93,8 @@ class Group:
     """By topic id, for each topic that it has subscribed to or committed in. See `starts.py`."""
     had_commits: bool = False
     """Whether its starts count even without `offsets`: its commits were in a deleted topic, or in another cluster."""
+    choosers: dict[TopicPartition, internal_pb2.StartChooser] = field(default_factory=dict)
+    """Which member has chosen each of its `chosen` starts. Empty once it has committed."""
 
     def position(self, partition: TopicPartition) -> int | None:
         """The offset from which it goes on in a partition; None if its consumers would choose one."""
@@ -240,6 +242,7 @@ class Group:
             missed=[self.missed[partition] for partition in sorted(self.missed)],
             starts=[self.starts[topic_id] for topic_id in sorted(self.starts)],
             had_commits=self.had_commits,
+            choosers=[self.choosers[partition] for partition in sorted(self.choosers)],
             transactions=self.transactions.stored(),
         )
 
@@ -255,6 +258,7 @@ class Group:
         group.missed = {TopicPartition.of(one.partition): one for one in state.missed}
         group.starts = {one.topic_id: one for one in state.starts}
         group.had_commits = state.had_commits
+        group.choosers = {TopicPartition.of(one.partition): one for one in state.choosers}
         group.transactions = Participant(state.transactions)
         for stored in state.members:
             member = Member(

@@ -11,14 +11,18 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
 from quorumlog.node.groups.group import Group
+from quorumlog.node.groups.kafka.embedded import decode_assignment
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition
-from quorumlog.proto.internal_pb2 import CommittedOffset, TopicStarts
+from quorumlog.proto.internal_pb2 import CommittedOffset, StoreStarts, TopicStarts
 
 
-def store_starts(group: Group, found: Iterable[TopicStarts]) -> None:
+def store_starts(group: Group, found: StoreStarts) -> None:
     """Add what a coordinator has found. What is stored already stays, because it is earlier."""
     read = group.topic_ids()
-    for new in found:
+    for chooser in found.choosers:
+        if group.stored_start(partition := TopicPartition.of(chooser.partition)) is None:
+            group.choosers[partition] = chooser
+    for new in found.topics:
         # The group's offsets may have been deleted since the coordinator looked.
         if new.topic_id not in read and not (group.size and new.partitions):
             continue
@@ -29,6 +33,29 @@ def store_starts(group: Group, found: Iterable[TopicStarts]) -> None:
             for number, offset in offsets.items():
                 if group.stored_start(TopicPartition(new.topic_id, number)) is None:
                     stored[number] = offset
+
+
+def drop_abandoned_starts(group: Group) -> None:
+    """Call after each change. Before the first commit, a start lasts only while its chooser keeps the partition.
+
+    The next owner is told no start and chooses again, perhaps `earliest` where the last one chose `latest`.
+    """
+    if not group.choosers or group.has_committed():
+        group.choosers.clear()
+        return
+    members = group.members.keys() if group.classic is None else group.classic.members.keys()
+    classic_owners = {
+        (topic, number): member_id
+        for member_id, member in (() if group.classic is None else sorted(group.classic.members.items()))
+        for topic, numbers in decode_assignment(member.assignment).items()
+        for number in numbers
+    }
+    for partition, chooser in list(group.choosers.items()):
+        owner = group.owners.get(partition) or classic_owners.get((chooser.topic, partition.partition))
+        if chooser.member_id not in members or owner not in (None, chooser.member_id):
+            del group.choosers[partition]
+            if (starts := group.starts.get(partition.topic_id)) is not None:
+                starts.chosen.pop(partition.partition, None)
 
 
 def copy_start(group: Group, copied: CommittedOffset) -> None:

@@ -17,7 +17,7 @@ from quorumlog.node.groups.kafka.errors import GroupError, group_error
 from quorumlog.node.groups.kafka.fencing import fence_commit, fence_transactional_commit
 from quorumlog.node.groups.kafka.messages import Sender
 from quorumlog.node.groups.missed import count_missed, discount_processed, find_overtaken
-from quorumlog.node.groups.starts import copy_start, forget_starts, store_starts
+from quorumlog.node.groups.starts import copy_start, drop_abandoned_starts, forget_starts, store_starts
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
@@ -118,6 +118,7 @@ class GroupsState:
             if self.groups[command.group].missed:
                 commits = (*command.commit_offsets.offsets, *command.kafka_commit.offsets)
                 discount_processed(self.groups[command.group], commits)
+            drop_abandoned_starts(self.groups[command.group])
             self.index.touch(self.groups[command.group])
             self._changed[command.group] = None
             self._encode_ahead(1 + len(command.commit_offsets.offsets) + len(command.kafka_commit.offsets))
@@ -410,7 +411,8 @@ class GroupsState:
         group = self.groups.get(command.group)
         if group is None:
             return unknown_group(command.group)
-        store_starts(group, command.store_starts.topics)
+        store_starts(group, command.store_starts)
+        drop_abandoned_starts(group)
         self._changed[group.name] = None
         self._encode_ahead(1 + len(group.offsets))
         return GroupChange(group.name)

@@ -1,6 +1,6 @@
 """The calls about groups that need no session: committed offsets, lists, descriptions, deletion."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 from quorumlog.node.groups.commits import forget_command, prepare_commit, stored_partitions
 from quorumlog.node.groups.freshness import CatchUp
@@ -164,9 +164,9 @@ class UnaryCalls:
             command = internal_pb2.GroupCommand(group=group.name, commit_offsets=forget_command(committed))
             self._propose_raw(command, lambda result: done(result if isinstance(result, pb.Error) else None))
 
-    def store_starts(self, name: str, starts: Sequence[internal_pb2.TopicStarts], done: Callable[[bool], None]) -> None:
+    def store_starts(self, name: str, starts: internal_pb2.StoreStarts, done: Callable[[bool], None]) -> None:
         """Add to a group's topics and starts. `done` is told whether that has worked."""
-        command = internal_pb2.GroupCommand(group=name, store_starts=internal_pb2.StoreStarts(topics=starts))
+        command = internal_pb2.GroupCommand(group=name, store_starts=starts)
         self._propose_raw(command, lambda result: done(not isinstance(result, pb.Error)))
 
     def _partitions_of(self, name: str) -> set[TopicPartition]:

@@ -192,6 +192,25 @@ def test_a_member_that_has_read_on_does_not_get_its_progress_as_a_start():
     assert member.offsets(2) == [5, NONE]
 
 
+def test_a_run_that_never_committed_leaves_no_start_for_one_that_reads_from_the_beginning():
+    world, _ = with_history(5, 5)
+    first = Reader(world)
+    first.join(2)
+    begins(LATEST, LATEST)(first)
+    world.run(3)
+    change_coordinator(world)
+    assert Group.of(stored(world).stored()) == stored(world)
+    first.leave()
+    first.die()
+    second = Reader(world)
+    assert second.join(2) == [NONE, NONE]
+    begins(EARLIEST, EARLIEST)(second)
+    second.commit(0, 1)
+    assert second.offsets(2) == [1, NONE]
+    world.run(3)
+    assert second.offsets(2) == [1, 0]
+
+
 def test_a_quick_restart_waits_for_the_start_of_the_run_before():
     world, _ = with_history(5, 5)
     first = Reader(world)

@@ -23,7 +23,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.util.tasks import Callback, Task, gather
 from quorumlog.proto.findings.archives import is_archive_group
-from quorumlog.proto.internal_pb2 import StartAnswer, StartQuery, TopicStarts
+from quorumlog.proto.internal_pb2 import StartAnswer, StartChooser, StartQuery, StoreStarts, TopicStarts
 
 GROUPS_PER_TICK: Final = 200
 ASK_SECONDS: Final = 1.0
@@ -151,12 +151,18 @@ class GroupStarts(Service):
         groups = filter(None, map(self._find, names))
         return all(await gather(partial(self._store, group, self._new_topics(group)) for group in groups))
 
-    def _store(self, group: Group, starts: Sequence[TopicStarts], done: Callable[[bool], None]) -> None:
+    def _store(
+        self,
+        group: Group,
+        starts: Sequence[TopicStarts],
+        done: Callable[[bool], None],
+        choosers: Sequence[StartChooser] = (),
+    ) -> None:
         at = self._groups.coordinator_here(group.name)
         if at is None or at.state.groups.get(group.name) is not group or not starts:
             done(True)
         else:
-            at.store_starts(group.name, starts, done)
+            at.store_starts(group.name, StoreStarts(topics=starts, choosers=choosers), done)
 
     # ------------------------------------------------------------------------------------------------ empty partitions
 
@@ -258,7 +264,8 @@ class GroupStarts(Service):
         await self._store_empty(group, answers)
         if watched := {one: watches[one] for one in watches if one in answers and not answers[one].is_empty}:
             self._deciding[group.name] += 1
-            self._spawn(self._decide(group, watched, earliest, asker), partial(self._end_deciding, group.name))
+            deciding = self._decide(group, watched, owners, earliest, asker)
+            self._spawn(deciding, partial(self._end_deciding, group.name))
 
     def _end_deciding(self, name: str) -> None:
         self._deciding[name] -= 1
@@ -266,7 +273,12 @@ class GroupStarts(Service):
             del self._deciding[name]
 
     async def _decide(
-        self, group: Group, watched: dict[TopicPartition, StartQuery], earliest: Earliest, asker: Asker
+        self,
+        group: Group,
+        watched: dict[TopicPartition, StartQuery],
+        owners: Mapping[TopicPartition, str],
+        earliest: Earliest,
+        asker: Asker,
     ) -> None:
         """Store where the member has begun, if that is certain."""
         commits_before = len(group.offsets)
@@ -280,11 +292,15 @@ class GroupStarts(Service):
         if not asker.is_connected() and len(group.offsets) == commits_before:
             return  # it may have died before it began, so that the leaders have seen only another client
         starts: dict[bytes, TopicStarts] = {}
+        choosers = []
         for partition, offset in certain_starts(verdicts, earliest).items():
-            if _lacks_position(group, partition):
+            named = self._groups.topics.by_id(partition.topic_id)
+            if named is not None and _lacks_position(group, partition):
                 topic = starts.setdefault(partition.topic_id, TopicStarts(topic_id=partition.topic_id))
                 topic.chosen[partition.partition] = offset
-        await Callback[bool](partial(self._store, group, list(starts.values())))
+                chooser = StartChooser(partition=partition.stored(), topic=named.name, member_id=owners[partition])
+                choosers.append(chooser)
+        await Callback[bool](partial(self._store, group, list(starts.values()), choosers=choosers))
 
 
 def _lacks_position(group: Group, partition: TopicPartition) -> bool:
