@@ -22,6 +22,7 @@ class _WatchedConnection:
     listed: set[int] = field(default_factory=set)
     """The offsets that it was told before its first fetch."""
     first_fetch: int | None = None
+    """Where it has begun. A seek back replaces it."""
 
 
 @dataclass(slots=True)
@@ -50,7 +51,7 @@ class FirstReads:
         if is_reading and connection not in self._connections:
             return
         seen = self._seen(connection, is_reading)
-        if seen.is_new and seen.first_fetch is None:
+        if seen.is_new and (seen.first_fetch is None or offset < seen.first_fetch):
             seen.first_fetch = offset
 
     def _seen(self, connection: Hashable, is_reading: bool) -> _WatchedConnection:

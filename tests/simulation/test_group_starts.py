@@ -148,6 +148,11 @@ def begins(*policies, fetch=True):
     return lambda reader: [reader.begin(number, where, fetch) for number, where in enumerate(policies)]
 
 
+def seeks_back(member):
+    begins(LATEST, LATEST)(member)
+    begins(EARLIEST, EARLIEST)(member)
+
+
 def joins_and_begins_at_the_end(twin):
     twin.join(2)
     begins(LATEST, LATEST)(twin)
@@ -161,6 +166,7 @@ def joins_and_begins_at_the_end(twin):
         pytest.param(begins(EARLIEST, EARLIEST), begins(LATEST, LATEST), NONE, id="two clients differ"),
         pytest.param(begins(EARLIEST, EARLIEST, fetch=False), begins(LATEST, LATEST), NONE, id="paused"),
         pytest.param(begins(0, 0), begins(LATEST, LATEST), NONE, id="seeks by itself"),
+        pytest.param(seeks_back, begins(), NONE, id="seeks back"),
         pytest.param(begins(EARLIEST), lambda twin: twin.begin(1, LATEST), NONE, id="reaches only one leader"),
         pytest.param(begins(), joins_and_begins_at_the_end, NONE, id="slow, beside another group"),
         pytest.param(begins(), begins(LATEST, LATEST, fetch=False), NONE, id="slow, beside a lag monitor"),
