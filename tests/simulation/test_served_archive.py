@@ -362,8 +362,10 @@ def test_no_archive_supplies_deleted_records(tmp_path, seed):
             assert not world.alter({ARCHIVE_ID: ID}).code
         if rng.random() < 0.7:
             before = rng.choice([end, rng.randint(0, end), log_start(world)])
-            assert not world.delete(before).error.code
+            response = world.delete(before)
             deleted = max(deleted, before)
+            assert not response.error.code
+            assert response.log_start_offset == (log_start(world) if step < served_from else deleted)
         if rng.random() < 0.5:
             restart(world, leader(world))
         world.run(3)

@@ -76,6 +76,8 @@ class DeleteRecordsHandler:
         check(self._refuse_unsettled(found, leader, offset))
         start = await self._propose(leader, offset, request)
         response.log_start_offset = max(start, leader.replica.visible_start_offset)
+        if not request.HasField("copied") and (served_from := self._archive.history_start(leader.replica)) is not None:
+            response.log_start_offset = max(offset, served_from)  # for its readers, the topic begins in the archive
         return response
 
     @property
