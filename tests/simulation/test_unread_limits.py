@@ -107,6 +107,17 @@ def test_a_group_expires_without_a_backlog_if_it_is_throw_away_or_has_no_topic_o
     assert group_names(world) == left
 
 
+@pytest.mark.parametrize(("is_set", "left"), [(False, {"dashboard"}), (True, set())])
+def test_a_group_that_has_never_committed_has_no_backlog_that_keeps_it(is_set, left, monkeypatch):
+    world = scene(is_retention_set=is_set)
+    monkeypatch.setattr("quorumlog.node.groups.commits.PreparedCommit.command", lambda *_: None)
+    for name in "console-consumer-46557", "dashboard":
+        visit(world, name)
+    assert len(group_names(world)) == 2
+    world.run(AWAY_SECONDS)
+    assert group_names(world) == left
+
+
 @pytest.mark.main_path
 def test_on_a_filling_disk_soft_holds_give_way_and_then_only_the_held_topic_stops():
     world = scene()

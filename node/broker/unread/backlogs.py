@@ -31,6 +31,8 @@ class GroupBacklogs:
         """
         if group.share:
             return await self._unsettled(group.name)
+        if not group.has_committed():
+            return 0  # it keeps no position, so its backlog would never end
         topic_ids = sorted(group.topic_ids())
         is_remembered = any(topic_id in self._offsets for topic_id in topic_ids)
         records = await self._lag(group, topic_ids, with_deleted)
