@@ -222,6 +222,17 @@ def test_a_running_group_that_never_commits_holds_softly(monkeypatch):
     assert log_start(world) == 2
 
 
+def test_a_soft_hold_that_grows_again_gives_way_before_it_has_filled_the_margin_of_a_peer(monkeypatch):
+    set_margin(monkeypatch, 100_000)
+    world = scene()
+    visit(world, RANDOM)
+    set_space(others(world, leader(world))[0], is_low=True)
+    for week in range(1, 5):
+        store(world, b"x" * 60_000)
+        pass_days(world, 8 * week, seconds=1.5)
+        assert log_start(world) == 2 + week
+
+
 def test_a_few_bytes_neither_give_way_nor_stop_their_topic(monkeypatch):
     set_margin(monkeypatch, 400_000)
     world = scene()

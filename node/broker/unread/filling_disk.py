@@ -60,6 +60,8 @@ class FillingDisk(Service):
         """Those of them that have refused a write."""
         self._freeing_bytes = 0.0
         """About how much has given way, and has not left the disk yet."""
+        self._soft_bytes = 0
+        """What the last check has left of the soft holds."""
 
     def on_leader(self, leader: LeaderTerm) -> None:
         """The last leader may have refused writes."""
@@ -102,8 +104,11 @@ class FillingDisk(Service):
     def _give_way(self) -> None:
         context = self._context
         margin = self._margin_bytes
-        self._freeing_bytes = min(STILL_FREEING * self._freeing_bytes, margin / 2)
         holds = list(self._holds.by_leader.values())
+        soft_bytes = sum(hold.size_for(SOFT) for hold in holds)
+        grown_bytes = max(0, soft_bytes - self._soft_bytes)  # this uses up the space that is being freed
+        self._soft_bytes = soft_bytes
+        self._freeing_bytes = max(0, min(STILL_FREEING * self._freeing_bytes, margin / 2) - grown_bytes)
         filling = self._filling_holds()
         lacking_bytes = max(context.gate.copy_floor_bytes - context.gate.disk_free_bytes, FIRM_SHARE * margin)
         worthwhile_bytes = sum(hold.size_for(SOFT) for hold in filling) - SOFT_SHARE * margin
@@ -123,6 +128,7 @@ class FillingDisk(Service):
                 return
             size_bytes -= hold.size_for(standings)
             self._freeing_bytes += hold.size_for(standings)
+            self._soft_bytes = max(0, self._soft_bytes - hold.size_for(standings))
             self._floor.ask(hold.leader, partial(self._pass_readers, hold, standings, reason))
 
     def _pass_readers(self, hold: Hold, standings: Collection[Standing], reason: str) -> None:
