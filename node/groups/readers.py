@@ -16,6 +16,8 @@ class _Row(NamedTuple):
     offset: int
     group: Group
     committed: CommittedOffset | None
+    has_members: bool
+    """Whether one subscribes to this topic. The group may have moved on to others."""
 
 
 class _Class(NamedTuple):
@@ -45,6 +47,7 @@ def find_readers(state: GroupsState, query: ReadersQuery) -> ReadersAnswer:
         alone = group.name if query.every or is_archiver or is_mirror_group(group.name) else ""
         # An archiver copies every partition from its start.
         without_position = standing if is_archiver else max(standing, Standing.NO_POSITION)
+        with_members = subscribed.with_members(group, ids_by_name) if group.size else set()
         for topic_id in sorted(topic_ids):
             is_copy = subscribed.is_copy(group, topic_id)
             positioned = lowest.setdefault(_Class(alone, standing, is_copy), {})
@@ -55,7 +58,7 @@ def find_readers(state: GroupsState, query: ReadersQuery) -> ReadersAnswer:
                 rows = unpositioned if position is None else positioned
                 offset = 0 if position is None or (is_archiver and _is_of_another_log(committed)) else position
                 if partition not in rows or offset < rows[partition].offset:
-                    rows[partition] = _Row(offset, group, committed)
+                    rows[partition] = _Row(offset, group, committed, topic_id in with_members)
     answer = ReadersAnswer()
     for alike, rows in lowest.items():
         for partition, row in rows.items():
@@ -78,7 +81,7 @@ def _to_wire(partition: TopicPartition, row: _Row, standing: int, is_copy: bool)
         offset=row.offset,
         leader_epoch=0 if row.committed is None else row.committed.leader_epoch or 0,
         standing=standing,
-        has_members=row.group.size > 0,
+        has_members=row.has_members,
         is_copy=is_copy,
     )
     if row.committed is not None and is_archive_group(row.group.name):

@@ -13,8 +13,13 @@ def topics_of(group: Group, ids_by_name: Mapping[str, bytes]) -> set[bytes]:
     if group.transactions.open:
         topic_ids.update(partition.topic_id for partition in group.unstable())
     if group.size:
-        topic_ids.update(ids_by_name[name] for name in _subscriptions(group) if name in ids_by_name)
+        topic_ids.update(with_members(group, ids_by_name))
     return topic_ids
+
+
+def with_members(group: Group, ids_by_name: Mapping[str, bytes]) -> set[bytes]:
+    """Those of these topics to which a member subscribes."""
+    return {ids_by_name[name] for name in _subscriptions(group) if name in ids_by_name}
 
 
 def subscribed_ids(group: Group, topics: TopicDirectory) -> set[bytes]:

@@ -334,6 +334,16 @@ def test_the_command_for_a_group_with_members_works_while_they_run(monkeypatch):
     assert write_error(world).code == pb.OK
 
 
+def test_a_running_group_that_has_moved_to_another_topic_is_offered_to_give_up_the_old_one():
+    world = scene()
+    create_topic(world, "new", 1)
+    commit(world, "billing", 0)
+    SimMember(world, 1, "billing", ["new"], [])
+    set_space(leader(world), is_low=True)
+    pass_days(world, 8)
+    assert "quorumlog group delete billing --topic=t" in write_error(world).hint
+
+
 def _only_from_outside(prepared, member_id, *rest, command=PreparedCommit.command):
     return None if member_id else command(prepared, member_id, *rest)
 

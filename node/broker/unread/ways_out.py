@@ -17,7 +17,7 @@ def ways_out(hold: Hold, reader: Reader) -> str:
     if not (reader.is_connected and reader.kind in (pb.READER_GROUP, pb.READER_SHARE_GROUP)):
         ways = f"let it read on; or give up its backlog: {command}"
         return f"{ways}; {set_retention}" if cause == pb.HELD_FROM_AGE else ways
-    # A group with members cannot be deleted, and they would commit again.
+    # Members read this topic, so the group's position in it cannot be deleted.
     if cause == pb.HELD_FROM_AGE:
         return f"let it read on; {set_retention}"
     end = replica.partition.offset_limit(hold.deletion.before_offset)
