@@ -246,6 +246,21 @@ def test_the_loss_of_a_throw_away_session_is_counted_if_it_expires_without_retur
     assert "MQTT_MESSAGES_MISSED" in fleet.findings()
 
 
+@pytest.mark.parametrize(("name", "blamed"), [("other", "ANONYMOUS/service"), ("$share/g/other", "mqtt.share.")])
+def test_a_refusal_names_who_is_owed_most_and_not_the_device_with_the_oldest_message(fleet, fill_disks, name, blamed):
+    old_device(fleet, "valve").subscribe("valves/#").disconnect()
+    fleet.produce(pb.Record(key=b"valves/7", value=b"close"))
+    old_device(fleet, "service").subscribe(name).disconnect()
+    for _ in range(3):
+        fleet.produce(*noise(500))
+    fleet.world.run(6)
+    pass_days(fleet.world, 8, seconds=15)
+    fill_disks(seconds=10)
+    request = pb.ProduceRequest(batches=[{"topic": "mqtt", "rows": {"records": noise(1)}}])
+    assert blamed in fleet.call(fleet.keeper.api.produce, request).error.message
+    assert blamed in next(fleet.keeper.broker.parts.hold_reports.findings()).message
+
+
 def test_one_absent_device_never_stops_the_topic_on_a_disk_that_is_already_filling(fleet, fill_disks):
     old_device(fleet, "valve").subscribe("valves/#").disconnect()
     fleet.produce(pb.Record(key=b"valves/7", value=b"close"))

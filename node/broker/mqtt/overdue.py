@@ -15,6 +15,7 @@ from quorumlog.node.broker.cleanup.compaction import READ_BYTES, Compactor, Copy
 from quorumlog.node.broker.cleanup.held_messages import Gains, GainSearch, Thresholds
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.broker.mqtt.keeper import RETRY_SECONDS, Keeper
+from quorumlog.node.broker.mqtt.session_readers import name_of
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.holds import Holds
 from quorumlog.node.broker.readers.reader import Reader
@@ -57,6 +58,8 @@ class _Owed:
     """To throw-away sessions that have left."""
     soft_count: int = 0
     """At most how many messages those lose if they get no copies."""
+    most: Reader | None = None
+    """The firm session that is owed most."""
 
 
 class OverdueCompaction:
@@ -74,6 +77,8 @@ class OverdueCompaction:
         """Set if the last pass found too much to copy. The next waits until the gain doubles or the copy halves."""
         self._is_too_much: bool | None = None
         """For `Hold.is_too_much_to_copy`: the outcome of the last pass, and before that the first check's forecast."""
+        self._most_owed: Reader | None = None
+        """For `Hold.most_owed`, by the last forecast."""
         self._missed_end = 0
         """Below this offset, the messages that passes have taken from throw-away sessions are counted."""
 
@@ -82,6 +87,7 @@ class OverdueCompaction:
         if hold is None:
             return
         hold.is_too_much_to_copy = self._is_too_much
+        hold.most_owed = self._most_owed
         if now >= self._check_at:
             self._check_at = inf
             self._keeper.context.tasks.spawn(self._check(hold.deletion.before_offset))
@@ -125,7 +131,10 @@ class OverdueCompaction:
         partition = replica.partition
         assert partition is not None
         is_unchanged = (replica.log_start_offset, partition.compaction.passes) == (start, extent.compaction.passes)
-        standings = {one.name: one.standing for one in self._floor.known(self._leader) if one.offset < end}
+        behind = [one for one in self._floor.known(self._leader) if one.offset < end]
+        standings = {one.name: one.standing for one in behind}
+        sharing = (one for one in behind if one.kind == pb.READER_MQTT_SHARE and one.standing is Standing.FIRM)
+        self._most_owed = max(filter(None, (owed.most, *sharing)), key=_count_unread, default=None)
         shares = [(state, queue) for state, queue in self._shares() if queue.name in standings]
         sessions = [owed.firm] if has_given_way else [owed.firm, owed.soft]
         owed_count = sum(one.count_max for one in sessions) + _count_waiting(state for state, _ in shares)
@@ -200,15 +209,22 @@ class OverdueCompaction:
             session = state.by_key.get(key)
             offset = None if session is None else first_owed(state, session, self._leader.replica.log_start_offset)
             if session is not None and offset is not None and offset < end:
+                backlog = self._keeper.matcher.backlog_of(session)
                 if session.hub or not is_throw_away(session):
                     owed.firm.add(state, session)
+                    count = backlog.count(offset, end, matched=state.matched)
+                    if owed.most is None or count > _count_unread(owed.most):
+                        owed.most = Reader(pb.READER_MQTT_SESSION, name_of(key), offset, unread_max=count)
                 else:
                     owed.soft.add(state, session)
-                    backlog = self._keeper.matcher.backlog_of(session)
                     owed.soft_count += backlog.count(max(offset, self._missed_end), end, matched=state.matched)
             if not number % SESSIONS_PER_SLICE:
                 await pause()
         return owed
+
+
+def _count_unread(reader: Reader) -> int:
+    return reader.unread_max or 0
 
 
 def _count_waiting(states: Iterable[QueueState]) -> int:

@@ -40,7 +40,7 @@ class SessionReaders(LocalReaders):
             return
         survey = self._survey_of(replica)
         for one in survey.behind:
-            reader = Reader(pb.READER_MQTT_SESSION, _name_of(one.key), one.offset, one.standing)
+            reader = Reader(pb.READER_MQTT_SESSION, name_of(one.key), one.offset, one.standing)
             yield reader._replace(is_connected=one.is_online, unread_max=one.unread_max)
         may_be_owed_more = bool(state.index) or not state.by_key.is_decoded or bool(state.range_count)
         if may_be_owed_more and survey.matched < replica.high_watermark:
@@ -75,7 +75,7 @@ class SessionReaders(LocalReaders):
             await keeper.end_sessions([mq.Ending(key=one.key, left_ms=one.left_ms) for one in chosen])
             for session in sessions:
                 if not session.expiry_seconds:  # the mark of an ended one
-                    self._releases.report(pb.READER_MQTT_SESSION, _name_of(session.key), lost[session.key])
+                    self._releases.report(pb.READER_MQTT_SESSION, name_of(session.key), lost[session.key])
 
 
 def _spare_sessions(review: SessionReview, user: bytes, count: int) -> list[Absent]:
@@ -131,5 +131,6 @@ def _count_lost(review: SessionReview, ending: list[Absent]) -> dict[bytes, int]
     return lost
 
 
-def _name_of(key: bytes) -> str:
+def name_of(key: bytes) -> str:
+    """A session's name as a reader."""
     return reader_name(user_of(key).decode(), client_id_of(key).decode())

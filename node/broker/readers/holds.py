@@ -83,6 +83,15 @@ class Hold:
     """Whether the readers that need only some records need so many that they hold those in between too. None until
     that is judged, and if there are no such readers.
     """
+    most_owed: Reader | None = None
+    """The firm one among those readers that needs most records."""
+
+    def blamed(self, overdue: Overdue) -> Overdue:
+        """With the reader to name for it. Ending the lowest frees little if it needs only a few records."""
+        is_shared = overdue.reader.needs_only_some and overdue.reader.standing is Standing.FIRM
+        if is_shared and self.is_too_much_to_copy and self.most_owed is not None:
+            return overdue._replace(reader=self.most_owed)
+        return overdue
 
     def of(self, standing: Standing) -> Overdue | None:
         """What the reader of this standing holds that holds most."""

@@ -190,7 +190,7 @@ class FillingDisk(Service):
     def _refusal(self, hold: Hold, size_bytes: int, node_id: int) -> pb.Error | None:
         if (overdue := hold.of(Standing.FIRM)) is None:
             return None
-        reader = overdue.reader
+        reader = hold.blamed(overdue).reader
         if not self._context.registry.may_see_reader(reader.kind, reader.name):
             reader = reader._replace(name="")
         topic = hold.leader.replica.descriptor.topic

@@ -57,7 +57,7 @@ class HoldReports(Service):
         found: dict[tuple[str, int, str], Holder] = {}
         for hold in self._holds.by_leader.values():
             topic = hold.leader.replica.descriptor.topic
-            for overdue in hold.overdue:
+            for overdue in map(hold.blamed, hold.overdue):
                 reader = overdue.reader
                 stops_writes = self._stops_writes(hold, overdue)
                 # Two archivers of a topic are always apart, and one that stalls has its own warning.
@@ -109,7 +109,8 @@ class HoldReports(Service):
                     response.readers.append(reader.to_wire(request.partition))
         for hold in self._holds.by_leader.values():
             if hold.leader.replica.descriptor.topic == request.topic:
-                response.holds.extend(self._to_wire(hold, overdue) for overdue in hold.overdue if overdue.oldest_ms)
+                measured = (hold.blamed(overdue) for overdue in hold.overdue if overdue.oldest_ms)
+                response.holds.extend(self._to_wire(hold, overdue) for overdue in measured)
         return response
 
     def _to_wire(self, hold: Hold, overdue: Overdue) -> pb.Hold:
