@@ -112,6 +112,26 @@ def test_a_trim_spares_what_queues_timers_and_groups_need(client, archive):
     until(lambda: client.offsets("needed") == {0: 11}, "the timer has fired")
 
 
+def test_a_new_leader_learns_of_a_hold_without_waiting_for_the_next_trim(tmp_path):
+    rare_trims = "from quorumlog.tools.archiver import upkeep; upkeep.CHECK_SECONDS_MIN = upkeep.TRIM_SECONDS_MAX"
+    (tmp_path / "sitecustomize.py").write_text(rare_trims)
+    with Cluster(3, bare=True) as cluster, cluster.connect() as client:
+        archive = Archive(cluster, tmp_path / "lake")
+
+        def is_held():
+            return "HELD FOR" in archive.program.run("topic", "describe", "held").stdout
+
+        client.topics.create("held")
+        send(client, "held", range(10))
+        archive.program.run("group", "reset", "late", "-t", "held", "--to", "0")
+        archive.run("held")
+        archive.program.environment["PYTHONPATH"] = str(tmp_path)
+        with archive.service("held", "--local", "0s"):
+            until(is_held, "the first leader knows of the hold")
+            cluster.move_leader("held", 0, cluster.leader_process("held").node_id % 3 + 1)
+            until(is_held, "the new leader knows of the hold")
+
+
 def test_keep_spares_the_files_that_a_group_has_yet_to_read(client, archive):
     client.topics.create("spared")
     for number in range(4):

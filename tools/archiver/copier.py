@@ -96,6 +96,8 @@ class Copier:
             elif isinstance(result, QuorumlogError):
                 works[log].copying.fail(result)
             else:
+                if archivers[log].was_held_before(result.leader_epoch):
+                    works[log].trimming.request()  # only that tells the leader of the hold, which may stop writes
                 archivers[log].note_bounds(result)
                 answered.append(archivers[log])
                 if is_finishing and works[log].final_offset is None:

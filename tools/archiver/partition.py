@@ -138,6 +138,10 @@ class PartitionArchiver:
         self.position = position
         self.backlog = Backlog(position.offset, record_bytes=self.backlog.record_bytes)
 
+    def was_held_before(self, leader_epoch: int) -> bool:
+        """Whether a reader has stopped the latest trim short, and the log has had a new leader since it was seen."""
+        return self._is_held and leader_epoch != self._leader_epoch
+
     def note_bounds(self, fetched: pb.FetchedPartition) -> None:
         """Take note of where the log begins and ends."""
         self.log_start = fetched.log_start_offset
