@@ -23,6 +23,12 @@ from tests.compat.release import RELEASES, Release
 REQUESTS = 1000
 ROUNDS = 5
 PARTITIONS_PER_TOPIC = 10
+CLOCK = """\
+import os, time
+real_time_ns = time.time_ns
+time.time_ns = lambda: real_time_ns() + 8 * 86_400 * 10**9 * os.path.exists({mark!r})
+"""
+"""Sets a node's clock eight days ahead once a file exists."""
 
 
 def request_costs(cluster, topic):
@@ -62,7 +68,7 @@ async def create_topics(cluster, names, partitions):
 
 
 async def abandon_groups(cluster, topics, count):
-    """Each group has one record of a topic left to read."""
+    """Each group has one record left to read in each partition of a topic."""
 
     async def commit(numbers):
         for one in numbers:
@@ -72,12 +78,19 @@ async def abandon_groups(cluster, topics, count):
     async with aio.connect(cluster.grpc_address, timeout=180) as client:
         async with client.producer() as producer:
             for topic in topics:
-                await producer.send(topic, b"x")
+                for partition in range(PARTITIONS_PER_TOPIC):
+                    await producer.send(topic, b"x", partition=partition)
         await asyncio.gather(*(commit(range(first, count, 32)) for first in range(32)))
 
 
+async def is_held(cluster, topic):
+    async with aio.connect(cluster.grpc_address) as client:
+        return bool((await client.topics.holders(topic)).holders)
+
+
 def idle_costs(both, seconds):
-    """Both clusters are measured at the same time."""
+    """Both clusters are measured at the same time, once their partitions have had as long to quiesce."""
+    time.sleep(seconds)
     before = [cpu_seconds(cluster.pids) for cluster in both]
     time.sleep(seconds)
     return [1000 * (cpu_seconds(one.pids) - start) / seconds for one, start in zip(both, before, strict=True)]
@@ -92,11 +105,15 @@ def main():
     options = parser.parse_args()
     FOLDER.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
-        old = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        Release(old, options.baseline)
-        compileall.compile_dir(old / "quorumlog", quiet=1)
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        builds = [folder / "old", folder / "new"]  # these come first on the nodes' import path
+        for build in builds:
+            build.mkdir()
+            (build / "sitecustomize.py").write_text(CLOCK.format(mark=str(folder / "later")))
+        Release(builds[0], options.baseline)
+        compileall.compile_dir(builds[0] / "quorumlog", quiet=1)
         kind = clusters.QuorumlogKafka
-        both = [stack.enter_context(clusters.running(kind, FOLDER, FOLDER, build=build)) for build in (old, None)]
+        both = [stack.enter_context(clusters.running(kind, FOLDER, FOLDER, build=build)) for build in builds]
         rounds = [[], []]
         for topic in map("round-{}".format, range(ROUNDS)):
             for cluster, results in zip(both, rounds, strict=True):
@@ -110,8 +127,10 @@ def main():
             log(f"creating {options.partitions} partitions and {options.groups} groups")
             asyncio.run(create_topics(cluster, topics, PARTITIONS_PER_TOPIC))
             asyncio.run(abandon_groups(cluster, topics, options.groups))
-        time.sleep(options.seconds / 2)  # until the partitions have quiesced
         figures["idle, ms a second"] = idle_costs(both, options.seconds)
+        (folder / "later").touch()
+        figures["idle with all records overdue, ms a second"] = idle_costs(both, options.seconds)
+        assert asyncio.run(is_held(both[1], topics[0])), "the clocks have not moved"
     rows = [[name, number(before), number(now), f"{now / before:.2f}"] for name, (before, now) in figures.items()]
     print(markdown([["The nodes' CPU", options.baseline, "Now", "Ratio"], *rows]))
 
