@@ -30,6 +30,6 @@ def _finding(subject: str, records: int, topics: list[str], *, is_recent: bool) 
         "RECORDS_MISSED",
         subject,
         f"has missed {records} records of {first_few(topics)}, which were deleted before it had read them",
-        "keep its consumers running, and raise or reset the retention that is set: "
+        "keep its consumers running and committing, under a fixed name. If a retention is set, raise or reset it: "
         f"quorumlog topic describe {shlex.quote(topics[0])}",
     )
