@@ -25,7 +25,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.consumers import call, change_queue
 from tests.simulation.helpers import reader_kinds
 from tests.simulation.helpers.compaction import EAGER
-from tests.simulation.helpers.disks import MARGIN_BYTES, Disks, scale_down
+from tests.simulation.helpers.filling_disks import MARGIN_BYTES, Disks, scale_down
 from tests.simulation.helpers.kafka_readers import ClassicGroup, ConsumerProtocolGroup, Replayer, StuckGroup, Tail
 from tests.simulation.helpers.reader_kinds import GroupOnTombstones, Kind, Place, Workers
 from tests.simulation.helpers.unread import pass_days, stored_offsets

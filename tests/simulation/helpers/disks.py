@@ -1,79 +1,89 @@
-"""Disks whose free space follows the nodes' logs, as `DiskMonitor` would report it."""
+"""Damages, loses and watches what nodes store."""
 
-from functools import partial
+import pytest
 
-from quorumlog.chaos.sim.cluster import node as sim_node
-from quorumlog.chaos.sim.cluster.watching import Watcher
-from quorumlog.node.metadata.placing import copy_space
+from quorumlog.chaos.sim.cluster.node import SimNode
+from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node.errors import StorageFailed
 from quorumlog.node.replica import snapshots
+from quorumlog.node.replica.replica import Replica
+from quorumlog.node.storage.datadir.identity import IDENTITY_NAME
+from quorumlog.node.storage.kv.interface import Family, RecoveryMode
+from quorumlog.node.storage.kv.keys import group_range, log_key
+from quorumlog.node.storage.log import raft_log
+from tests.simulation.scenes import acked, batch, founded, leader, produce
 
-TOTAL_BYTES = 1 << 30
-MARGIN_BYTES = 10 << 20
-"""From where a disk counts as filling to where its node stops all writes."""
-FREE_BYTES_MIN = MARGIN_BYTES // 4
-"""The setting that leads to this margin."""
-LOOK_SECONDS = 0.1
-
-
-def scale_down(monkeypatch):
-    """Let a few megabytes fill a disk. Call it before any node starts."""
-    monkeypatch.setattr(sim_node, "NodeConfig", partial(sim_node.NodeConfig, disk_free_bytes_min=FREE_BYTES_MIN))
-    monkeypatch.setattr(copy_space, "MARGIN_BYTES_MIN", 0)
-    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", MARGIN_BYTES // 40)  # a log is cut only at a snapshot
-    assert copy_space.copy_floor_bytes(FREE_BYTES_MIN, TOTAL_BYTES) == FREE_BYTES_MIN + MARGIN_BYTES
+RECORDS = [b"%d" % number for number in range(12)]
 
 
-class Disks(Watcher):
-    """One for each node. All are roomy until `fill`."""
-
-    def __init__(self, world):
-        self._world = world
-        self._foreign_bytes = dict.fromkeys(world.nodes, 0)
-        """By node id: what other programs have stored."""
-        self.filling = set()
-        """The ids of the nodes whose disks are filling."""
-        self.reliefs = 0
-        """How often a disk has stopped filling."""
-        self.has_stopped_a_node = False
-        world.watchers.append(self)
-        self._look_at_all()
-
-    def fill(self, node):
-        """Let other programs take so much that the disk is a tenth into its margin."""
-        free_bytes = FREE_BYTES_MIN + MARGIN_BYTES * 9 // 10
-        self._foreign_bytes[node.node_id] = TOTAL_BYTES - log_bytes(node) - free_bytes
-        self._look(node)
-
-    def free_all(self):
-        self._foreign_bytes = dict.fromkeys(self._foreign_bytes, 0)
-
-    @property
-    def is_crowded(self):
-        """Whether a disk was filled, and not freed since."""
-        return any(self._foreign_bytes.values())
-
-    def on_started(self, node):
-        self._look(node)
-
-    def _look_at_all(self):
-        for node in self._world.nodes.values():
-            if node.broker is not None:
-                self._look(node)
-        self._world.after(LOOK_SECONDS, self._look_at_all)
-
-    def _look(self, node):
-        gate = node.broker.gate
-        gate.disk_total_bytes = TOTAL_BYTES
-        gate.disk_free_bytes = TOTAL_BYTES - self._foreign_bytes[node.node_id] - log_bytes(node)
-        gate.copy_floor_bytes = FREE_BYTES_MIN + MARGIN_BYTES
-        gate.disk_full = "the disk is full" if gate.disk_free_bytes < FREE_BYTES_MIN else None
-        self.has_stopped_a_node |= gate.disk_full is not None
-        if gate.disk_free_bytes < gate.copy_floor_bytes:
-            self.filling.add(node.node_id)
-        elif node.node_id in self.filling:
-            self.filling.remove(node.node_id)
-            self.reliefs += 1
+def flip(node: SimNode, group_id: int, index: int) -> None:
+    """Flip a bit in the payload of a stored entry."""
+    storage = node.database.storage
+    assert storage is not None
+    key = log_key(group_id, index)
+    stored = storage.get(Family.LOG, key)
+    assert stored is not None
+    storage.damage(Family.LOG, key, stored[:-1] + bytes([stored[-1] ^ 1]))
 
 
-def log_bytes(node):
-    return sum(replica.log.size_bytes for replica in node.broker.multi.replicas.values())
+def damaged(replica: Replica) -> list[int]:
+    """The indexes of the entries that the replica knows to be damaged."""
+    return sorted(replica.log.damaged)
+
+
+def short_log_of_one(monkeypatch: pytest.MonkeyPatch, records: int) -> tuple[World, SimNode]:
+    """A partition with one replica that keeps 1,000 bytes, and its node. `records` records of 60 bytes were written."""
+    snapshot_often(monkeypatch)
+    world = founded()
+    create_topic(world, "t", 1, {"retention.bytes": "1000", "max.message.bytes": "900"}, replicas=1)
+    node = leader(world)
+    for number in range(records):
+        acked(world, produce(node, batch([b"%03d" % number * 20])))
+    return world, node
+
+
+def lose_snapshots(node: SimNode, group_id: int) -> None:
+    """Delete the snapshots of a Raft group from a node that is stopped."""
+    storage = node.database.storage
+    assert storage is not None
+    for key, _ in storage.scan(Family.STATE, *group_range(group_id)):
+        storage.damage(Family.STATE, key, None)
+
+
+def snapshot_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 500)
+    monkeypatch.setattr(snapshots, "SNAPSHOT_AMPLIFICATION_MIN", 0)
+    monkeypatch.setattr(raft_log, "ENTRIES_PER_ROW", 4)
+
+
+def lose_database(node: SimNode, *, disk_hangs: bool = False) -> None:
+    """Crash a node that has promised something in every Raft group, and restart it with a database that does not open.
+    Only its small files are left: identity, votes and durability marker.
+
+    While its disk hangs, nothing that it takes becomes durable, and its repair does not end.
+    """
+    node.crash()
+    node.database.refusing = frozenset(RecoveryMode)
+    if disk_hangs:
+        node.hold_syncs()
+    node.start()
+
+
+def lose_identity(world: World, node: SimNode) -> None:
+    """The node sets all that it has aside, and is admitted as another incarnation."""
+    node.stop()
+    node.files.remove(IDENTITY_NAME)
+    node.start()
+    world.run_until(lambda: node.running, 20.0, "it is not taken in")
+    world.run(3.0)
+
+
+def on_disk(node):
+    """The bytes in the node's spill files."""
+    return sum(len(node.files.read(f"spill/{name}")) for name in node.files.list_names("spill"))
+
+
+def fail(*_):
+    """Stands in for a write to a full disk."""
+    raise StorageFailed("no space left on device")
