@@ -24,8 +24,8 @@ class GroupBacklogs:
         self._offsets: dict[bytes, list[range]] = {}
         """By topic id and partition: the offsets that a reader can get."""
 
-    async def records_of(self, group: Group, *, with_deleted: bool) -> int:
-        """The group's backlog, if asked with what a set retention has deleted of it. Only a fresh count is ever 0.
+    async def records_of(self, group: Group) -> int:
+        """The group's backlog, without deleted records. Only a fresh count is ever 0.
 
         The cluster metadata must be current. Raises Refused.
         """
@@ -35,11 +35,11 @@ class GroupBacklogs:
             return 0  # it keeps no position, so its backlog would never end
         topic_ids = sorted(group.topic_ids())
         is_remembered = any(topic_id in self._offsets for topic_id in topic_ids)
-        records = await self._lag(group, topic_ids, with_deleted)
+        records = await self._lag(group, topic_ids)
         if records == 0 and is_remembered:
             for topic_id in topic_ids:
                 self._offsets.pop(topic_id, None)
-            records = await self._lag(group, topic_ids, with_deleted)
+            records = await self._lag(group, topic_ids)
         return records
 
     async def _unsettled(self, name: str) -> int:
@@ -50,15 +50,14 @@ class GroupBacklogs:
                 records += found.unsettled
         return records
 
-    async def _lag(self, group: Group, topic_ids: list[bytes], with_deleted: bool) -> int:
+    async def _lag(self, group: Group, topic_ids: list[bytes]) -> int:
         records = 0
         for topic in filter(None, map(self._catalogue.topic_by_id, topic_ids)):
             if topic.topic_id not in self._offsets:
                 self._offsets[topic.topic_id] = await self._ask(topic)
             for number, offsets in enumerate(self._offsets[topic.topic_id]):
-                if (position := group.position(TopicPartition(topic.topic_id, number))) is None:
-                    position = offsets.start
-                records += max(0, offsets.stop - (position if with_deleted else max(position, offsets.start)))
+                position = group.position(TopicPartition(topic.topic_id, number)) or 0
+                records += max(0, offsets.stop - max(position, offsets.start))
         return records
 
     async def _ask(self, topic: Topic) -> list[range]:

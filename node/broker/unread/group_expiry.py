@@ -123,8 +123,7 @@ class GroupExpiry(Service):
             raise in_use
         last_use = group.last_active_hour, group.group_epoch
         is_throw_away = standing_of(group, at.state.hours) is Standing.THROW_AWAY
-        # A service that retention has overtaken must learn of that when it returns.
-        records = await backlogs.records_of(group, with_deleted=not is_throw_away)
+        records = await backlogs.records_of(group)
         is_unchanged = at.state.index.empty.get(name) is group and last_use == (
             group.last_active_hour,
             group.group_epoch,

@@ -121,7 +121,7 @@ class GroupRoom:
             for position, group in enumerate(groups, 1):
                 # A mirror's group has no members, and mostly no backlog, even while the mirror runs.
                 is_needed = must_stay(group) or is_mirror_group(group.name)
-                if not is_needed and not await backlogs.records_of(group, with_deleted=True):
+                if not is_needed and not await backlogs.records_of(group):
                     found.append(group.name)
                 if len(found) > len(groups) // GROUPS_PER_CANDIDATE:
                     break
