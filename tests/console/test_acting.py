@@ -105,8 +105,9 @@ def test_settings_without_effect_are_marked(cluster, browser, visit, client, htt
     run("archive", "run", tmp_path, "lake", "--local", "0s", "--until-idle")
     visit("/topics?q=lake")
     browser.find("td .badge", "archive")
-    (warning,) = http("POST /api/queues", {"name": "on-lake", "topic": "lake"})["warnings"]
-    assert "archive" in warning
+    on_lake = {"name": "on-lake", "topic": "lake"}
+    assert "earliest-local" in http("POST /api/queues", on_lake, status=400)["error"]["hint"]
+    http("POST /api/queues", on_lake | {"start": "earliest-local"})
     assert "if_not_exists" not in http("POST /api/queues", {"name": "on-lake"}, status=409)["error"]["hint"]
     client.queues.delete("on-lake")
     assert any(one["archiver"] for one in json.loads(run("group", "list", "--output=json").stdout))

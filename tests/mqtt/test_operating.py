@@ -114,7 +114,7 @@ def test_an_operator_lists_and_ends_sessions_and_clears_retained_messages(cluste
         device.listen("rig/#")
         device.send("rig/<i>", b"\x1b[2J\xff", retain=True)  # would clear a terminal, and is not UTF-8
     (session,) = until(lambda: as_json("sessions", "--offline", "--filter", "rig/#"), "the session to be offline")
-    assert (session["client_id"], session["user"], session["expiry_seconds"]) == (name, "", 7 * 24 * 3600)
+    assert (session["client_id"], session["user"], session["expiry_seconds"]) == (name, "", None)
     assert as_json("retained", "list", "rig/+")[0]["payload_base64"] == "G1sySv8="
     shown = cli("sessions").stdout + cli("retained", "list").stdout
     assert "rig/<i>" in shown
