@@ -395,9 +395,14 @@ def test_at_the_limit_on_a_topics_queues_an_unused_consume_group_makes_room(monk
     world.run(1)
     leave(done)
     leave(Reader(world, leader(world), group=RANDOM).opened())
-    for group, left in ("new", {"done"}), ("newer", {"newer"}):
-        assert len(Reader(world, leader(world), group=group).wait(2)) == 2
-        assert group_names(world) == {"packing", "new", *left}
+    assert len(Reader(world, leader(world), group="new").wait(2)) == 2
+    assert group_names(world) == {"packing", "done", "new"}
+    Reader(world, leader(world), group="too-soon")
+    world.run(1)
+    assert {"packing", "done"} <= group_names(world)
+    world.run(AWAY_SECONDS)
+    assert len(Reader(world, leader(world), group="newer").wait(2)) == 2
+    assert group_names(world) - {"too-soon"} == {"packing", "new", "newer"}
 
 
 def test_held_bytes_count_against_the_limit_of_the_readers_team_on_every_node():

@@ -50,6 +50,7 @@ class GroupExpiry(Service):
         positions: PositionCalls,
     ) -> None:
         self.new_backlogs = partial(GroupBacklogs, context.catalogue, positions, share_groups)
+        self.retention_hours = settings.retention_hours
         self._context = context
         self._settings = settings
         self._groups = groups
@@ -82,7 +83,7 @@ class GroupExpiry(Service):
     async def _sweep(self, leaders: Sequence[LeaderTerm]) -> None:
         """What fails is tried again after the next hour."""
         backlogs = self.new_backlogs()
-        retention_hours = self._settings.retention_hours
+        retention_hours = self.retention_hours
         states = [groups_of(leader.replica) for leader in leaders]
         try:
             unused = [

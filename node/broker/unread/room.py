@@ -140,8 +140,11 @@ class GroupRoom:
             for state in self._local_states()
             for name in state.groups.keys() & names
         }
-        names.sort(key=lambda name: (standings.get(name) != Standing.THROW_AWAY, -away_hours.get(name, 0)))
-        return await Callback[bool](partial(self._release_first, deque(names)))
+        throw_aways = [name for name in names if standings.get(name) == Standing.THROW_AWAY]
+        # Real services can reach these limits, so one that is only restarting must not lose its place.
+        long_gone = [name for name in names if away_hours.get(name, 0) > self._expiry.retention_hours]
+        long_gone.sort(key=away_hours.__getitem__, reverse=True)
+        return await Callback[bool](partial(self._release_first, deque(dict.fromkeys(throw_aways + long_gone))))
 
     def _release_first(self, names: deque[str], done: Callable[[bool], None]) -> None:
         """Take names until a coordinator has deleted one. That is the cluster's act, so it needs no permission."""
