@@ -198,7 +198,7 @@ class MirrorHandler(Service):
         new_start = 0
         for step in islice(self._steps(found, leader, request), ENTRIES_MAX):
             if isinstance(step, pb.Error):
-                answer(step)
+                self._starts.follow(leader, new_start, partial(answer, step))
                 return
             if isinstance(step, LogStart):
                 new_start = step.log_start_offset
@@ -256,8 +256,10 @@ class MirrorHandler(Service):
             yield from self._store(leader, progress)
         elif request.HasField("append") and source.from_offset <= replica.log_end_offset:
             yield _refuse_disorder(source)
-            if source.batches:
-                yield self._producing.refuse_for_storage(found, replica)
+            if source.batches and (refusal := self._producing.refuse_for_storage(found, replica)) is not None:
+                if keeps_unread(found.topic):  # so that a new leader learns what is held before it takes records
+                    yield LogStart(log_start_offset=min(source.log_start_offset, replica.log_end_offset))
+                yield refusal
             if (progress := progress_with(known, source, replica.log_end_offset, found.topic)) != known:
                 yield from self._store(leader, progress)
             assert found.topic.mirror is not None

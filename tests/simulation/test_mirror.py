@@ -1,6 +1,7 @@
 """A mirrored partition is filled through failovers and repeated requests, and promoted."""
 
 import random
+from functools import partial
 
 import pytest
 
@@ -23,7 +24,7 @@ from tests.simulation.helpers.mirror import FOREVER, append, call, change, mirro
 from tests.simulation.helpers.topics import controller
 from tests.simulation.helpers.transactions import Producer, start
 from tests.simulation.helpers.unread import log_start, pass_days
-from tests.simulation.scenes import acked, answer, leader, produce, replica_of, restart
+from tests.simulation.scenes import acked, answer, leader, others, produce, replica_of, restart
 
 pytestmark = pytest.mark.slow
 
@@ -205,6 +206,30 @@ def test_a_copy_follows_the_log_start_only_as_far_as_its_own_groups_have_read():
     unread.commit(world, "analytics", 4)
     world.run(2)
     assert log_start(world) == 3
+
+
+def test_a_held_copy_on_a_filling_disk_still_refuses_under_a_new_leader(monkeypatch):
+    def copy_next():
+        end = replica_of(leader(world)).high_watermark
+        return append(world, sparse(end, [0]), from_offset=end, end_offset=end + 1, log_start_offset=3).error.code
+
+    unread.set_margin(monkeypatch, 500)
+    world = mirrored(report={"details": {}})
+    append(world, *(sparse(offset, [0]) for offset in range(4)), end_offset=4)
+    unread.commit(world, "analytics", 0)
+    assert copy_next() == pb.OK
+    for node in world.nodes.values():
+        unread.set_space(node, is_low=True)
+    world.run(1)
+    for _ in range(3):
+        assert copy_next() == pb.STORAGE_FULL
+        old = leader(world)
+        request = pb.TransferLeadershipRequest(topic="t", to_node_id=others(world, old)[0].node_id)
+        old.enter(partial(old.api.transfer_leadership, CALLER, request, lambda _: None))
+        for _ in range(50):
+            assert copy_next() != pb.OK
+            world.run(0.02)
+        assert leader(world) is not old
 
 
 def test_records_count_their_age_from_the_promotion():

@@ -9,7 +9,7 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.readers.floor import Floor
-from quorumlog.node.broker.readers.holds import Deletion, Holds
+from quorumlog.node.broker.readers.holds import Deletion, Hold, Holds
 from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
@@ -44,6 +44,8 @@ class MirroredStarts(Service):
 
         def go_on() -> None:
             self._trim(leader)
+            if leader in self._wanted and self._follows(leader):
+                self._note_hold(leader)
             done()
 
         is_new = start > self._wanted.get(leader, leader.replica.log_start_offset)
@@ -67,9 +69,12 @@ class MirroredStarts(Service):
                 del self._wanted[leader]
                 self._holds.end(leader, pb.HELD_FROM_MIRROR)
                 continue
-            hold = self._holds.note(leader, Deletion(pb.HELD_FROM_MIRROR, start, ignores=_IS_COPY))
+            hold = self._note_hold(leader)
             if hold is None or hold.overdue[0].offsets.start > leader.replica.log_start_offset:
                 self._floor.ask(leader, partial(self._trim, leader))
+
+    def _note_hold(self, leader: LeaderTerm) -> Hold | None:
+        return self._holds.note(leader, Deletion(pb.HELD_FROM_MIRROR, self._wanted[leader], ignores=_IS_COPY))
 
     def _follows(self, leader: LeaderTerm) -> bool:
         topic = self._catalogue.topic_by_id(leader.replica.descriptor.topic_id)

@@ -32,6 +32,8 @@ SOFT_SHARE: Final = 1 / 256
 """Of the margin. So much is not worth deleting."""
 THROW_AWAY_SHARE: Final = 1 / 10
 """Of a disk. Throw-away readers keep no more, however much room there is."""
+VERDICT_SECONDS: Final = 0.25
+"""While a disk is filling, a new hold stops writes this soon after it is measured."""
 STILL_FREEING: Final = 0.9
 """The share of the bytes that have given way which is taken to be still on disk at the next check."""
 
@@ -54,10 +56,9 @@ class FillingDisk(Service):
         self._deletions = deletions
         self._refusals = context.gate.held_partitions
         self._next_check = 0.0
+        self._next_verdict = 0.0
         self._uncounted: set[LeaderTerm] = set()
         """The terms that no check has judged yet. On a filling disk they take no writes."""
-        self._awaited: set[LeaderTerm] = set()
-        """Those of them that have refused a write."""
         self._freeing_bytes = 0.0
         """About how much has given way, and has not left the disk yet."""
         self._soft_bytes = 0
@@ -72,7 +73,6 @@ class FillingDisk(Service):
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._uncounted.discard(leader)
-        self._awaited.discard(leader)
 
     def tick(self, now: float) -> None:
         """Decide anew which holds give way, and which partitions refuse."""
@@ -80,8 +80,10 @@ class FillingDisk(Service):
             self._next_check = now + self._context.config.retention_check_seconds
             self._give_way()
             self._refuse()
-        elif self._awaited and any(map(self._holds.is_counted, self._awaited)):
-            self._refuse()
+        elif now >= self._next_verdict:
+            self._next_verdict = now + VERDICT_SECONDS
+            if self._filling_nodes():
+                self._refuse()
 
     def is_refusing(self, leader: LeaderTerm) -> bool:
         """Whether a partition refuses writes because of its topic's holds."""
@@ -166,7 +168,6 @@ class FillingDisk(Service):
             if tolerated_bytes >= 0:
                 del largest[topic]
         self._uncounted = {leader for leader in self._uncounted if not self._holds.is_counted(leader)}
-        self._awaited &= self._uncounted
         self._refusals.clear()
         self._refusals.update({one.replica.group_id: partial(self._refuse_uncounted, one) for one in self._uncounted})
         filling_nodes = self._filling_nodes() if largest else set()
@@ -180,11 +181,8 @@ class FillingDisk(Service):
         is_small = replica.log.size_bytes < SOFT_SHARE * self._margin_bytes
         if is_small or not leader.active or self._filling_nodes().isdisjoint(replica.members):
             return None
-        self._awaited.add(leader)
         self._retention.check_soon(leader)
-        message = (
-            f"a disk is nearly full, and the new leader of topic {replica.descriptor.topic!r} counts what is unread"
-        )
+        message = f"a disk is nearly full, and the new leader of {replica.descriptor.topic!r} counts unread records"
         return make_error(pb.THROTTLED, message, hint="try again in a moment")
 
     def _refusal(self, hold: Hold, size_bytes: int, node_id: int) -> pb.Error | None:
