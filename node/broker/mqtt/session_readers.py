@@ -44,7 +44,7 @@ class SessionReaders(LocalReaders):
             yield reader._replace(is_connected=one.is_online, unread_max=one.unread_max)
         may_be_owed_more = bool(state.index) or not state.by_key.is_decoded or bool(state.range_count)
         if may_be_owed_more and survey.matched < replica.high_watermark:
-            yield Reader(pb.READER_MQTT_SESSION, UNEXAMINED, survey.matched, Standing.FIRM, is_connected=True)
+            yield Reader(pb.READER_MQTT_SESSION, UNEXAMINED, survey.matched, is_connected=True, is_unexamined=True)
 
     def standing_of_queue(self, replica: Replica, queue: pb.Queue) -> Standing:
         """See `LocalReaders`."""

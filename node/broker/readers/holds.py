@@ -105,7 +105,7 @@ class Hold:
             return 0
         if self.is_too_much_to_copy:
             return overdue.size_bytes
-        return overdue.size_bytes * overdue.records // len(overdue.offsets)
+        return 0 if overdue.reader.is_unexamined else overdue.size_bytes * overdue.records // len(overdue.offsets)
 
     def size_for(self, standings: Container[Standing]) -> int:
         """How many bytes only the readers of these standings hold."""
@@ -165,6 +165,8 @@ class Holds(Service):
         hold = self.by_leader.get(leader)
         if hold is None:
             return leader in self.examined
+        if any(one.reader.is_unexamined for one in hold.overdue):
+            return False
         is_judged = hold.is_too_much_to_copy is not None or not any(one.reader.needs_only_some for one in hold.overdue)
         return leader in self.examined and hold.measured is not None and is_judged
 

@@ -22,6 +22,8 @@ class Reader(NamedTuple):
     """Whether a mirror has copied this position from another cluster."""
     unread_max: int | None = None
     """At most how many records it needs, if it needs only some of those from `offset` on."""
+    is_unexamined: bool = False
+    """Whether it only stands for readers whose positions are still being looked up."""
     archived: range = range(0)
     """Of an archiver: the offsets that it reports as stored."""
 
