@@ -360,6 +360,8 @@ class Run:
 
     def await_verdict(self, topic, partition):
         """Give the cluster time to drop a bulk or to refuse the next. It need do neither while little is at stake."""
+        if topic == "t" and self.has_set_retention:
+            return  # no reader holds it
         deadline = self.world.clock.now() + SETTLE_SECONDS
         while (
             self.disks.filling and self.size_bytes(topic, partition) > 2 * LARGE_BYTES and self.write(topic, partition)

@@ -12,6 +12,8 @@ from tests.simulation.share_client import ShareClient
 LATEST = -1
 EARLIEST = -2
 LEAVE_EPOCH = -1
+JOINS_MAX = 6
+REJOINING = (GroupError.MEMBER_ID_REQUIRED, GroupError.NOT_COORDINATOR, GroupError.UNKNOWN_MEMBER_ID)
 SESSION_MS = 1_800_000
 """Longer than a run, so that a member needs no heartbeats to stay."""
 
@@ -99,10 +101,16 @@ class ClassicGroup(Kind):
             "protocol_type": embedded.CONSUMER,
             "protocols": [{"name": "range", "metadata": embedded.encode_subscription([self.topic])}],
         }
-        joined = self._as_member("JoinGroup", **join)
-        self._member_id = joined["member_id"]
-        if joined["error_code"] == GroupError.MEMBER_ID_REQUIRED:
+        for _ in range(JOINS_MAX):
             joined = self._as_member("JoinGroup", **join)
+            if joined["error_code"] == GroupError.NOT_COORDINATOR:
+                self.world.run(0.1)  # it is moving
+            else:
+                self._member_id = joined["member_id"]
+            if joined["error_code"] not in REJOINING:
+                break
+            if joined["error_code"] == GroupError.UNKNOWN_MEMBER_ID:
+                self._member_id = ""
         assert not joined["error_code"]
         self._epoch = joined["generation_id"]
         assignment = embedded.encode_assignment({self.topic: range(len(self._catalogued.partitions))})
