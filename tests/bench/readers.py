@@ -20,8 +20,9 @@ from tests.bench.compare.runner import log
 from tests.bench.compare.tables import markdown, number
 from tests.compat.release import RELEASES, Release
 
-REQUESTS = 1000
-ROUNDS = 5
+REQUESTS = 300
+ROUNDS = 24
+"""Many short rounds, because a machine's speed drifts."""
 PARTITIONS_PER_TOPIC = 10
 CLOCK = """\
 import os, time
@@ -115,8 +116,10 @@ def main():
         kind = clusters.QuorumlogKafka
         both = [stack.enter_context(clusters.running(kind, FOLDER, FOLDER, build=build)) for build in builds]
         rounds = [[], []]
+        turns = list(zip(both, rounds, strict=True))
         for topic in map("round-{}".format, range(ROUNDS)):
-            for cluster, results in zip(both, rounds, strict=True):
+            turns.reverse()
+            for cluster, results in turns:
                 asyncio.run(create_topics(cluster, [topic], 1))
                 results.append(request_costs(cluster, topic))
         figures = {
