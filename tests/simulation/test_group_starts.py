@@ -1,9 +1,12 @@
 """Where a Kafka group goes on in partitions without a commit, and when that must stay unknown."""
 
+from functools import partial
+
 import pytest
 
 from quorumlog.chaos.sim.clients.kafka.client import fetch_request
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.node.broker.starts.watches import StartWatches
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka import embedded
 from quorumlog.node.groups.topics import TopicPartition
@@ -227,6 +230,23 @@ def test_a_quick_restart_waits_for_the_start_of_the_run_before():
     first.die()
     send(world, 3, 1)
     assert Reader(world).join(2) == [5, 5]
+
+
+def test_a_busy_leader_still_gives_starts(monkeypatch):
+    serve = StartWatches._serve
+
+    def serve_late(watches, query, reply):
+        timers = watches._context.timers
+        timers.at(watches._context.clock.now() + 2.5, partial(serve, watches, query, reply))
+
+    monkeypatch.setattr(StartWatches, "_serve", serve_late)
+    world, _ = with_history(5, 5)
+    member = Reader(world)
+    member.join(2)
+    begins(LATEST, LATEST)(member)
+    world.run(10)
+    member.commit(0, 5)
+    assert member.offsets(2) == [5, 5]
 
 
 def test_a_group_from_before_the_level_gets_the_partitions_that_are_added_after_it():

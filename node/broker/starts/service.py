@@ -26,10 +26,14 @@ from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import StartAnswer, StartChooser, StartQuery, StoreStarts, TopicStarts
 
 GROUPS_PER_TICK: Final = 200
+OFFSET_FETCH_SECONDS: Final = 5.0
+"""How long a member waits in all. Its heartbeats may queue behind its request, and a session may be as short as 6 s."""
 ASK_SECONDS: Final = 1.0
-"""How long a member waits for a leader's answer. Its heartbeats may queue behind its request."""
+"""How much of that the cluster metadata gets, and the partitions' leaders at least."""
 LOOK_SECONDS: Final = 15.0
-"""The same where nobody waits. Long enough for an election."""
+"""The wait for leaders where no member waits. Long enough for an election."""
+VERDICT_SECONDS: Final = 4.0
+"""The wait for a verdict. Hundreds of partitions or groups keep a leader busy for seconds."""
 ASSIGNED_SECONDS: Final = 10.0
 """A member that asks for its offsets later than this after a rebalance may have begun already."""
 VERDICT_PAUSES: Final = (2.0, 1.0, 1.0, 2.0)
@@ -127,7 +131,7 @@ class GroupStarts(Service):
             self._due.update(dict.fromkeys(new, True))
             await self._context.tasks.sleep(ASK_SECONDS)
         for name in dict.fromkeys([*new, *filter(due.get, due)]):
-            if (group := self._find(name)) is not None and group.size:
+            if (group := self._find(name)) is not None and group.size and not self._due.get(name):  # or it comes again
                 self._spawn(self._find_empty(group))
 
     def _has_new_topics(self, group: Group) -> bool:
@@ -247,6 +251,7 @@ class GroupStarts(Service):
     ) -> None:
         """Store the starts of empty partitions, begin to watch the others, and fill in `earliest`."""
         clock = self._context.clock
+        answer_at = clock.now() + OFFSET_FETCH_SECONDS
         deadline = clock.now() + VERDICT_WAIT_SECONDS
         while owners and self._deciding[group.name] and group.has_committed() and clock.now() < deadline:
             await self._context.tasks.sleep(0.05)
@@ -259,7 +264,7 @@ class GroupStarts(Service):
             if _lacks_position(group, partition)
         }
         overtaken = {one: StartQuery() for one in uncommitted if one in group.missed and group.start(one) is not None}
-        answers = await self._ask(overtaken | watches, ASK_SECONDS)
+        answers = await self._ask(overtaken | watches, max(answer_at - clock.now(), ASK_SECONDS))
         earliest.update((partition, answer.earliest) for partition, answer in answers.items())
         await self._store_empty(group, answers)
         if watched := {one: watches[one] for one in watches if one in answers and not answers[one].is_empty}:
@@ -288,7 +293,7 @@ class GroupStarts(Service):
         for seconds in VERDICT_PAUSES:
             if pending := {one: watched[one] for one in watched if verdicts[one].is_pending}:
                 await self._context.tasks.sleep(seconds)
-                verdicts |= await self._ask(pending, ASK_SECONDS)
+                verdicts |= await self._ask(pending, VERDICT_SECONDS)
         if not asker.is_connected() and len(group.offsets) == commits_before:
             return  # it may have died before it began, so that the leaders have seen only another client
         starts: dict[bytes, TopicStarts] = {}

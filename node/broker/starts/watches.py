@@ -15,9 +15,10 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import StartAnswer, StartQuery
 
-WATCH_SECONDS: Final = 8.0
+WATCH_SECONDS: Final = 15.0
 """A watch ends after this long, unless every coordinator has had its verdict before."""
-RESEND_SECONDS: Final = (0.3, 1.0)
+RESEND_SECONDS: Final = (2.0, 4.0)
+"""An answer is late mostly because the leader is busy, and each resend adds to its work."""
 
 
 class KafkaClient(NamedTuple):
