@@ -65,6 +65,21 @@ class Reader:
         sender = {"group_id": self.group, "member_id": self.id, "generation_id_or_member_epoch": self.generation}
         assert not self.call("OffsetCommit", topics=topics, **sender)["topics"][0]["partitions"][0]["error_code"]
 
+    def commit_in_transaction(self, partition, offset, committed):
+        producer = {"transactional_id": "pipeline"}
+        self.call("FindCoordinator", key_type=1, coordinator_keys=["pipeline"])  # creates the internal topic
+        self.world.run(3)
+        [found] = self.call("FindCoordinator", key_type=1, coordinator_keys=["pipeline"])["coordinators"]
+        client = self.connection(self.world.nodes[found["node_id"]], "transactions")
+        begun = client.call("InitProducerId", **producer, transaction_timeout_ms=60_000, producer_id=-1)
+        producer |= {"producer_id": begun["producer_id"], "producer_epoch": begun["producer_epoch"]}
+        assert not client.call("AddOffsetsToTxn", **producer, group_id=self.group)["error_code"]
+        topics = [{"name": "t", "partitions": [{"partition_index": partition, "committed_offset": offset}]}]
+        sender = {"group_id": self.group, "member_id": self.id, "generation_id_or_member_epoch": self.generation}
+        [topic] = self.call("TxnOffsetCommit", topics=topics, **sender, **producer)["topics"]
+        assert not topic["partitions"][0]["error_code"]
+        assert not client.call("EndTxn", **producer, committed=committed)["error_code"]
+
     def leave(self):
         self.call("LeaveGroup", group_id=self.group, members=[{"member_id": self.id}])
 
@@ -230,6 +245,22 @@ def test_a_quick_restart_waits_for_the_start_of_the_run_before():
     first.die()
     send(world, 3, 1)
     assert Reader(world).join(2) == [5, 5]
+
+
+@pytest.mark.parametrize(("committed", "expected"), [(True, [6, 5, 0]), (False, [NONE] * 3)])
+def test_a_transaction_makes_starts_count_only_if_it_commits(committed, expected):
+    world, _ = with_history(5, 5, 0)
+    first = Reader(world)
+    first.join(3)
+    begins(LATEST, LATEST, LATEST)(first)
+    send(world, 1, 0)
+    first.commit_in_transaction(0, 6, committed)
+    first.leave()
+    first.die()
+    for partition in range(3):
+        send(world, 3, partition)
+    change_coordinator(world)
+    assert Reader(world).join(3) == expected
 
 
 def test_a_busy_leader_still_gives_starts(monkeypatch):
