@@ -27,6 +27,12 @@ def subscribed_ids(group: Group, topics: TopicDirectory) -> set[bytes]:
     return {topic.topic_id for topic in map(topics.by_name, set(_subscriptions(group))) if topic is not None}
 
 
+def native_ids(group: Group, topics: TopicDirectory) -> set[bytes]:
+    """The existing topics to which a member subscribes that is no Kafka client."""
+    names = {name for member in group.members.values() if member.kafka is None for name in member.topics}
+    return {topic.topic_id for topic in map(topics.by_name, names) if topic is not None}
+
+
 def owned_by_client(group: Group, client_id: str, host: str, topics: TopicDirectory) -> dict[TopicPartition, str]:
     """The partitions of the Kafka members with this client id and host, each with its member's id."""
     owners = {}

@@ -12,7 +12,9 @@ from quorumlog.node.groups.kafka import embedded
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.helpers.kafka import at_coordinator, send, with_kafka
+from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import answer, leader, restart, with_topic
 from tests.simulation.share_client import ShareClient
 
@@ -24,8 +26,9 @@ LATEST, EARLIEST, NONE = -1, -2, -1
 class Reader:
     """A Kafka consumer, request by request. All have the same user, host and client id."""
 
-    def __init__(self, world, group="g"):
+    def __init__(self, world, group="g", user=None):
         self.world = world
+        self.user = user
         self.group = group
         self.connections = {}
 
@@ -34,7 +37,7 @@ class Reader:
         return self.connection(node, "coordinator").call(name, **fields)
 
     def connection(self, node, use):
-        return self.connections.setdefault((node.broker, use), ShareClient(self.world, node))
+        return self.connections.setdefault((node.broker, use), ShareClient(self.world, node, principal=self.user))
 
     def join(self, partitions):
         protocols = [{"name": "range", "metadata": embedded.encode_subscription(["t"])}]
@@ -261,6 +264,20 @@ def test_a_transaction_makes_starts_count_only_if_it_commits(committed, expected
         send(world, 3, partition)
     change_coordinator(world)
     assert Reader(world).join(3) == expected
+
+
+@pytest.mark.parametrize("operation", ["describe", "read"])
+def test_only_a_member_that_may_read_a_topic_makes_its_group_hold_it(operation):
+    world, topic_id = with_history(0)
+    acls = [Acl("ann", "read", "group", "g"), Acl("ann", operation, "topic", "t")]
+    change_security(world, {"acls": map(acl_to_wire, acls)})
+    member = Reader(world, user="ann")
+    member.join(1)
+    world.run(3)
+    change_coordinator(world)
+    member.leave()
+    starts = {known: dict(one.empty) for known, one in stored(world).starts.items()}
+    assert starts == ({topic_id: {0: 0}} if operation == "read" else {})
 
 
 def test_a_busy_leader_still_gives_starts(monkeypatch):

@@ -141,7 +141,8 @@ class KafkaGroupsApi:
 
         def fetch(at: KafkaCoordinator, now: float) -> None:
             assert self.api.host.broker is not None
-            asker = Asker(KafkaClient(self.context.principal or "", client_id, host), is_connected)
+            may_read = partial(self.api.access.allows, self.context, "consume")
+            asker = Asker(KafkaClient(self.context.principal or "", client_id, host), is_connected, may_read)
             go_on = self._owned(partial(at.offset_fetch, group, wanted, self._owned(answer)))
             self.api.host.broker.parts.starts.before_offset_fetch(at, group, wanted or (), asker, go_on)
 

@@ -49,6 +49,8 @@ class Asker(NamedTuple):
 
     client: KafkaClient
     is_connected: Callable[[], bool]
+    may_read: Callable[[str], bool]
+    """Takes a topic's name."""
 
 
 @dataclass(slots=True)
@@ -68,6 +70,8 @@ class GroupStarts(Service):
         self._due: dict[str, bool] = {}
         """The groups to check for new topics. True: also look for empty partitions in their other topics."""
         self._is_checking = False
+        self._permitted: dict[str, set[bytes]] = {}
+        """By group, until they are stored: the ids of new topics that one of its Kafka clients may read."""
         self._rebalances: dict[str, _Rebalance] = {}
         """By group, for `ASSIGNED_SECONDS`, the oldest first."""
         self._deciding = Counter[str]()
@@ -130,6 +134,8 @@ class GroupStarts(Service):
         if new and not await self._note_topics(new):
             self._due.update(dict.fromkeys(new, True))
             await self._context.tasks.sleep(ASK_SECONDS)
+        for name in due.keys() - self._due.keys():
+            self._permitted.pop(name, None)
         for name in dict.fromkeys([*new, *filter(due.get, due)]):
             if (group := self._find(name)) is not None and group.size and not self._due.get(name):  # or it comes again
                 self._spawn(self._find_empty(group))
@@ -140,8 +146,12 @@ class GroupStarts(Service):
     def _new_topics(self, group: Group) -> list[TopicStarts]:
         topics = self._groups.topics
         joined = subscribed.subscribed_ids(group, topics)
+        read = set(joined)
+        if self._context.catalogue.security.enabled:
+            # A Kafka member needs no read permission to subscribe, but a start holds the topic's records.
+            read &= subscribed.native_ids(group, topics) | self._permitted.get(group.name, set())
         new = []
-        for topic in filter(None, map(topics.by_id, sorted(joined | group.topic_ids()))):
+        for topic in filter(None, map(topics.by_id, sorted(read | group.topic_ids()))):
             known = group.starts.get(topic.topic_id)
             if known is None or not known.partitions or (known.mirrored and topic.topic_id in joined):
                 new.append(TopicStarts(topic_id=topic.topic_id, partitions=topic.partitions))
@@ -221,12 +231,21 @@ class GroupStarts(Service):
         if group is None or not (uncommitted := [one for one in partitions if one not in group.offsets]):
             go_on({})
             return
+        if group.size and self._context.catalogue.security.enabled:
+            self._note_permitted(group, uncommitted, asker)
         owners = self._new_owners(group, uncommitted, asker.client)
         if not owners and not any(one in group.missed for one in uncommitted):
             go_on({})
             return
         earliest: dict[TopicPartition, int] = {}
         self._spawn(self._look(group, uncommitted, owners, asker, earliest), partial(go_on, earliest))
+
+    def _note_permitted(self, group: Group, partitions: Iterable[TopicPartition], asker: Asker) -> None:
+        new_ids = {one.topic_id for one in partitions} - group.starts.keys()
+        for topic in filter(None, map(self._groups.topics.by_id, sorted(new_ids))):
+            if asker.may_read(topic.name):
+                self._permitted.setdefault(group.name, set()).add(topic.topic_id)
+                self._due[group.name] = True
 
     def _new_owners(
         self, group: Group, partitions: Collection[TopicPartition], client: KafkaClient
