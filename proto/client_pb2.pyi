@@ -2495,12 +2495,15 @@ class CommitOffsetsRequest(_message.Message):
     MEMBER_ID_FIELD_NUMBER: _builtins.int
     MEMBER_EPOCH_FIELD_NUMBER: _builtins.int
     IS_RESTORE_FIELD_NUMBER: _builtins.int
+    IS_KEPT_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     member_id: _builtins.str
     """with `transaction`: the member that has read the records, if any"""
     member_epoch: _builtins.int
     is_restore: _builtins.bool
     """from a backup: unlike a reset, it does not show that the group is wanted"""
+    is_kept: _builtins.bool
+    """in a backup, or from a mirror: see DescribeGroupResponse"""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetAndEpoch]: ...
     @_builtins.property
@@ -2516,10 +2519,11 @@ class CommitOffsetsRequest(_message.Message):
         member_id: _builtins.str = ...,
         member_epoch: _builtins.int = ...,
         is_restore: _builtins.bool = ...,
+        is_kept: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "is_restore", b"is_restore", "member_epoch", b"member_epoch", "member_id", b"member_id", "offsets", b"offsets", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "is_kept", b"is_kept", "is_restore", b"is_restore", "member_epoch", b"member_epoch", "member_id", b"member_id", "offsets", b"offsets", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2696,12 +2700,15 @@ class GroupSummary(_message.Message):
     MEMBERS_FIELD_NUMBER: _builtins.int
     HAS_COMMITS_FIELD_NUMBER: _builtins.int
     COMMITS_FIELD_NUMBER: _builtins.int
+    IS_KEPT_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     state: _builtins.str
     """empty, stable, assigning"""
     members: _builtins.int
     has_commits: _builtins.bool
     """`commits` is complete; otherwise use FetchOffsets"""
+    is_kept: _builtins.bool
+    """see DescribeGroupResponse"""
     @_builtins.property
     def commits(self) -> _containers.MessageMap[_builtins.str, Global___TopicCommits]:
         """by topic"""
@@ -2714,10 +2721,11 @@ class GroupSummary(_message.Message):
         members: _builtins.int = ...,
         has_commits: _builtins.bool = ...,
         commits: _abc.Mapping[_builtins.str, Global___TopicCommits] | None = ...,
+        is_kept: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "group", b"group", "has_commits", b"has_commits", "members", b"members", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "group", b"group", "has_commits", b"has_commits", "is_kept", b"is_kept", "members", b"members", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2812,9 +2820,12 @@ class DescribeGroupResponse(_message.Message):
     MISSED_FIELD_NUMBER: _builtins.int
     STARTS_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
+    IS_KEPT_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     state: _builtins.str
     group_epoch: _builtins.int
+    is_kept: _builtins.bool
+    """it was continued or reset, so it is no throw-away group, whatever its name"""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -2852,10 +2863,11 @@ class DescribeGroupResponse(_message.Message):
         missed: _abc.Iterable[Global___GroupMissed] | None = ...,
         starts: _abc.Iterable[Global___OffsetAndEpoch] | None = ...,
         topics: _abc.Iterable[_builtins.str] | None = ...,
+        is_kept: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "error", b"error", "group", b"group", "group_epoch", b"group_epoch", "members", b"members", "missed", b"missed", "offsets", b"offsets", "starts", b"starts", "state", b"state", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlogs", b"backlogs", "error", b"error", "group", b"group", "group_epoch", b"group_epoch", "is_kept", b"is_kept", "members", b"members", "missed", b"missed", "offsets", b"offsets", "starts", b"starts", "state", b"state", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

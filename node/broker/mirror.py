@@ -148,7 +148,8 @@ class MirrorHandler(Service):
             await self._context.metadata.current()
         if isinstance(coordinator := self._groups.coordinator_of(request.group), pb.Error):
             raise Refused(coordinator)
-        commit = partial(coordinator.mirror_offsets, pb.CommitOffsetsRequest(group=request.group, offsets=mirrored()))
+        copied = pb.CommitOffsetsRequest(group=request.group, offsets=mirrored(), is_kept=request.is_kept)
+        commit = partial(coordinator.mirror_offsets, copied)
         return await uninterrupted(Callback[pb.CommitOffsetsResponse](commit))
 
     async def groups(self, request: mp.MirrorGroupsRequest) -> mp.MirrorGroupsResponse:

@@ -117,7 +117,7 @@ def list_groups(state: GroupsState) -> pb.ListGroupsResponse:
     """Return every group of this partition of `__groups`, by name."""
     return pb.ListGroupsResponse(
         groups=[
-            pb.GroupSummary(group=name, state=group.describe_state(), members=group.size)
+            pb.GroupSummary(group=name, state=group.describe_state(), members=group.size, is_kept=group.is_kept)
             for name, group in sorted(state.groups.items())
         ]
     )
@@ -164,6 +164,7 @@ def describe_group(
         members=describe_members(group, topics),
         offsets=all_offsets(group.offsets, topics),
         starts=_all_starts(group, topics),
+        is_kept=group.is_kept,
         topics=sorted(topic.name for topic in map(topics.by_id, group.topic_ids()) if topic is not None),
     )
 

@@ -87,7 +87,8 @@ class UnaryCalls:
                 offset.mirrored = mirrored
                 offset.is_start = one.is_start and transaction is None
             proposal = internal_pb2.GroupCommand(group=request.group, commit_offsets=command, transaction=transaction)
-            proposal.notes_use = transaction is None and not mirrored and not request.is_restore
+            is_copy = mirrored or request.is_restore
+            proposal.notes_use = transaction is None and (request.is_kept or not is_copy)
             self._propose_raw(proposal, answer)
 
     def mirror_offsets(

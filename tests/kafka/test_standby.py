@@ -23,7 +23,7 @@ from quorumlog.tools.mirror.kafka_source import KafkaSource
 from quorumlog.tools.mirror.native_source import NativeSource
 from quorumlog.tools.mirror.properties import KafkaLogin
 from quorumlog.tools.mirror.run import MirrorRun
-from quorumlog.tools.mirror.source import MirrorError, SourceReplaced
+from quorumlog.tools.mirror.source import Commit, MirrorError, SourceReplaced
 from quorumlog.tools.mirror.target import Target
 from quorumlog.tools.mirror.topics import Options, TopicCopier
 from tests.harness.streams import consuming
@@ -466,7 +466,7 @@ def test_commits_of_many_groups_take_few_round_trips(east, west, mirror_into, mo
     for version in 8, 99:  # a broker that lacks the version is asked as one before Kafka 3.0
         monkeypatch.setattr(kafka_wire.GroupOffsets, "API_VERSION", version)
         trips.clear()
-        assert asyncio.run(read()) == {f"many-{n}": {(topic, 0): (n, "", False)} for n in range(60)}
+        assert asyncio.run(read()) == {f"many-{n}": {(topic, 0): Commit(n, "")} for n in range(60)}
         assert len(trips) <= 4
 
     (mirror := mirror_into(west)).start("--from", east.bootstrap, "--topics", topic)

@@ -203,7 +203,7 @@ class BackupRun:
 
     async def _save_offsets(self, group: str) -> None:
         if (found := await self._remote.describe_group(group)) is not None:
-            self._contents.groups.add(group=group, offsets=[*found.offsets, *found.starts])
+            self._contents.groups.add(group=group, offsets=[*found.offsets, *found.starts], is_kept=found.is_kept)
 
     async def _copy_ahead(self, partition: Partition) -> None:
         """Copy the bulk first, so that the checkpoints lie close together."""

@@ -245,7 +245,8 @@ class RestoreRun:
         async def commit(connection: Connection, seconds: float) -> None:
             for some in _slices(offsets):
                 request = pb.CommitOffsetsRequest(group=saved.group, offsets=some)
-                request.is_restore = feature_level > OLDEST_LEVEL  # a node of release 0.7 would refuse the field
+                # A node of release 0.7 would refuse the field. Without it, the group is kept, as after a reset.
+                request.is_restore = feature_level > OLDEST_LEVEL and not saved.is_kept
                 for result in (await connection.groups.CommitOffsets(request, timeout=seconds)).results:
                     if result.error.code:
                         raise from_wire(result.error)

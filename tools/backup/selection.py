@@ -268,7 +268,7 @@ class _Part:
     def _add_offsets(self, old_id: bytes, new_id: bytes) -> None:
         for group in self._whole.groups:
             if offsets := [one for one in group.offsets if one.partition.topic_id == old_id]:
-                for one in self.contents.groups.add(group=group.group, offsets=offsets).offsets:
+                for one in self.contents.groups.add(group=group.group, offsets=offsets, is_kept=group.is_kept).offsets:
                     one.partition.topic_id = new_id
 
     def _add_bindings(self, queue: pb.AmqpQueue) -> None:

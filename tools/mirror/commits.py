@@ -55,7 +55,7 @@ class CommitCopier:
             wanted = {group: _count_and_cap(group, there[group], reports) for group in there if self._wanted(group)}
             if feature_level < GROUP_STARTS_LEVEL:
                 for commits in wanted.values():
-                    commits.update({key: one._replace(is_start=False) for key, one in commits.items()})
+                    commits.update({key: one._replace(is_start=False, is_kept=False) for key, one in commits.items()})
             if await self._store(wanted, here, topic_ids):
                 here = await self._read(self._target.reader, topic_ids, listed)
             failure = _describe_failures(self._failed) if self._failed else ""
@@ -85,12 +85,18 @@ class CommitCopier:
             here, self._renew_at = {}, monotonic() + RENEW_SECONDS
         changed = defaultdict[str, list[pb.OffsetAndEpoch]](list)
         for group, commits in wanted.items():
-            for key, (offset, metadata, is_start) in commits.items() - here.get(group, {}).items():
+            known = here.get(group, {})
+            for key, commit in commits.items() - known.items():
+                if known.get(key) == commit._replace(is_kept=True):
+                    continue  # the group has also been used here
                 partition = pb.TopicPartition(topic_id=topic_ids[key.topic], partition=key.partition)
                 changed[group].append(
-                    pb.OffsetAndEpoch(partition=partition, offset=offset, metadata=metadata, is_start=is_start)
+                    pb.OffsetAndEpoch(
+                        partition=partition, offset=commit.offset, metadata=commit.metadata, is_start=commit.is_start
+                    )
                 )
-        batches = await self._target.commit_batches(changed) if changed else []
+        kept = {group for group in changed if any(one.is_kept for one in wanted[group].values())}
+        batches = await self._target.commit_batches(changed, kept) if changed else []
 
         async def store(batch: CommitBatch) -> None:
             try:

@@ -176,7 +176,8 @@ class NativeSource:
 
         async def add(listed: pb.GroupSummary) -> None:
             try:
-                found[listed.group] = await self._commits_of(listed, topics)
+                commits = await self._commits_of(listed, topics)
+                found[listed.group] = {key: one._replace(is_kept=listed.is_kept) for key, one in commits.items()}
             except QuorumlogError as error:
                 found[listed.group] = error
 

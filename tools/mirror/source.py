@@ -74,6 +74,8 @@ class Commit(NamedTuple):
     offset: int
     metadata: str
     is_start: bool = False
+    is_kept: bool = False
+    """Whether its group is never taken for a throw-away one."""
 
 
 Commits = dict[str, dict[TopicPartition, Commit] | QuorumlogError]

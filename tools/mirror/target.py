@@ -1,7 +1,7 @@
 """The calls to the cluster that holds the copy. Each follows leader changes, and retries until its timeout."""
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -79,7 +79,9 @@ class Target:
             key.topic, key.partition, lambda to, t: MirrorStub(to.calls).MirrorLog(request, timeout=t), self.timeout
         )
 
-    async def commit_batches(self, offsets: Mapping[str, Sequence[pb.OffsetAndEpoch]]) -> list[CommitBatch]:
+    async def commit_batches(
+        self, offsets: Mapping[str, Sequence[pb.OffsetAndEpoch]], kept: Container[str]
+    ) -> list[CommitBatch]:
         """Batch commits by partition of `__groups`: its groups share a coordinator and one call."""
         listed: pb.ListGroupsResponse = await self.cluster.ask_anyone(
             lambda to, t: to.groups.ListGroups(pb.ListGroupsRequest(), timeout=t), self.timeout
@@ -87,7 +89,9 @@ class Target:
         by_partition, batches = defaultdict[int, list[pb.CommitOffsetsRequest]](list), []
         for group, commits in offsets.items():
             by_partition[partition_for_key(group.encode(), listed.partition_count)] += [
-                pb.CommitOffsetsRequest(group=group, offsets=commits[start : start + REQUEST_ITEMS])
+                pb.CommitOffsetsRequest(
+                    group=group, offsets=commits[start : start + REQUEST_ITEMS], is_kept=group in kept
+                )
                 for start in range(0, len(commits), REQUEST_ITEMS)
             ]
         for requests in by_partition.values():
