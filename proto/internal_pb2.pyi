@@ -2541,12 +2541,15 @@ class StartAnswer(_message.Message):
     IS_EMPTY_FIELD_NUMBER: _builtins.int
     CHOSEN_FIELD_NUMBER: _builtins.int
     IS_PENDING_FIELD_NUMBER: _builtins.int
+    IS_UNWATCHED_FIELD_NUMBER: _builtins.int
     earliest: _builtins.int
     is_empty: _builtins.bool
     chosen: _builtins.int
     """in a verdict: where the member has begun"""
     is_pending: _builtins.bool
     """in a verdict: it may not have begun yet"""
+    is_unwatched: _builtins.bool
+    """in a verdict: this leader has no watch, as after a change of leader"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     def __init__(
@@ -2557,10 +2560,11 @@ class StartAnswer(_message.Message):
         is_empty: _builtins.bool = ...,
         chosen: _builtins.int | None = ...,
         is_pending: _builtins.bool = ...,
+        is_unwatched: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "earliest", b"earliest", "error", b"error", "is_empty", b"is_empty", "is_pending", b"is_pending"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "earliest", b"earliest", "error", b"error", "is_empty", b"is_empty", "is_pending", b"is_pending", "is_unwatched", b"is_unwatched"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__chosen: _TypeAlias = _typing.Literal["chosen"]  # noqa: Y015
     _WhichOneofArgType__chosen: _TypeAlias = _typing.Literal["_chosen", b"_chosen"]  # noqa: Y015

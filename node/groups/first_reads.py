@@ -82,7 +82,9 @@ def certain_starts[K](verdicts: Mapping[K, StartAnswer], earliest: Mapping[K, in
     """Choose from the verdicts on the partitions that one member has asked for.
 
     A client resets all its partitions alike. So a start that passes over records counts only if they all do.
+    A partition whose watch was lost tells nothing about the others.
     """
+    watched_count = sum(not one.is_unwatched for one in verdicts.values())
     chosen = {key: one.chosen for key, one in verdicts.items() if one.HasField("chosen")}
     from_beginning = {key: offset for key, offset in chosen.items() if offset <= earliest[key]}
-    return from_beginning if from_beginning or len(chosen) < len(verdicts) else chosen
+    return from_beginning if from_beginning or len(chosen) < watched_count else chosen

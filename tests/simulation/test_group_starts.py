@@ -15,7 +15,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.helpers.kafka import at_coordinator, send, with_kafka
 from tests.simulation.helpers.security import change_security
-from tests.simulation.scenes import answer, leader, restart, with_topic
+from tests.simulation.scenes import answer, leader, others, restart, with_topic
 from tests.simulation.share_client import ShareClient
 
 pytestmark = pytest.mark.slow
@@ -295,6 +295,19 @@ def test_a_busy_leader_still_gives_starts(monkeypatch):
     world.run(10)
     member.commit(0, 5)
     assert member.offsets(2) == [5, 5]
+
+
+def test_a_leader_that_moves_during_the_watch_costs_only_its_own_partitions_start():
+    world, _ = with_history(5, 5, 5)
+    member = Reader(world)
+    member.join(3)
+    begins(LATEST, LATEST, LATEST)(member)
+    old = leader(world, 2)
+    request = pb.TransferLeadershipRequest(topic="t", partition=2, to_node_id=others(world, old)[0].node_id)
+    ask(world, old, "transfer_leadership", request)
+    world.run(10)
+    member.commit(0, 5)
+    assert member.offsets(3) == [5, 5, NONE]
 
 
 def test_a_group_from_before_the_level_gets_the_partitions_that_are_added_after_it():

@@ -115,7 +115,7 @@ class StartWatches(Service):
             return StartAnswer(error=_moved())
         watch = self._watches.get((query.user, query.client_id), {}).get(TopicPartition.of(query.partition))
         if watch is None or not watch.leader.active or query.member not in watch.reads.members:
-            return StartAnswer()
+            return StartAnswer(is_unwatched=True)
         verdict = watch.reads.verdict()
         if not verdict.is_pending:
             watch.undecided.discard(query.member)
