@@ -233,9 +233,30 @@ def test_a_run_that_never_committed_leaves_no_start_for_one_that_reads_from_the_
     assert second.join(2) == [NONE, NONE]
     begins(EARLIEST, EARLIEST)(second)
     second.commit(0, 1)
-    assert second.offsets(2) == [1, NONE]
-    world.run(3)
+    assert not any(one.chosen for one in stored(world).starts.values())
     assert second.offsets(2) == [1, 0]
+
+
+def test_a_member_whose_connection_breaks_gets_its_starts_if_its_heartbeats_go_on():
+    def heartbeat(epoch, **fields):
+        return member.call("ConsumerGroupHeartbeat", group_id="g", member_id="m", member_epoch=epoch, **fields)
+
+    world, _ = with_history(5, 5)
+    member = Reader(world)
+    answer = heartbeat(0, rebalance_timeout_ms=3000, subscribed_topic_names=["t"], topic_partitions=[])
+    while not (answer["assignment"] and answer["assignment"]["topic_partitions"]):
+        world.run(0.1)
+        answer = heartbeat(answer["member_epoch"])
+    member.offsets(2)
+    member.die()  # as librdkafka does when a heartbeat has waited for a second behind that request
+    begins(LATEST, LATEST)(member)
+    for _ in range(8):
+        world.run(1)
+        heartbeat(answer["member_epoch"])
+    member.id = "m"
+    member.generation = answer["member_epoch"]
+    member.commit(0, 5)
+    assert member.offsets(2) == [5, 5]
 
 
 def test_a_quick_restart_waits_for_the_start_of_the_run_before():
@@ -248,6 +269,15 @@ def test_a_quick_restart_waits_for_the_start_of_the_run_before():
     first.die()
     send(world, 3, 1)
     assert Reader(world).join(2) == [5, 5]
+
+
+def test_a_repeated_request_for_offsets_waits_for_a_start_too():
+    world, _ = with_history(5, 5)
+    member = Reader(world)
+    member.join(2)
+    begins(LATEST, LATEST)(member)
+    member.commit(0, 5)
+    assert member.offsets(2) == [5, 5]
 
 
 @pytest.mark.parametrize(("committed", "expected"), [(True, [6, 5, 0]), (False, [NONE] * 3)])

@@ -38,6 +38,8 @@ ASSIGNED_SECONDS: Final = 10.0
 """A member that asks for its offsets later than this after a rebalance may have begun already."""
 VERDICT_PAUSES: Final = (2.0, 1.0, 1.0, 2.0)
 """Before each request for a verdict. The first gives a slow member time to contradict a client that looks like it."""
+HEARTBEAT_WAIT_SECONDS: Final = 3.0
+"""How long a member that has closed its connection gets to show that it is alive."""
 VERDICT_WAIT_SECONDS: Final = 3.0
 """How long a partition's next owner waits for the verdict on its last one."""
 
@@ -234,7 +236,7 @@ class GroupStarts(Service):
         if group.size and self._context.catalogue.security.enabled:
             self._note_permitted(group, uncommitted, asker)
         owners = self._new_owners(group, uncommitted, asker.client)
-        if not owners and not any(one in group.missed for one in uncommitted):
+        if not (owners or self._awaits_verdict(group) or any(one in group.missed for one in uncommitted)):
             go_on({})
             return
         earliest: dict[TopicPartition, int] = {}
@@ -272,7 +274,7 @@ class GroupStarts(Service):
         clock = self._context.clock
         answer_at = clock.now() + OFFSET_FETCH_SECONDS
         deadline = clock.now() + VERDICT_WAIT_SECONDS
-        while owners and self._deciding[group.name] and group.has_committed() and clock.now() < deadline:
+        while self._awaits_verdict(group) and clock.now() < deadline:
             await self._context.tasks.sleep(0.05)
         if self._has_new_topics(group):
             await self._note_topics([group.name])
@@ -290,6 +292,10 @@ class GroupStarts(Service):
             self._deciding[group.name] += 1
             deciding = self._decide(group, watched, owners, earliest, asker)
             self._spawn(deciding, partial(self._end_deciding, group.name))
+
+    def _awaits_verdict(self, group: Group) -> bool:
+        """Whether a start may be about to count. A request for offsets waits for that, also if it is a retry."""
+        return group.name in self._deciding and group.has_committed()
 
     def _end_deciding(self, name: str) -> None:
         self._deciding[name] -= 1
@@ -313,7 +319,7 @@ class GroupStarts(Service):
             if pending := {one: watched[one] for one in watched if verdicts[one].is_pending}:
                 await self._context.tasks.sleep(seconds)
                 verdicts |= await self._ask(pending, VERDICT_SECONDS)
-        if not asker.is_connected() and len(group.offsets) == commits_before:
+        if not await self._is_alive(group, owners.values(), asker, commits_before):
             return  # it may have died before it began, so that the leaders have seen only another client
         starts: dict[bytes, TopicStarts] = {}
         choosers = []
@@ -325,6 +331,20 @@ class GroupStarts(Service):
                 chooser = StartChooser(partition=partition.stored(), topic=named.name, member_id=owners[partition])
                 choosers.append(chooser)
         await Callback[bool](partial(self._store, group, list(starts.values()), choosers=choosers))
+
+    async def _is_alive(self, group: Group, member_ids: Iterable[str], asker: Asker, commits_before: int) -> bool:
+        """librdkafka closes a connection on which a heartbeat has waited for a second, and goes on with a new one."""
+        clock = self._context.clock
+        since = clock.now()
+        members = set(member_ids)
+        while not asker.is_connected() and len(group.offsets) == commits_before:
+            at = self._groups.coordinator_here(group.name)
+            if at is None or not members <= group.members.keys() or clock.now() > since + HEARTBEAT_WAIT_SECONDS:
+                return False
+            if all(at.has_heard_from(group.name, member_id, since) for member_id in members):
+                break
+            await self._context.tasks.sleep(0.05)
+        return True
 
 
 def _lacks_position(group: Group, partition: TopicPartition) -> bool:

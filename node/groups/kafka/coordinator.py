@@ -40,6 +40,10 @@ class KafkaCoordinator(MixedCoordinator):
         """Whether a share group of this name exists."""
         return name in self.state.groups and self.state.groups[name].share
 
+    def has_heard_from(self, name: str, member_id: str, since: float) -> bool:
+        """Whether a member of the consumer protocol has sent a heartbeat after this time."""
+        return self._liveness.has_answered(name, member_id, since)
+
     def consumer_heartbeat(self, name: str, beat: Heartbeat, reply: Reply, now: float) -> None:
         """Takes ShareGroupHeartbeat too, whose members are given no partitions here."""
         if (group := self.state.groups.get(name)) is not None and group.share != bool(beat.share_timeout_ms):
