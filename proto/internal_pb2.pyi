@@ -2502,6 +2502,7 @@ class StartQuery(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     WANTS_VERDICT_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     raft_group_id: _builtins.int
     member: _builtins.str
     """if set, watch where this Kafka member begins; unique among all groups"""
@@ -2511,6 +2512,8 @@ class StartQuery(_message.Message):
     host: _builtins.str
     wants_verdict: _builtins.bool
     """of the watch that an earlier query has begun"""
+    term: _builtins.int
+    """with `wants_verdict`: from the answer to that query"""
     @_builtins.property
     def partition(self) -> Global___TopicPartitionId: ...
     def __init__(
@@ -2523,10 +2526,11 @@ class StartQuery(_message.Message):
         client_id: _builtins.str = ...,
         host: _builtins.str = ...,
         wants_verdict: _builtins.bool = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "host", b"host", "member", b"member", "partition", b"partition", "raft_group_id", b"raft_group_id", "user", b"user", "wants_verdict", b"wants_verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_id", b"client_id", "host", b"host", "member", b"member", "partition", b"partition", "raft_group_id", b"raft_group_id", "term", b"term", "user", b"user", "wants_verdict", b"wants_verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2542,6 +2546,7 @@ class StartAnswer(_message.Message):
     CHOSEN_FIELD_NUMBER: _builtins.int
     IS_PENDING_FIELD_NUMBER: _builtins.int
     IS_UNWATCHED_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
     earliest: _builtins.int
     is_empty: _builtins.bool
     chosen: _builtins.int
@@ -2549,7 +2554,9 @@ class StartAnswer(_message.Message):
     is_pending: _builtins.bool
     """in a verdict: it may not have begun yet"""
     is_unwatched: _builtins.bool
-    """in a verdict: this leader has no watch, as after a change of leader"""
+    """in a verdict: the watch was lost, because the leader has changed"""
+    term: _builtins.int
+    """of the leader that has begun a watch"""
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
     def __init__(
@@ -2561,10 +2568,11 @@ class StartAnswer(_message.Message):
         chosen: _builtins.int | None = ...,
         is_pending: _builtins.bool = ...,
         is_unwatched: _builtins.bool = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "earliest", b"earliest", "error", b"error", "is_empty", b"is_empty", "is_pending", b"is_pending", "is_unwatched", b"is_unwatched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_chosen", b"_chosen", "chosen", b"chosen", "earliest", b"earliest", "error", b"error", "is_empty", b"is_empty", "is_pending", b"is_pending", "is_unwatched", b"is_unwatched", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__chosen: _TypeAlias = _typing.Literal["chosen"]  # noqa: Y015
     _WhichOneofArgType__chosen: _TypeAlias = _typing.Literal["_chosen", b"_chosen"]  # noqa: Y015

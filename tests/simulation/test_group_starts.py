@@ -48,6 +48,25 @@ class Reader:
         self.call("SyncGroup", group_id=self.group, member_id=self.id, generation_id=self.generation, assignments=mine)
         return self.offsets(partitions)
 
+    def join_by_heartbeats(self):
+        self.id = "m"
+        self.generation = 0
+        answer = self.heartbeat(rebalance_timeout_ms=3000, subscribed_topic_names=["t"], topic_partitions=[])
+        while not (answer["assignment"] and answer["assignment"]["topic_partitions"]):
+            self.world.run(0.1)
+            answer = self.heartbeat()
+
+    def heartbeat(self, **fields):
+        sender = {"group_id": self.group, "member_id": self.id, "member_epoch": self.generation}
+        answer = self.call("ConsumerGroupHeartbeat", **sender, **fields)
+        self.generation = answer["member_epoch"]
+        return answer
+
+    def keep_alive(self, seconds):
+        for _ in range(seconds):
+            self.world.run(1)
+            self.heartbeat()
+
     def offsets(self, partitions):
         topics = partitions and [{"name": "t", "partition_indexes": range(partitions)}]
         [group] = self.call("OffsetFetch", groups=[{"group_id": self.group, "topics": topics}])["groups"]
@@ -117,6 +136,17 @@ def trim(world, partition, offset):
 def change_coordinator(world):
     restart(world, at_coordinator(world, "g").node)
     world.run(5)
+
+
+def answer_late(monkeypatch, seconds):
+    """Make the partitions' leaders slow to answer a coordinator. Call it before the nodes start."""
+    serve = StartWatches._serve
+
+    def serve_late(watches, query, reply):
+        timers = watches._context.timers
+        timers.at(watches._context.clock.now() + seconds, partial(serve, watches, query, reply))
+
+    monkeypatch.setattr(StartWatches, "_serve", serve_late)
 
 
 def stored(world):
@@ -238,23 +268,29 @@ def test_a_run_that_never_committed_leaves_no_start_for_one_that_reads_from_the_
 
 
 def test_a_member_whose_connection_breaks_gets_its_starts_if_its_heartbeats_go_on():
-    def heartbeat(epoch, **fields):
-        return member.call("ConsumerGroupHeartbeat", group_id="g", member_id="m", member_epoch=epoch, **fields)
-
     world, _ = with_history(5, 5)
     member = Reader(world)
-    answer = heartbeat(0, rebalance_timeout_ms=3000, subscribed_topic_names=["t"], topic_partitions=[])
-    while not (answer["assignment"] and answer["assignment"]["topic_partitions"]):
-        world.run(0.1)
-        answer = heartbeat(answer["member_epoch"])
+    member.join_by_heartbeats()
     member.offsets(2)
     member.die()  # as librdkafka does when a heartbeat has waited for a second behind that request
     begins(LATEST, LATEST)(member)
-    for _ in range(8):
-        world.run(1)
-        heartbeat(answer["member_epoch"])
-    member.id = "m"
-    member.generation = answer["member_epoch"]
+    member.keep_alive(seconds=8)
+    member.commit(0, 5)
+    assert member.offsets(2) == [5, 5]
+
+
+def test_of_a_request_for_offsets_that_was_given_up_and_its_retry_only_the_retry_is_watched(monkeypatch):
+    answer_late(monkeypatch, seconds=1.5)
+    world, _ = with_history(5, 5)
+    member = Reader(world)
+    member.join_by_heartbeats()
+    asked = {"group_id": "g", "topics": [{"name": "t", "partition_indexes": [0, 1]}]}
+    member.connection(at_coordinator(world, "g").node, "coordinator").send("OffsetFetch", groups=[asked])
+    world.run(1)
+    member.die()
+    assert member.offsets(2) == [NONE, NONE]
+    begins(LATEST, LATEST)(member)
+    member.keep_alive(seconds=8)
     member.commit(0, 5)
     assert member.offsets(2) == [5, 5]
 
@@ -311,13 +347,7 @@ def test_only_a_member_that_may_read_a_topic_makes_its_group_hold_it(operation):
 
 
 def test_a_busy_leader_still_gives_starts(monkeypatch):
-    serve = StartWatches._serve
-
-    def serve_late(watches, query, reply):
-        timers = watches._context.timers
-        timers.at(watches._context.clock.now() + 2.5, partial(serve, watches, query, reply))
-
-    monkeypatch.setattr(StartWatches, "_serve", serve_late)
+    answer_late(monkeypatch, seconds=2.5)
     world, _ = with_history(5, 5)
     member = Reader(world)
     member.join(2)

@@ -58,8 +58,8 @@ class Asker(NamedTuple):
 @dataclass(slots=True)
 class _Rebalance:
     at: float
-    asked: set[TopicPartition] = field(default_factory=set)
-    """The partitions whose owners have asked for their offsets since. Only the first time precedes their choice."""
+    answered: set[TopicPartition] = field(default_factory=set)
+    """The partitions whose owners have been told their offsets since. Only the first time precedes their choice."""
 
 
 class GroupStarts(Service):
@@ -256,11 +256,9 @@ class GroupStarts(Service):
         rebalance = self._rebalances.get(group.name)
         if rebalance is None:
             return {}
-        unknown = [one for one in partitions if one not in rebalance.asked and _lacks_position(group, one)]
+        unknown = [one for one in partitions if one not in rebalance.answered and _lacks_position(group, one)]
         owned = subscribed.owned_by_client(group, client.client_id, client.host, self._groups.topics) if unknown else {}
-        owners = {one: owned[one] for one in unknown if one in owned}
-        rebalance.asked.update(owners)
-        return owners
+        return {one: owned[one] for one in unknown if one in owned}
 
     async def _look(
         self,
@@ -288,6 +286,12 @@ class GroupStarts(Service):
         answers = await self._ask(overtaken | watches, max(answer_at - clock.now(), ASK_SECONDS))
         earliest.update((partition, answer.earliest) for partition, answer in answers.items())
         await self._store_empty(group, answers)
+        if not asker.is_connected():
+            return  # the member cannot begin without the answer, so its retry is the request to watch
+        if (rebalance := self._rebalances.get(group.name)) is not None:
+            rebalance.answered.update(owners)
+        for partition in watches.keys() & answers.keys():
+            watches[partition].term = answers[partition].term
         if watched := {one: watches[one] for one in watches if one in answers and not answers[one].is_empty}:
             self._deciding[group.name] += 1
             deciding = self._decide(group, watched, owners, earliest, asker)

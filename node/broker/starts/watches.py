@@ -86,8 +86,13 @@ class StartWatches(Service):
                 reply(StartAnswer(error=earliest.error if earliest.error.code else latest.error))
                 return
             is_empty = earliest.offset == max(latest.offset, latest.high_watermark)
-            error = self._watch(query, latest.offset) if query.member and not is_empty else None
-            reply(StartAnswer(error=error, earliest=earliest.offset, is_empty=is_empty))
+            if not query.member or is_empty:
+                reply(StartAnswer(earliest=earliest.offset, is_empty=is_empty))
+            elif (leader := self._context.leaders.serving.get(query.raft_group_id)) is None:
+                reply(StartAnswer(error=_moved()))
+            else:
+                self._watch(leader, query, latest.offset)
+                reply(StartAnswer(earliest=earliest.offset, term=leader.term))
 
         topic_id, number = TopicPartition.of(query.partition)
         request = pb.ListOffsetsRequest()
@@ -95,9 +100,7 @@ class StartWatches(Service):
         request.partitions.add(topic_id=topic_id, partition=number, latest=True, isolation=pb.READ_COMMITTED)
         self._offsets.list_offsets(request, on_listed)
 
-    def _watch(self, query: StartQuery, end: int) -> pb.Error | None:
-        if (leader := self._context.leaders.serving.get(query.raft_group_id)) is None:
-            return _moved()
+    def _watch(self, leader: LeaderTerm, query: StartQuery, end: int) -> None:
         watches = self._watches.setdefault((query.user, query.client_id), {})
         partition = TopicPartition.of(query.partition)
         watch = watches.get(partition)
@@ -108,14 +111,15 @@ class StartWatches(Service):
         watch.undecided.add(query.member)
         watch.reads.members.add(query.member)
         watch.reads.hosts.add(query.host)
-        return None
 
     def _verdict(self, query: StartQuery) -> StartAnswer:
-        if query.raft_group_id not in self._context.leaders.serving:
+        if (leader := self._context.leaders.serving.get(query.raft_group_id)) is None:
             return StartAnswer(error=_moved())
+        if leader.term != query.term:
+            return StartAnswer(is_unwatched=True)
         watch = self._watches.get((query.user, query.client_id), {}).get(TopicPartition.of(query.partition))
         if watch is None or not watch.leader.active or query.member not in watch.reads.members:
-            return StartAnswer(is_unwatched=True)
+            return StartAnswer()
         verdict = watch.reads.verdict()
         if not verdict.is_pending:
             watch.undecided.discard(query.member)
