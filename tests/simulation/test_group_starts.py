@@ -288,7 +288,10 @@ def test_of_a_request_for_offsets_that_was_given_up_and_its_retry_only_the_retry
     member.connection(at_coordinator(world, "g").node, "coordinator").send("OffsetFetch", groups=[asked])
     world.run(1)
     member.die()
+    world.run(1)
+    asked_at = world.clock.now()
     assert member.offsets(2) == [NONE, NONE]
+    assert world.clock.now() < asked_at + 1  # or librdkafka would give this one up too
     begins(LATEST, LATEST)(member)
     member.keep_alive(seconds=8)
     member.commit(0, 5)

@@ -60,6 +60,8 @@ class _Rebalance:
     at: float
     answered: set[TopicPartition] = field(default_factory=set)
     """The partitions whose owners have been told their offsets since. Only the first time precedes their choice."""
+    watching: dict[TopicPartition, StartAnswer] = field(default_factory=dict)
+    """The leaders' answers for a request that its member has given up. With them, the retry need not wait again."""
 
 
 class GroupStarts(Service):
@@ -270,6 +272,7 @@ class GroupStarts(Service):
     ) -> None:
         """Store the starts of empty partitions, begin to watch the others, and fill in `earliest`."""
         clock = self._context.clock
+        rebalance = self._rebalances.get(group.name) or _Rebalance(clock.now())
         answer_at = clock.now() + OFFSET_FETCH_SECONDS
         deadline = clock.now() + VERDICT_WAIT_SECONDS
         while self._awaits_verdict(group) and clock.now() < deadline:
@@ -283,13 +286,15 @@ class GroupStarts(Service):
             if _lacks_position(group, partition)
         }
         overtaken = {one: StartQuery() for one in uncommitted if one in group.missed and group.start(one) is not None}
-        answers = await self._ask(overtaken | watches, max(answer_at - clock.now(), ASK_SECONDS))
+        answers = {one: rebalance.watching.pop(one) for one in watches if one in rebalance.watching}
+        queries = {one: query for one, query in (overtaken | watches).items() if one not in answers}
+        answers |= await self._ask(queries, max(answer_at - clock.now(), ASK_SECONDS))
         earliest.update((partition, answer.earliest) for partition, answer in answers.items())
         await self._store_empty(group, answers)
-        if not asker.is_connected():
-            return  # the member cannot begin without the answer, so its retry is the request to watch
-        if (rebalance := self._rebalances.get(group.name)) is not None:
-            rebalance.answered.update(owners)
+        if not asker.is_connected():  # the member cannot begin without the answer, so its retry is the one to watch
+            rebalance.watching.update((one, answers[one]) for one in watches if one in answers)
+            return
+        rebalance.answered.update(owners)
         for partition in watches.keys() & answers.keys():
             watches[partition].term = answers[partition].term
         if watched := {one: watches[one] for one in watches if one in answers and not answers[one].is_empty}:
