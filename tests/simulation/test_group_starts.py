@@ -73,6 +73,12 @@ class Reader:
         assert not group["error_code"]
         return [row["committed_offset"] for topic in group["topics"] for row in topic["partitions"]]
 
+    def give_up_on_offsets(self, partitions):
+        asked = {"group_id": self.group, "topics": [{"name": "t", "partition_indexes": range(partitions)}]}
+        self.connection(at_coordinator(self.world, self.group).node, "coordinator").send("OffsetFetch", groups=[asked])
+        self.world.run(1)
+        self.die()
+
     def begin(self, partition, where, fetch=True):
         """`where` is a reset policy, or an offset."""
         client = self.connection(leader(self.world, partition), "fetch")
@@ -284,10 +290,7 @@ def test_of_a_request_for_offsets_that_was_given_up_and_its_retry_only_the_retry
     world, _ = with_history(5, 5)
     member = Reader(world)
     member.join_by_heartbeats()
-    asked = {"group_id": "g", "topics": [{"name": "t", "partition_indexes": [0, 1]}]}
-    member.connection(at_coordinator(world, "g").node, "coordinator").send("OffsetFetch", groups=[asked])
-    world.run(1)
-    member.die()
+    member.give_up_on_offsets(2)
     world.run(1)
     asked_at = world.clock.now()
     assert member.offsets(2) == [NONE, NONE]
@@ -296,6 +299,28 @@ def test_of_a_request_for_offsets_that_was_given_up_and_its_retry_only_the_retry
     member.keep_alive(seconds=8)
     member.commit(0, 5)
     assert member.offsets(2) == [5, 5]
+
+
+def test_a_retry_does_not_wait_again_for_a_leader_that_has_not_answered(monkeypatch):
+    serve = StartWatches._serve
+
+    def serve_all_but_one(watches, query, reply):
+        if query.partition.partition != 2:
+            serve(watches, query, reply)
+
+    monkeypatch.setattr(StartWatches, "_serve", serve_all_but_one)
+    world, _ = with_history(5, 5, 5)
+    member = Reader(world)
+    member.join_by_heartbeats()
+    member.give_up_on_offsets(3)
+    member.keep_alive(seconds=5)
+    asked_at = world.clock.now()
+    assert member.offsets(3) == [NONE] * 3
+    assert world.clock.now() < asked_at + 1
+    begins(LATEST, LATEST, LATEST)(member)
+    member.keep_alive(seconds=8)
+    member.commit(0, 5)
+    assert member.offsets(3) == [5, 5, NONE]
 
 
 def test_a_quick_restart_waits_for_the_start_of_the_run_before():

@@ -60,8 +60,8 @@ class _Rebalance:
     at: float
     answered: set[TopicPartition] = field(default_factory=set)
     """The partitions whose owners have been told their offsets since. Only the first time precedes their choice."""
-    watching: dict[TopicPartition, StartAnswer] = field(default_factory=dict)
-    """The leaders' answers for a request that its member has given up. With them, the retry need not wait again."""
+    watching: dict[TopicPartition, StartAnswer | None] = field(default_factory=dict)
+    """The leaders' answers for a request that was given up, so that its retry need not wait. None: no answer came."""
 
 
 class GroupStarts(Service):
@@ -286,13 +286,14 @@ class GroupStarts(Service):
             if _lacks_position(group, partition)
         }
         overtaken = {one: StartQuery() for one in uncommitted if one in group.missed and group.start(one) is not None}
-        answers = {one: rebalance.watching.pop(one) for one in watches if one in rebalance.watching}
-        queries = {one: query for one, query in (overtaken | watches).items() if one not in answers}
+        known = {one: rebalance.watching[one] for one in watches if one in rebalance.watching}
+        answers = {one: answer for one, answer in known.items() if answer is not None}
+        queries = {one: query for one, query in (overtaken | watches).items() if one not in known}
         answers |= await self._ask(queries, max(answer_at - clock.now(), ASK_SECONDS))
         earliest.update((partition, answer.earliest) for partition, answer in answers.items())
         await self._store_empty(group, answers)
         if not asker.is_connected():  # the member cannot begin without the answer, so its retry is the one to watch
-            rebalance.watching.update((one, answers[one]) for one in watches if one in answers)
+            rebalance.watching.update((one, answers.get(one)) for one in watches if rebalance.watching.get(one) is None)
             return
         rebalance.answered.update(owners)
         for partition in watches.keys() & answers.keys():
