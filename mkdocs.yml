@@ -145,6 +145,8 @@ nav:
           - Repair and recovery: contributors/recovery.md
           - Backup format: contributors/backup.md
           - Archive format: contributors/archive.md
+          - Archiver: contributors/archiver.md
+          - Iceberg table: contributors/iceberg.md
           - Overload: contributors/overload.md
           - TLS and monitoring: contributors/operations.md
           - Token logins: contributors/tokens.md

@@ -1,1 +1,1 @@
-"""The archive's commands, which copy, trim, expire and restore. See docs/contributors/archive.md."""
+"""The archive's commands, which copy, trim, expire and restore. See docs/contributors/archiver.md."""
