@@ -17,11 +17,37 @@ NOT_CLIENT = {"__main__", "chaos", "cli", "common", "django", "node", "proto", "
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 SEE_ASYNCIO = re.compile(r"[;,.]\s+[sS]ee\s+`quorumlog\.aio[\w.]*`")
 ABOUT_ASYNCIO = re.compile(r"(?!\w+:\n| ).*(await|event loop|cancelled)", re.DOTALL)
+FIRST = ["Producer", "Consumer", "Worker", "Job", "Record", "connect", "Client"]
+"""The names of `quorumlog` that open the page, in their order."""
+FACTORIES = {quorumlog.Producer: "producer", quorumlog.Consumer: "consumer", quorumlog.Worker: "worker"}
+"""The method of `Client` that makes each class. It takes the settings, so it stands just before its class."""
+INTERNAL = {
+    # Only the package calls these, or `logging` does.
+    "quorumlog.sync.leave_all",
+    "quorumlog.aio.Connecting",
+    "Client.topics.is_trimmed_by_archiver",
+    "Client.acls.export_state",
+    "Client.acls.import_state",
+    "LogHandler.emit",
+    "LogHandler.format",
+    "LogHandler.handle",
+    "SettleFuture.call_back",
+    "SettleFuture.finish",
+    "SettleFuture.on_done",
+    "SettleFuture.wait",
+    "SettleFuture.wait_async",
+    # `Client.schedules` and `Client.transactions` describe these.
+    "quorumlog.aio.Schedules",
+    "quorumlog.aio.Transactions",
+}
+"""Headings that the page leaves out."""
 
 
 def page():
     yield "# Python API reference"
     yield (
+        "A [client](#quorumlogconnect) makes [producers](#clientproducer), [consumers](#clientconsumer) and "
+        "[workers](#clientworker), which take [jobs](#quorumlogjob). "
         "See also the [guide](../python/python-client.md) and the [exceptions](errors.md). Signatures are those of the "
         "blocking client. `quorumlog.aio` has the same methods, with `async for`, and with `await` where a signature "
         "is marked `# awaitable`. Unless a call says otherwise, its `timeout` is for the whole call."
@@ -57,6 +83,11 @@ def describe_exports():
     exported = exports()
     seen = dict(exported)  # the classes and methods that have a section, and the name of each one's class
     for thing, name in exported.items():
+        if name in INTERNAL:
+            continue
+        if factory := FACTORIES.get(thing):
+            yield f"## `Client.{factory}`"
+            yield from describe_function(getattr(quorumlog.Client, factory), getattr(quorumlog.aio.Client, factory))
         twin = getattr(quorumlog.aio, thing.__name__, None)
         if thing is twin and hasattr(quorumlog, thing.__name__) and name.startswith("quorumlog.aio."):
             continue
@@ -68,7 +99,7 @@ def describe_exports():
 
 
 def exports():
-    """Public classes and functions by their shortest name, those of the blocking client first."""
+    """Public classes and functions by their shortest name: `FIRST`, then the blocking client, then the others."""
     names = [f"quorumlog.{one.name}" for one in pkgutil.iter_modules(quorumlog.__path__) if one.name not in NOT_CLIENT]
     found = {}
     for module in map(importlib.import_module, ["quorumlog", *names]):
@@ -76,7 +107,8 @@ def exports():
             if is_ours(thing := getattr(module, name)):
                 found.setdefault(thing, f"{module.__name__}.{name}")
     order = sorted(found, key=lambda thing: (".sync." not in thing.__module__, inspect.isclass(thing)))
-    return {thing: found[thing] for thing in order}
+    first = [getattr(quorumlog, name) for name in FIRST]
+    return {thing: found[thing] for thing in first + order}
 
 
 def is_ours(thing):
@@ -135,6 +167,9 @@ def describe_class(name, cls, twin, seen):
         yield "\n".join(f"- {attribute}" for attribute, _ in attributes)
     short = name.removeprefix("quorumlog.")
     for member_name, method in methods.items():
+        is_factory = cls is quorumlog.Client and member_name in FACTORIES.values()
+        if is_factory or f"{short}.{member_name}" in INTERNAL:
+            continue
         yield f"### `{short}.{member_name}`"
         if (first_owner := seen.setdefault(method, short)) == short:
             yield from describe_function(method, getattr(twin, member_name, None))

@@ -1,12 +1,13 @@
 """The generated references match the code."""
 
 import pydoc
+import re
 
 import pytest
 
 import quorumlog
 from tests.docs import blocking_docstrings, reference
-from tests.docs.markdown import REFERENCE
+from tests.docs.markdown import FENCE, REFERENCE
 
 
 @pytest.fixture(scope="module")
@@ -21,6 +22,16 @@ def test_the_references_are_up_to_date(pages):
 def test_every_exported_name_is_documented(pages):
     text = pages["api.md"] + pages["errors.md"]
     assert [name for name in quorumlog.__all__ if f"`quorumlog.{name}" not in text and f"`{name}`" not in text] == []
+
+
+def test_the_api_reference_begins_with_producer_consumer_worker_and_job(pages):
+    classes = re.findall(r"^## `quorumlog\.(\w+)`", pages["api.md"], re.MULTILINE)
+    assert classes[:4] == ["Producer", "Consumer", "Worker", "Job"]
+
+
+def test_no_signature_of_the_api_reference_has_a_private_argument_or_a_type_of_the_protocol(pages):
+    signatures = "".join(fence["code"] for fence in FENCE.finditer(pages["api.md"]))
+    assert re.findall(r"\bpb\.\w+|\b_\w+", signatures) == []
 
 
 def test_nested_methods_and_commands_are_found_with_their_arguments(pages):
