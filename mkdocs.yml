@@ -56,12 +56,14 @@ nav:
           - Rate limits and keys: messaging/queue-limits.md
           - Find, retry and remove: messaging/finding.md
           - Workers: messaging/workers.md
-          - Delays, schedules and requests: messaging/scheduling.md
+          - Request and reply: messaging/request-reply.md
+          - Delays and schedules: messaging/scheduling.md
           - Transactions: messaging/transactions.md
           - Retention and compression: messaging/retention.md
           - Deleting without accidents: messaging/deleting.md
           - The archive: messaging/archive.md
-          - Compaction and tables: messaging/compaction.md
+          - Compaction: messaging/compaction.md
+          - Tables: messaging/tables.md
           - Lost, duplicated and late messages: messaging/delivery.md
       - Kafka:
           - Kafka clients: kafka/kafka.md
