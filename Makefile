@@ -16,7 +16,7 @@ FUZZ_LOCK := requirements/fuzz.lock
 # an input because a strict editable install links file by file (in exchange, type checkers see the package).
 stamp = .venv/.locked-$(shell cat $(1) | sha256sum | cut -c1-16)
 TREE_HASH := $(shell { cat pyproject.toml $(LOCK); \
-	find chaos cli client common integrations node proto raft tools -name '*.py' -o -name '*.pyi' | LC_ALL=C sort; } \
+	find chaos cli client common console integrations node proto raft tools -name '*.py' -o -name '*.pyi' | LC_ALL=C sort; } \
 	| sha256sum | cut -c1-16)
 # The small lock serves if the demo or the shop is the only goal and the full one is not installed.
 NEEDED_LOCK := $(if $(filter-out demo shop setup-demo,$(MAKECMDGOALS))$(wildcard $(call stamp,$(LOCK))),$(LOCK),$(DEMO_LOCK))

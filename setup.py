@@ -15,7 +15,7 @@ def packages() -> list[str]:
     """Each folder that pyproject.toml gives an import name, and the packages within it."""
     folders = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"]
     if missing := [folder for folder in folders.values() if not Path(folder).is_dir()]:
-        # The installer of 0.7 builds from a copy of only those folders that its own release has.
+        # An older installer builds from a copy of only those folders that its own release has.
         raise SystemExit(
             f"this copy of the source lacks {', '.join(missing)}. If an older quorumlog has made it, use the new "
             "clone's own installer: sudo deploy/quorumlog-host upgrade ."

@@ -20,6 +20,7 @@ from quorumlog.node.config.memory_limit import memory_bytes_here
 from quorumlog.node.config.oidc import check_oidc_files
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.config.sources import load_config, misspelt_in
+from quorumlog.node.console.launcher import check_installed
 from quorumlog.node.dev.bridges import ROCKETMQ_PORT
 from quorumlog.node.dev.cluster import DevCluster
 from quorumlog.node.dev.ports import DEV_LISTENERS
@@ -28,7 +29,6 @@ from quorumlog.node.runtime.event_loop import EventLoop
 from quorumlog.node.runtime.file_modes import private_files
 from quorumlog.node.runtime.pidfile import pid_file
 from quorumlog.node.runtime.systemd import Notifier
-from quorumlog.node.web.launcher import check_installed
 
 GC_THRESHOLD = 50_000
 """Allocations between collections of the youngest generation: batches come and go by reference counts, and a collection

@@ -29,6 +29,7 @@ from quorumlog.node.config.listeners import TCP_LISTENERS
 from quorumlog.node.config.loopback import loopback_findings
 from quorumlog.node.config.oidc import shared_settings
 from quorumlog.node.config.settings import NodeConfig
+from quorumlog.node.console.launcher import ConsoleLauncher
 from quorumlog.node.errors import PortTaken, StorageFailed
 from quorumlog.node.listeners.amqp.connection import amqp_connections
 from quorumlog.node.listeners.grpc.servers import Servers
@@ -61,7 +62,6 @@ from quorumlog.node.storage.startup.open import open_node
 from quorumlog.node.storage.startup.quarantine import ScratchCopies
 from quorumlog.node.telemetry.exposure import login_findings, warn_of_logins
 from quorumlog.node.telemetry.telemetry import Telemetry
-from quorumlog.node.web.launcher import ConsoleLauncher
 from quorumlog.proto import activity_pb2, client_pb2, internal_pb2, peer_pb2
 from quorumlog.proto.errors import make_error
 from quorumlog.raft import NodeId

@@ -22,12 +22,12 @@ from quorumlog.node.config.fields import FIELDS, USUAL_MEMORY_BYTES
 from quorumlog.node.config.listeners import SCHEMA_REGISTRY, WEB_LISTENERS, Listener
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.config.sources import load_config
+from quorumlog.node.console.options import how_to_install, is_installed
 from quorumlog.node.dev.bridges import ROCKETMQ_PORT, DevBridges
 from quorumlog.node.dev.ports import DEV_TCP_LISTENERS, PortClaims, configured_addresses, with_ports
 from quorumlog.node.errors import NodeError
 from quorumlog.node.runtime.file_modes import private_files
 from quorumlog.node.runtime.pidfile import serving_pid
-from quorumlog.node.web.options import how_to_install, is_installed
 
 if TYPE_CHECKING:
     from quorumlog.proto.client_pb2 import StatusResponse

@@ -22,13 +22,13 @@ from unittest import mock
 import quorumlog
 from quorumlog.aio.telemetry import otel_instruments
 from quorumlog.cli import program
+from quorumlog.console import app
+from quorumlog.console.rabbitmq.routes import ROUTES
+from quorumlog.console.registry import routes as registry
 from quorumlog.node.commands import NodeConfig
 from quorumlog.node.metadata.configs import CONFIGS
 from quorumlog.node.setup.host import main as host
 from quorumlog.node.telemetry.metrics import Metric
-from quorumlog.node.web import app
-from quorumlog.node.web.rabbitmq.routes import ROUTES
-from quorumlog.node.web.registry import routes as registry
 from tests.compat.responses import responses
 from tests.compat.sample_data import LOGIN
 

@@ -11,7 +11,7 @@ import pytest
 
 import quorumlog.aio
 from quorumlog.cli.main import main
-from quorumlog.node.web.routes import API, PAGES
+from quorumlog.console.routes import API, PAGES
 from quorumlog.proto.acls import Acl
 from quorumlog.proto.client_pb2 import WhoAmIRequest
 from tests.console.web import Http

@@ -9,8 +9,8 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from quorumlog.node.web.auth.sign_on import SignOn
-from quorumlog.node.web.errors import HttpError
+from quorumlog.console.auth.sign_on import SignOn
+from quorumlog.console.errors import HttpError
 from tests.harness.forking import run_cli
 from tests.security.oidc import Key
 

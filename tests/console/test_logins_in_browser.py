@@ -15,10 +15,10 @@ import pytest
 import uvicorn
 
 import quorumlog
-from quorumlog.node.web import app
-from quorumlog.node.web.accounts import Accounts
-from quorumlog.node.web.auth.sessions import SESSION_SECONDS
-from quorumlog.node.web.options import Options
+from quorumlog.console import app
+from quorumlog.console.accounts import Accounts
+from quorumlog.console.auth.sessions import SESSION_SECONDS
+from quorumlog.node.console.options import Options
 from quorumlog.proto.acls import Acl
 from quorumlog.util.clock import monotonic
 from tests.console.proxy import reverse_proxy

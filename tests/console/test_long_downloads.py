@@ -8,7 +8,7 @@ import pytest
 import uvicorn
 from starlette.responses import StreamingResponse
 
-from quorumlog.node.web import server
+from quorumlog.console import server
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import pytest
 from pika.exceptions import AMQPConnectionError, ConnectionClosedByBroker
 
 import quorumlog
-from quorumlog.node.web.rabbitmq import unsupported
-from quorumlog.node.web.rabbitmq.routes import ROUTES
+from quorumlog.console.rabbitmq import unsupported
+from quorumlog.console.rabbitmq.routes import ROUTES
 from tests.console.web import Http, console_address
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until

@@ -7,10 +7,10 @@ import pytest
 
 from quorumlog.aio.activity import admin
 from quorumlog.aio.activity.merging import merge_queues
-from quorumlog.node.web.figures.queue_rates import QueueRates
-from quorumlog.node.web.rabbitmq.call import Fields
-from quorumlog.node.web.rabbitmq.health import _alarms
-from quorumlog.node.web.rabbitmq.listing import arrange
+from quorumlog.console.figures.queue_rates import QueueRates
+from quorumlog.console.rabbitmq.call import Fields
+from quorumlog.console.rabbitmq.health import _alarms
+from quorumlog.console.rabbitmq.listing import arrange
 from quorumlog.proto import activity_pb2 as ap
 
 

@@ -9,15 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quorumlog.console import search
+from quorumlog.console.auth.logins import Login
+from quorumlog.console.auth.sessions import SESSION_SECONDS, SESSIONS_PER_USER, Sessions
+from quorumlog.console.downloads import csv_response
+from quorumlog.console.routes import API
+from quorumlog.console.search import NewestSearch, Search
 from quorumlog.core.filters import Filter
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
-from quorumlog.node.web import search
-from quorumlog.node.web.auth.logins import Login
-from quorumlog.node.web.auth.sessions import SESSION_SECONDS, SESSIONS_PER_USER, Sessions
-from quorumlog.node.web.downloads import csv_response
-from quorumlog.node.web.routes import API
-from quorumlog.node.web.search import NewestSearch, Search
 from quorumlog.records import Record
 from tests.docs.markdown import ROOT
 

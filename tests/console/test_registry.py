@@ -20,8 +20,8 @@ from google.rpc.status_pb2 import Status
 
 import quorumlog
 import quorumlog.aio
+from quorumlog.console.registry.routes import get_schema
 from quorumlog.errors import InvalidRequest, TimedOut
-from quorumlog.node.web.registry.routes import get_schema
 from quorumlog.proto.names import SCHEMAS_DELETABLE, SCHEMAS_TOPIC
 from quorumlog.tools.registry import records
 from quorumlog.tools.registry.errors import Code, RegistryError

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import quorumlog
-from quorumlog.node.web.search import RECORDS_MAX
+from quorumlog.console.search import RECORDS_MAX
 from quorumlog.proto.findings.archives import GROUP_PREFIX
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until

@@ -13,7 +13,7 @@ from itertools import pairwise
 import quorumlog
 from tests.docs.markdown import ROOT, escape, files, table
 
-NOT_CLIENT = {"__main__", "chaos", "cli", "common", "django", "node", "proto", "raft", "tools"}
+NOT_CLIENT = {"__main__", "chaos", "cli", "common", "console", "django", "node", "proto", "raft", "tools"}
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 SEE_ASYNCIO = re.compile(r"[;,.]\s+[sS]ee\s+`quorumlog\.aio[\w.]*`")
 ABOUT_ASYNCIO = re.compile(r"(?!\w+:\n| ).*(await|event loop|cancelled)", re.DOTALL)

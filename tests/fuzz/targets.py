@@ -14,6 +14,8 @@ from google.protobuf.message import DecodeError
 
 from quorumlog.aio.managing.amqp import AmqpTopology
 from quorumlog.common.text import TextInvalid, decode_text
+from quorumlog.console.counted import Counted
+from quorumlog.console.errors import HttpError
 from quorumlog.node.amqp.arguments import policy_of, set_queue_arguments
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
 from quorumlog.node.amqp.errors import AmqpError
@@ -43,8 +45,6 @@ from quorumlog.node.storage.datadir import identity, votes, watermark
 from quorumlog.node.storage.log import entry
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.node.util.state_machine import UnknownCommand
-from quorumlog.node.web.counted import Counted
-from quorumlog.node.web.errors import HttpError
 from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.amqp.patterns import unsupported_syntax
 from quorumlog.proto.amqp_headers import ENVELOPE, NOTES, set_plain_headers

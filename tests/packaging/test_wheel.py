@@ -124,7 +124,7 @@ def test_the_wheel_holds_the_package_and_nothing_beside_it(wheel: Path) -> None:
         "quorumlog/raft/__init__.py",
         "quorumlog/node/storage/__init__.py",
     } <= set(names)
-    assets = run("git", "ls-files", "node/web", folder=ROOT).stdout.split()
+    assets = run("git", "ls-files", "console", folder=ROOT).stdout.split()
     assert any(name.endswith(".css") for name in assets)
     assert {f"quorumlog/{name}" for name in assets} <= set(names)
     assert any(name.endswith("/LICENSE") for name in names)

@@ -16,13 +16,13 @@ DIRECTIONS = {
     "raft": {"raft"},
     "common": {"common", "proto"},
     "node": {"common", "node", "proto", "raft"},
-    "node/web": {"client", "common", "node", "proto", "tools"},  # a process of its own, and a client of the nodes
     "node/archive": {"client", "common", "node", "proto"},  # a process of its own, which reads the files
     "node/setup": {"client", "common", "node", "proto", "tools"},  # on the operator's machine
     "client": {"client", "common", "proto"},
     "client/__main__.py": {"cli"},
     "tools": {"client", "common", "proto", "tools"},
     "cli": {"cli", "client", "common", "integrations/testing", "proto", "tools"},
+    "console": {"client", "common", "console", "node", "proto", "tools"},
     "integrations/celery": {"client", "common", "integrations/celery", "proto"},
     "integrations/celery_plugin": {"integrations/celery"},
     "integrations/django": {"cli", "client", "common", "integrations/django", "proto"},
@@ -55,9 +55,9 @@ THIRD_PARTY = {
     "gevent": ("client/sync/greenlets.py",),
     "greenlet": ("client/sync/greenlets.py",),
     "uvloop": ("node/commands.py", "node/runtime/event_loop.py", "node/runtime/usage.py"),
-    "jinja2": ("node/web/rendering.py",),
-    "starlette": ("node/web/",),
-    "uvicorn": ("node/web/server.py",),
+    "jinja2": ("console/rendering.py",),
+    "starlette": ("console/",),
+    "uvicorn": ("console/server.py",),
     "cronsim": ("node/scheduling/cron.py",),
     "wsproto": ("node/listeners/mqtt/websocket.py",),
     "pysyncobj": ("node/coordination/",),
@@ -79,7 +79,7 @@ THIRD_PARTY = {
     "grpc_health": ("node/listeners/grpc/",),
     "grpc_reflection": ("node/listeners/grpc/",),
     "grpc_status": ("node/net/",),
-    "google": ("cli/", "client/", "integrations/", "node/", "proto/", "tools/"),
+    "google": ("cli/", "client/", "common/", "console/", "integrations/", "node/", "proto/", "tools/"),
     "pika": ("chaos/workloads/amqp.py", "chaos/workloads/mixed/", "cli/demo/amqp_publisher.py"),
     "amqp": ("integrations/celery/",),
     "celery": ("integrations/celery/", "integrations/celery_plugin/"),
@@ -275,7 +275,7 @@ def findings_have_codes(source: Source) -> None:
 
 @each_source
 def one_module_installs_the_clients_signal_handlers(source: Source) -> None:
-    if source.folder in ("chaos", "node") or source.name == "client/util/signals.py":
+    if source.folder in ("chaos", "console", "node") or source.name == "client/util/signals.py":
         return
     for line, called, _ in calls(source):
         installs = called in ("signal", "signal.signal") or called.endswith(".add_signal_handler")
@@ -319,7 +319,7 @@ def is_swap_or_take(targets: ast.Tuple, values: ast.Tuple) -> bool:
 
 @each_source
 def one_assignment_stands_on_a_line(source: Source) -> None:
-    for node in nodes(source) if source.folder in ("chaos", "node", "raft") else ():
+    for node in nodes(source) if source.folder in ("chaos", "console", "node", "raft") else ():
         if not isinstance(node, ast.Assign):
             continue
         assert len(node.targets) == 1, f"{source.name}:{node.lineno}: give each assignment its own line"
@@ -353,6 +353,8 @@ def test_every_module_follows_the_rule(rule):
         (imports_go_in_the_allowed_direction, "client/x.py", "from quorumlog.celery import configure"),
         (imports_go_in_the_allowed_direction, "tools/forms/x.py", "from quorumlog.cli import errors"),
         (imports_go_in_the_allowed_direction, "node/x.py", "from quorumlog import connect"),
+        (imports_go_in_the_allowed_direction, "node/x.py", "from quorumlog.console import app"),
+        (imports_go_in_the_allowed_direction, "console/x.py", "from quorumlog.cli.output import table"),
         (imports_go_in_the_allowed_direction, "raft/x.py", "from . import types"),
         (imports_go_in_the_allowed_direction, "chaos/faults/x.py", "from quorumlog.node.clock import SystemClock"),
         (test_the_simulator_drives_what_does_not_wait, "chaos/sim/x.py", "from quorumlog.aio.client import Client"),

@@ -12,7 +12,7 @@ LAYERS = {
     "node": "errors clock < containment < timers < util"
     " < config < tls < storage < security transactions"
     " < metadata < amqp groups mqtt queues scheduling"
-    " < compaction < replica < backup mirror coordination < broker < api < net < peer < archive listeners web"
+    " < compaction < replica < backup mirror coordination < broker < api < net < peer < archive console listeners"
     " < telemetry < bootstrap < runtime < server"
     " < dev setup < commands __main__",
     "node/storage": "kv < log < datadir < startup",
@@ -70,8 +70,6 @@ def violations(source):
             listener = "/".join(source.name.split("/")[:3])
             if name.startswith(("node/broker/", "node/listeners/")) and not name.startswith(listener):
                 yield f"{source.name} imports {name}: go through node/api"
-        if source.name.startswith("node/") and name.startswith(("cli/", "integrations/")):
-            yield f"{source.name} imports {name}: move what the console shares with commands to tools/forms"
         for package in LAYERS:
             own, other = layer_of(source.name, package), layer_of(name, package)
             if own is not None and other is not None and other > own:
@@ -116,7 +114,6 @@ def test_a_cycle_through_a_typing_import_is_found(name, module, depth):
         ("node/storage/kv/x.py", "from quorumlog.node.replica import replica"),
         ("node/broker/core/peers/x.py", "def f():\n  import quorumlog.node.broker.fetch.handler"),
         ("node/listeners/http/x.py", "from quorumlog.node.broker.broker import Broker"),
-        ("node/web/handlers/x.py", "from quorumlog.cli.output import table"),
         ("tools/forms/x.py", "from quorumlog.tools.diagnosis import examine"),
         ("client/core/peers/x.py", "from quorumlog.aio import Client"),
     ],

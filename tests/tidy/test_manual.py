@@ -40,7 +40,7 @@ def test_the_index_and_the_navigation_list_every_page_in_one_order():
 
 
 def test_source_files_that_pages_name_exist():
-    path = re.compile(r"`((?:chaos|cli|client|common|integrations|node|proto|raft|tests|tools)/[\w/]+(?:\.\w+|/))`")
+    path = re.compile(r"`((?:chaos|cli|client|common|console|dev|integrations|node|proto|raft|tests|tools)/[\w/]+(?:\.\w+|/))`")
     named = [(name, found) for name in PAGES for found in path.findall(prose(ROOT / name))]
     assert [(name, found) for name, found in named if not (ROOT / found).exists()] == []
 

@@ -22,7 +22,7 @@ OWN_WHEELS: Final = "quorumlog-*.whl"
 QUIET: Final = ("--quiet", "--disable-pip-version-check")
 _BUILT_FROM: Final = (
     "pyproject.toml setup.py README.md LICENSE deploy/systemd"
-    " chaos cli client common integrations node proto raft tools"
+    " chaos cli client common console integrations node proto raft tools"
 )
 """The parts of a clone that building a wheel needs."""
 PACKAGED_UNITS: Final = "quorumlog/node/setup/units"

@@ -1,0 +1,62 @@
+"""The offsets that a dry run has counted. The caller keeps them as text, so the console keeps nothing."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Final, Self
+
+from quorumlog.console.errors import HttpError, invalid
+
+BATCH_OFFSETS: Final = 10_000
+_QUEUE_ID: Final = re.compile(r"\w+", re.ASCII)
+_PARTITION: Final = re.compile(r"\d{1,9}", re.ASCII)
+_RUN: Final = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?", re.ASCII)
+
+
+class Counted:
+    """Written as `QUEUE_ID;PARTITION,OFFSET,FIRST-LAST;...`."""
+
+    def __init__(self, queue_id: str) -> None:
+        self._queue_id = queue_id
+        self.runs = defaultdict[int, list[range]](list)
+        self.count = 0
+
+    def add(self, partition: int, offset: int) -> None:
+        """Add an offset above the earlier ones of its partition."""
+        runs = self.runs[partition]
+        runs.append(range(runs.pop().start if runs and runs[-1].stop == offset else offset, offset + 1))
+        self.count += 1
+
+    def batches(self, partition: int, end: int) -> Iterator[list[int]]:
+        """Yield a partition's offsets below `end`, in order."""
+        offsets = chain.from_iterable(range(run.start, min(run.stop, end)) for run in self.runs[partition])
+        while batch := list(islice(offsets, BATCH_OFFSETS)):
+            yield batch
+
+    def __str__(self) -> str:
+        return self._queue_id + "".join(
+            f";{partition}" + "".join(f",{run[0]}-{run[-1]}" if len(run) > 1 else f",{run[0]}" for run in runs)
+            for partition, runs in self.runs.items()
+        )
+
+    @classmethod
+    def parse(cls, text: str, queue_id: str, partitions: int) -> Self:
+        """Raises HttpError, also if the queue was created again: its offsets then name other messages."""
+        damaged = invalid("the selection is not valid", "pass it unchanged from a dry run")
+        counted = cls(queue_id)
+        (found_id, *parts) = text.split(";")
+        if not _QUEUE_ID.fullmatch(found_id):
+            raise damaged
+        if found_id != queue_id:
+            raise HttpError(409, "INVALID_REQUEST", "the selection was counted in another queue", "count again")
+        for partition, *written in (part.split(",") for part in parts):
+            if not (written and _PARTITION.fullmatch(partition) and int(partition) < partitions):
+                raise damaged
+            runs = counted.runs[int(partition)]
+            for found in map(_RUN.fullmatch, written):
+                run = range(int(found[1]), int(found[2] or found[1]) + 1) if found else None
+                if not run or (runs and run.start < runs[-1].stop):
+                    raise damaged
+                runs.append(run)
+        return counted

@@ -1,0 +1,194 @@
+"""Users, ACLs, quotas and limits."""
+
+from collections import Counter, defaultdict
+from dataclasses import asdict
+
+from quorumlog.aio.managing import security
+from quorumlog.aio.managing.people import labels, user_rows
+from quorumlog.aio.managing.quotas import Amount, TeamLimit, team_limits
+from quorumlog.aio.managing.security import change_acls, describe_security
+from quorumlog.console.accounts import TIMEOUT, Account
+from quorumlog.console.arguments import Arguments, Json
+from quorumlog.console.auth.rights import DESCRIBE_CLUSTER
+from quorumlog.console.errors import invalid
+from quorumlog.console.handlers.editing import Edit
+from quorumlog.proto.acls import RESOURCE_TYPES, ROLES, WILDCARD, Acl
+from quorumlog.proto.amqp.grants import as_dict, by_key
+from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
+from quorumlog.tools.forms.numbers import parse_amount
+from quorumlog.tools.forms.unknown_names import acl_remarks, limit_remarks
+
+
+async def users(account: Account, arguments: Arguments) -> Json:
+    """Return the users. One who may not describe the cluster gets only itself."""
+    client = account.client
+    if DESCRIBE_CLUSTER in account.refused:
+        rows: list[Json] = [{"name": await client.acls.whoami(timeout=TIMEOUT), "acls": None, "grants": []}]
+    else:
+        state = await describe_security(account.cluster, TIMEOUT)
+        counts = Counter(one.principal for one in state.acls)
+        grants = defaultdict(list)
+        for grant in by_key(state.grants).values():
+            grants[grant.user].append(as_dict(grant))
+        rows = [row | {"acls": counts[row["name"]], "grants": grants[row["name"]]} for row in user_rows(state)]
+    return {
+        "users": arguments.page(rows, "name", "display_name"),
+        "enabled": await client.acls.enabled(timeout=TIMEOUT),
+    }
+
+
+async def create_user(account: Account, arguments: Arguments) -> Json:
+    """Create a user, without permissions."""
+    await account.client.users.create(
+        name := arguments.text("name").strip(), arguments.text("password"), timeout=TIMEOUT
+    )
+    return {"name": name}
+
+
+async def set_password(account: Account, arguments: Arguments, name: str) -> Json:
+    """Change a password."""
+    keep = str(arguments.given["keep_previous"]) if arguments.has("keep_previous") else 0
+    await account.client.users.set_password(name, arguments.text("password"), keep_previous=keep, timeout=TIMEOUT)
+    return {"name": name}
+
+
+async def delete_user(account: Account, arguments: Arguments, name: str) -> Json:
+    """Delete a user with its ACLs."""
+    if arguments.flag("dry_run"):
+        state = await describe_security(account.cluster, TIMEOUT)
+        return {"deleted": False, "dry_run": True, **security.deleted_with(state, name)}
+    warnings = await security.delete_user(account.cluster, name, TIMEOUT)
+    return _with_warnings({"deleted": True}, warnings or [])
+
+
+async def acls(account: Account, arguments: Arguments) -> Json:
+    """Return the ACLs."""
+    rows = [one._asdict() for one in await account.client.acls.list(timeout=TIMEOUT)]
+    enabled = await account.client.acls.enabled(timeout=TIMEOUT)
+    page = arguments.page(rows, "principal", "name")
+    shown = await labels(account.cluster, [one["principal"] for one in page["items"]], TIMEOUT)
+    return {"acls": page, "enabled": enabled, "labels": shown}
+
+
+def _acls(arguments: Arguments) -> list[Acl]:
+    """`operation` may be a role. Unless `prefixed` is given, a name that ends in * is a prefix, as in the CLI."""
+    principal = arguments.text("principal")
+    operation = arguments.text("operation")
+    kind = arguments.text("resource_type", "") or None
+    prefixed = arguments.flag("prefixed")
+    name = arguments.text("name", WILDCARD if kind == "cluster" else None)
+    if not arguments.has("prefixed") and name.endswith(WILDCARD) and name != WILDCARD:
+        name = name[:-1]
+        prefixed = True
+    if operation in ROLES:
+        found = Acl.for_role(principal, operation, kind, name, prefixed)
+    elif kind is None:
+        raise invalid("a single operation needs a resource_type", f"choose one of {', '.join(RESOURCE_TYPES)}")
+    else:
+        found = [Acl(principal, operation, kind, name, prefixed)]
+    return [one._replace(deny=arguments.flag("deny")) for one in found]
+
+
+async def add_acls(account: Account, arguments: Arguments) -> Json:
+    """Add an ACL, or those of a role."""
+    found = _acls(arguments)
+    remarks = await acl_remarks(account.client, found, TIMEOUT)
+    result: Json = {"changed": False} if arguments.flag("dry_run") else await _change(account, add=found)
+    result = _with_warnings(result, remarks)
+    return {**result, "changes": [one._asdict() for one in found]}
+
+
+async def remove_acls(account: Account, arguments: Arguments) -> Json:
+    """Remove an ACL, or those of a role."""
+    found = _acls(arguments)
+    if arguments.flag("dry_run"):
+        stored = set(found).intersection(await account.client.acls.list(timeout=TIMEOUT))
+        return {"changed": False, "dry_run": True, "changes": [one._asdict() for one in sorted(stored)]}
+    return await _change(account, remove=found)
+
+
+async def _change(account: Account, **change: list[Acl]) -> Json:
+    response = await change_acls(account.cluster, TIMEOUT, **change)
+    return _with_warnings({"changed": response.changed}, list(response.warnings))
+
+
+def _with_warnings(result: Json, warnings: list[str]) -> Json:
+    return result | {"warnings": [*result.get("warnings", ()), *warnings]} if warnings else result
+
+
+async def enable(account: Account, arguments: Arguments) -> Json:
+    """Turn permissions on."""
+    admin = arguments.text("admin").strip()
+    if arguments.flag("dry_run"):
+        state = await describe_security(account.cluster, TIMEOUT)
+        return {"enabled": state.enabled, "dry_run": True, "acls": len(state.acls), "grants": len(by_key(state.grants))}
+    await account.client.acls.enable(admin, timeout=TIMEOUT)
+    return {"enabled": True}
+
+
+async def quotas(account: Account, arguments: Arguments) -> Json:
+    """Return the quotas, and the limits of teams and of the cluster."""
+    teams = await team_limits(account.cluster, TIMEOUT)
+    unknown = []
+    if teams.counted_on is not None:
+        unknown = await account.monitor.answers.beyond(account.cluster, teams.counted_on, "the connections")
+    rows = map(asdict, await account.client.quotas.list(timeout=TIMEOUT))
+    limits = await _limits(account, teams.limits)
+    return {"quotas": arguments.page(rows), "limits": arguments.page(limits), "unknown": unknown}
+
+
+async def _limits(account: Account, of_teams: list[TeamLimit]) -> list[Json]:
+    of_cluster = await account.client.limits.list(timeout=TIMEOUT)
+    return [*map(asdict, of_teams), *({"scope": "cluster", "team": "", **asdict(one)} for one in of_cluster)]
+
+
+def _amount(name: str, given: object) -> Amount:
+    return parse_amount(name, str(given).strip())
+
+
+async def set_quota(account: Account, arguments: Arguments) -> Json:
+    """Set the given rates of a user, or of the default quota."""
+    rates = {name: _amount(name, arguments.given[name]) for name in RATES if arguments.has(name)}
+    user = arguments.text("user", "") or None
+
+    async def read() -> Json:
+        return next((asdict(one) for one in await account.client.quotas.list(timeout=TIMEOUT) if one.user == user), {})
+
+    if arguments.has("expected"):
+        await Edit(arguments, "the quota", rates, read, dict).current()
+    await account.client.quotas.set(user, timeout=TIMEOUT, **rates)
+    return _with_warnings({"user": user, **rates}, await limit_remarks(account.client, TIMEOUT, user=user))
+
+
+async def delete_quota(account: Account, arguments: Arguments) -> Json:
+    """Remove a user's rates, or the default ones."""
+    user = arguments.text("user", "") or None
+    if arguments.flag("dry_run"):
+        found = (asdict(one) for one in await account.client.quotas.list(timeout=TIMEOUT) if one.user == user)
+        return {"deleted": False, "dry_run": True, "quota": next(found, None)}
+    await account.client.quotas.delete(user, timeout=TIMEOUT)
+    return {"deleted": True}
+
+
+async def set_limit(account: Account, arguments: Arguments) -> Json:
+    """Set one limit of the cluster or of a team."""
+    scope = arguments.choice("scope", ("cluster", *TEAM_LIMITS))
+    name = arguments.text("name")
+    arguments.choice("name", TEAM_LIMITS.get(scope) or tuple(DEFAULT_LIMITS))
+    if arguments.has("team") == (scope == "cluster"):
+        raise invalid("team is required with the scopes prefix, vhost and user, and only with those")
+    given: Json = {name: _amount(name, arguments.given.get("maximum", ""))}
+    if scope != "cluster":
+        given[scope] = arguments.text("team")
+
+    async def read() -> Json:
+        key = scope, arguments.text("team", ""), name
+        of_teams = await account.client.limits.teams(timeout=TIMEOUT)
+        found = (one for one in await _limits(account, of_teams) if (one["scope"], one["team"], one["name"]) == key)
+        return next(found, {"maximum": "unlimited"})
+
+    if arguments.has("expected"):
+        await Edit(arguments, "the limit", ["maximum"], read, dict).current()
+    await account.client.limits.set(timeout=TIMEOUT, **given)
+    remarks = await limit_remarks(account.client, TIMEOUT, user=given.get("user"), vhost=given.get("vhost"))
+    return _with_warnings({"name": name, "maximum": given[name]}, remarks)

@@ -1,0 +1,224 @@
+"""Fetches, searches and produces records."""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final
+
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.consumer import Consumer
+from quorumlog.aio.consuming.subscription import ConsumerSettings
+from quorumlog.aio.offsets import list_offsets
+from quorumlog.console.accounts import TIMEOUT, Account
+from quorumlog.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
+from quorumlog.console.errors import invalid
+from quorumlog.console.handlers.topics import archived
+from quorumlog.console.search import BYTES_MAX, FIRST_WINDOW, SECONDS_MAX, NewestSearch, Search
+from quorumlog.console.viewing import View
+from quorumlog.core.consumer.fetch_requests import FetchSettings
+from quorumlog.core.consumer.positions import Where, to_start
+from quorumlog.core.message_ids import keeping_id
+from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
+from quorumlog.records import Offset, RecordMetadata, TopicPartition
+from quorumlog.tools.forms.positions import Position, lookup_for
+from quorumlog.tools.forms.records import InputRecord, exported_record
+
+RECORD_FIELDS: Final = "value value_base64 key key_base64 headers partition timestamp_ms"
+LIMIT_MAX: Final = 1000
+RESPONSE_BYTES: Final = 4 << 20
+PREFETCH_BYTES: Final = 16 << 20
+TURN_SECONDS: Final = 0.02
+"""A search lets other requests run this often."""
+
+searches = asyncio.Semaphore(2)
+"""Bounds the memory that records take in this process."""
+
+
+class _Reader(Consumer[bytes]):
+    async def _let_fetches_run(self) -> None:
+        """A search yields by time instead. Yielding after each partition would fetch more of it, mostly in vain."""
+
+    @property
+    def last_retried(self) -> QuorumlogError | None:
+        return self._core.last_retried
+
+
+async def fetch(account: Account, arguments: Arguments, name: str) -> Json:
+    """Return matching records, and a cursor that continues after them."""
+    newest = arguments.text("from", "") == "newest"
+    start = arguments.position("from") if arguments.has("from") and not newest else Position("earliest")
+    if (before := _parse_cursor(arguments.text("before", ""))) and not newest:
+        raise invalid("before needs from=newest")
+    limit = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS
+    view = View(account, arguments)
+    starts, ends = await _ranges(account, arguments, name, start)
+    if last := _parse_cursor(arguments.text("cursor", "").partition(";")[2]):
+        ends = {partition: min(end, last.get(partition, 0)) for partition, end in ends.items()}
+    if before:
+        ends = {partition: min(end, before.get(partition, 0)) for partition, end in ends.items()}
+    if newest:
+        # A first window of one record always fits the bounds, so each page gets further back.
+        window = 1 if before else FIRST_WINDOW
+        local_starts = {} if arguments.has("cursor") else await _local_starts(account, name, starts)
+        search: Search = NewestSearch(starts, ends, view.filter, limit, window, local_starts)
+    else:
+        search = Search(starts, ends, view.filter, limit)
+    if search.pending:
+        async with account.searching, searches:
+            await _scan(account, name, search, view)
+    records, cursor = search.result(RESPONSE_BYTES if view.truncate is None else BYTES_MAX)
+    return {
+        "records": [view.record_json(record) for record in records],
+        # A download's cursor keeps the ends, so that it finishes while the topic grows.
+        "cursor": _cursor_text(cursor) + (f";{_cursor_text(ends)}" if arguments.has("download") else ""),
+        "older": _cursor_text(search.older(records)) if isinstance(search, NewestSearch) else "",
+        "more": any(offset < ends[partition] for partition, offset in cursor.items()),
+        "scanned": search.scanned,
+        "skipped": search.unread if newest else 0,
+        "bound_reached": bool(search.pending),
+        **({} if arguments.has("cursor") or before else await archived(account, name)),
+        **view.unreadable_json(),
+    }
+
+
+async def latest(account: Account, arguments: Arguments, name: str) -> Json:
+    """Return a key's latest record in a compacted topic, however far back it is."""
+    key = arguments.text("key")
+    view = View(account, arguments)
+    count = len((await account.cluster.topic(name, TIMEOUT)).leaders)
+    only = arguments.number("partition", 0, count - 1)
+    found = await account.client.lookup(name, [key], partition=only, timeout=TIMEOUT)
+    records = [record for record in found if record is not None]
+    await view.prepare(records)
+    return {"records": [view.record_json(record) for record in records if view.filter.matches(record)]}
+
+
+def _cursor_text(offsets: dict[int, int]) -> str:
+    return ",".join(f"{partition}:{offset}" for partition, offset in offsets.items())
+
+
+def _parse_cursor(text: str) -> dict[int, int]:
+    cursor = {}
+    for entry in filter(None, text.split(",")):
+        number, _, offset = entry.partition(":")
+        cursor[whole_number("a cursor's partition", number)] = whole_number("a cursor's offset", offset, 0, OFFSET_MAX)
+    return cursor
+
+
+async def _ranges(
+    account: Account, arguments: Arguments, name: str, start: Position
+) -> tuple[dict[int, int], dict[int, int]]:
+    """Return where to start and to stop in each partition."""
+    cursor = _parse_cursor(arguments.text("cursor", "").partition(";")[0])
+    deadline = Deadline(TIMEOUT)
+    topic = await account.cluster.topic(name, TIMEOUT)
+    only = arguments.number("partition", 0, len(topic.leaders) - 1)
+
+    async def offsets(at: Where) -> dict[int, int]:
+        partitions = None if only is None else [only]
+        # The reader skips what has expired, so a start that is too low will do while the archive cannot be read.
+        found = await list_offsets(account.cluster, topic, partitions, to_start("from", at), deadline, or_estimate=True)
+        return {partition: one.offset for partition, one in found.items()}
+
+    if cursor:  # the reader skips what was deleted since
+        ends = await offsets("latest")
+        return {number: cursor.get(number, 0) for number in ends}, ends
+    firsts, ends = await asyncio.gather(offsets(lookup_for(start)), offsets("latest"))
+    return {number: max(first, start.offset or 0) for number, first in firsts.items()}, ends
+
+
+async def _local_starts(account: Account, name: str, partitions: Iterable[int]) -> dict[int, int]:
+    topic = await account.cluster.topic(name, TIMEOUT)
+    found = await list_offsets(account.cluster, topic, partitions, "earliest", Deadline(TIMEOUT), local_only=True)
+    return {partition: one.offset for partition, one in found.items()}
+
+
+async def _scan(account: Account, name: str, search: Search, view: View) -> None:
+    deadline = Deadline(SECONDS_MAX)
+    unread = search.unread
+    retried = None
+    while search.pending and not search.exhausted and not deadline.passed:
+        retried = await _read_pending(account, name, search, view, deadline)
+        if not search.pending:
+            search.next_round()
+    if search.unread == unread:
+        # With these a node has said why, such as that it cannot read the archive.
+        if retried is not None and (isinstance(retried, Throttled) or retried.code == "NOT_YET_AVAILABLE"):
+            raise retried
+        hint = "a leader or the archive may be unavailable; see quorumlog doctor"
+        raise TimedOut(f"no records of {name} arrived within {SECONDS_MAX:g} s", hint=hint)
+
+
+async def _read_pending(
+    account: Account, name: str, search: Search, view: View, deadline: Deadline
+) -> QuorumlogError | None:
+    """Feed the search. Returns the last error that was retried."""
+    running = set(search.pending)
+    starts = {partition: Offset(search.positions[partition]) for partition in running}
+    # Shared out, so that the first response has something of every partition.
+    share = min(1 << 18, PREFETCH_BYTES // 2 // len(running))
+    fetch = FetchSettings(
+        stop_offsets=search.ends,
+        reset="earliest",
+        prefetch_bytes=PREFETCH_BYTES,
+        partition_bytes=share,
+    )
+    turn = Deadline(TURN_SECONDS)
+    async with _Reader(account.cluster, ConsumerSettings((), fetch, partitions={name: starts})) as consumer:
+        while search.pending and not search.exhausted and not deadline.passed:
+            records = await consumer.poll(max_records=200, timeout=TURN_SECONDS)
+            await view.prepare(records)
+            search.add(records)
+            if not records:  # transaction markers and compaction leave offsets without records
+                for place, offset in consumer.positions().items():
+                    search.advance(place.partition, offset)
+            if turn.passed:  # not after each poll: both steps cost time for every partition
+                consumer.pause([TopicPartition(name, partition) for partition in running - search.pending])
+                await asyncio.sleep(0)
+                running = set(search.pending)
+                turn = Deadline(TURN_SECONDS)
+        return consumer.last_retried
+
+
+def record_from(arguments: Arguments) -> InputRecord:
+    """Return the record in a request."""
+    fields = {name: value for name, value in arguments.given.items() if name in RECORD_FIELDS.split()}
+    fields |= {"partition": arguments.number("partition")}
+    for part in ("key", "value"):
+        if fields.get(part) is not None and fields.get(f"{part}_base64") is not None:
+            raise invalid(f"give either {part} or {part}_base64")
+    if isinstance(headers := fields.get("headers"), dict):
+        for header, value in headers.items():
+            if not isinstance(value, str | None):
+                raise invalid(f"header {header!r:.40} must be a string or null")
+        fields["headers"] = [{"name": header, "value": value} for header, value in headers.items()]
+    try:
+        return exported_record(1, fields)
+    except ValueError as error:
+        raise invalid(f"this is not a record: {error}", 'send {"value": "text"} or {"value_base64": "AAE="}') from None
+
+
+async def produce(account: Account, arguments: Arguments, name: str) -> Json:
+    """Append one record, and return where it is."""
+    record = record_from(arguments)
+    await account.cluster.topic(name, TIMEOUT)  # it may have more partitions by now
+    try:
+        sent = await _send(account, name, record)
+    except QuorumlogError as error:
+        if error.code != "UNKNOWN_TOPIC" or error.outcome is not Outcome.NOT_APPENDED:
+            raise
+        sent = await _send(account, name, record)  # the producer knew an earlier topic of this name
+    return {"topic": name, "partition": sent.partition, "offset": sent.offset}
+
+
+async def _send(account: Account, name: str, record: InputRecord) -> RecordMetadata:
+    producer = await account.producer()
+    future = await producer.send(
+        name,
+        record.value,
+        key=record.key,
+        headers=keeping_id(record.headers),
+        partition=record.partition,
+        timestamp=record.timestamp,
+        timeout=TIMEOUT,
+    )
+    return await future

@@ -1,0 +1,128 @@
+"""The web console's handlers that list and end MQTT sessions, and list and clear retained messages."""
+
+from collections.abc import Callable
+from dataclasses import asdict
+from typing import Any, Final
+
+from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
+from quorumlog.console.accounts import TIMEOUT, Account
+from quorumlog.console.arguments import Arguments, Json
+from quorumlog.console.errors import invalid
+from quorumlog.console.handlers.matches import act_on_matches, fingerprint
+from quorumlog.proto.quotas import ANONYMOUS
+from quorumlog.tools.forms.mqtt import parse_user, retained_json
+from quorumlog.tools.forms.numbers import parse_positive_duration, parse_positive_period
+from quorumlog.tools.forms.text import shortened
+from quorumlog.util.clock import wall_ms
+from quorumlog.util.durations import Duration
+
+ROWS_MAX: Final = 2000
+"""A list shows at most this many rows. Its conditions still search all sessions or messages."""
+
+
+def _user(arguments: Arguments) -> str | None:
+    """The user to select: None for any, and empty for clients without a login."""
+    return parse_user(arguments.text("user")) if arguments.has("user") else None
+
+
+def _session_conditions(
+    arguments: Arguments, parse: Callable[[str], Duration] = parse_positive_duration
+) -> dict[str, Any]:
+    """The arguments for `client.mqtt` that were given."""
+    conditions: dict[str, Any] = {
+        name: arguments.text(name) for name in ("client_id", "prefix", "filter") if arguments.has(name)
+    }
+    if arguments.has("user"):
+        conditions["user"] = _user(arguments)
+    state = arguments.choice("state", ("any", "online", "offline"))
+    if state != "any":
+        conditions["online"] = state == "online"
+    if arguments.has("offline_for"):
+        if state == "online":
+            raise invalid("state=online and offline_for exclude each other")
+        try:
+            conditions["offline_for"] = parse(arguments.text("offline_for"))
+        except ValueError as error:
+            raise invalid(f"offline_for: {error}") from None
+    return conditions
+
+
+def _session_json(session: MqttSession) -> Json:
+    since = session.offline_since
+    offline_seconds = None if since is None else max(0, wall_ms() / 1000 - since)
+    return asdict(session) | {"user": session.user or ANONYMOUS, "offline_seconds": offline_seconds}
+
+
+def _retained_json(message: RetainedMessage) -> Json:
+    seconds_left = None if message.expires is None else max(0, message.expires - wall_ms() / 1000)
+    return retained_json(message) | {"seconds_left": seconds_left}
+
+
+def _limit(arguments: Arguments) -> int | None:
+    """A download takes all rows. A page asks for one more than it shows, which tells whether it has all."""
+    return None if arguments.has("csv") else ROWS_MAX + 1
+
+
+def _first_rows(arguments: Arguments, name: str, rows: list[Json]) -> Json:
+    shown = rows if arguments.has("csv") else rows[:ROWS_MAX]
+    return {name: arguments.page(shown), "complete": len(shown) == len(rows)}
+
+
+async def sessions(account: Account, arguments: Arguments) -> Json:
+    """Return the first sessions that meet the conditions, and whether those are all."""
+    conditions = _session_conditions(arguments)
+    found = await account.client.mqtt.sessions(**conditions, limit=_limit(arguments), timeout=TIMEOUT)
+    return _first_rows(arguments, "sessions", list(map(_session_json, found)))
+
+
+async def end_sessions(account: Account, arguments: Arguments) -> Json:
+    """End the sessions that meet the conditions."""
+    conditions = _session_conditions(arguments, parse_positive_period)
+    if not conditions:
+        raise invalid("no session was selected", "give a condition, such as user or offline_for")
+    mqtt = account.client.mqtt
+
+    async def find(limit: int) -> dict[str, Json]:
+        found = await mqtt.sessions(**conditions, limit=limit, timeout=TIMEOUT)
+        return {fingerprint(one.user, one.client_id): _session_row(one) for one in found}
+
+    async def end(row: Json | None, dry_run: bool) -> int:
+        only = {"user": parse_user(row["user"]), "client_id": row["client_id"]} if row else {}
+        return await mqtt.end_sessions(**conditions | only, dry_run=dry_run, timeout=TIMEOUT)
+
+    return await act_on_matches(arguments, "ended", "session", find, end)
+
+
+def _session_row(session: MqttSession) -> Json:
+    state = "online" if session.online else "offline"
+    user = session.user or ANONYMOUS
+    return {"client_id": session.client_id, "user": user, "state": state, "backlog": session.backlog}
+
+
+async def retained(account: Account, arguments: Arguments) -> Json:
+    """Return the first retained messages that meet the conditions, and whether those are all."""
+    pattern = arguments.text("filter", "") or None
+    found = await account.client.mqtt.retained(pattern, user=_user(arguments), limit=_limit(arguments), timeout=TIMEOUT)
+    return _first_rows(arguments, "messages", list(map(_retained_json, found)))
+
+
+async def clear_retained(account: Account, arguments: Arguments) -> Json:
+    """Clear the retained messages that meet the conditions."""
+    pattern = arguments.text("filter", "") or None
+    user = _user(arguments)
+    if pattern is None and user is None:
+        raise invalid("no message was selected", "give a filter or a user")
+    mqtt = account.client.mqtt
+
+    async def find(limit: int) -> dict[str, Json]:
+        found = await mqtt.retained(pattern, user=user, limit=limit, timeout=TIMEOUT)
+        return {fingerprint(one.topic, one.user, one.size_bytes, one.payload): _retained_row(one) for one in found}
+
+    async def clear(row: Json | None, dry_run: bool) -> int:
+        return await mqtt.clear_retained(row["topic"] if row else pattern, user=user, dry_run=dry_run, timeout=TIMEOUT)
+
+    return await act_on_matches(arguments, "cleared", "retained message", find, clear)
+
+
+def _retained_row(message: RetainedMessage) -> Json:
+    return {"topic": message.topic, "user": message.user or None, "payload": shortened(message.payload)}

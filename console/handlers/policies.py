@@ -1,0 +1,158 @@
+"""Sets, edits, renames and deletes AMQP policies, and tells what they apply to."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import Final
+
+from quorumlog.aio.managing import losses
+from quorumlog.aio.managing.amqp import AmqpPolicy, AmqpQueue, AmqpTopology
+from quorumlog.common.text import first_few
+from quorumlog.console.accounts import TIMEOUT, Account
+from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_number
+from quorumlog.console.errors import invalid, not_found
+from quorumlog.console.handlers.amqp import plain
+from quorumlog.console.handlers.editing import Edit, change_rows
+from quorumlog.console.handlers.losses import check_losses, with_losses
+from quorumlog.node.util.patterns import matcher
+from quorumlog.proto.amqp.arguments import APPLY_TO, check_policy_definition, is_policy_for
+from quorumlog.tools.forms.descriptions import periods_in_words
+from quorumlog.tools.forms.effects import policy_kind, policy_remarks
+
+_FIELDS: Final = ("name", "pattern", "apply_to", "priority", "definition")
+PARAMETERS: Final = " ".join(("vhost", *_FIELDS, "replaces", "expected", "dry_run", "confirm"))
+
+
+async def page(account: Account, arguments: Arguments) -> Json:
+    """Return the policies, each with the number of its queues and exchanges, and with what has no effect."""
+    topology = await account.client.amqp.describe(timeout=TIMEOUT)
+    uses = Counter((one.vhost, one.policy) for one in topology.queues)
+    uses.update((one.vhost, one.policy) for one in topology.exchanges)
+    rows = (plain(one) | {"found": one} for one in topology.policies if arguments.vhost() in (None, one.vhost))
+    shown = arguments.page(rows, "name", "pattern", "vhost")
+    for row in shown["items"]:
+        policy = row.pop("found")
+        row["used_by"] = uses[policy.vhost, policy.name]
+        row["remarks"] = list(_remarks(topology, policy))
+    return {"policies": shown, "vhosts": topology.vhosts}
+
+
+async def put(account: Account, arguments: Arguments) -> Json:
+    """Create or replace a policy. With `replaces`, change the given fields of that one, its name too."""
+    amqp = account.client.amqp
+    vhost = arguments.text("vhost", "/")
+    is_edit = arguments.has("replaces")
+    old_name = arguments.text("replaces" if is_edit else "name")
+    topology = AmqpTopology([], [], [], [])
+
+    async def read() -> AmqpPolicy | None:
+        nonlocal topology
+        topology = await amqp.describe(timeout=TIMEOUT)
+        found = {one.name: one for one in topology.policies if one.vhost == vhost}
+        if is_edit and old_name not in found:
+            raise not_found(f"there is no policy {old_name!r}", "it may have been renamed or deleted")
+        if (name := arguments.text("name", old_name)) != old_name and name in found:
+            raise invalid(f"there is a policy {name!r} already", "delete it, or choose another name")
+        return found.get(old_name)
+
+    async def write(old: AmqpPolicy | None, guard: bool) -> Json:
+        new = _wanted(arguments, vhost, old if is_edit else None)
+        await check_losses(account, arguments, _setting(new, old))
+        created = await amqp.set_policy(
+            new.name,
+            new.pattern,
+            new.definition,
+            apply_to=new.apply_to,
+            priority=new.priority,
+            vhost=vhost,
+            replaces=old if guard else None,
+            timeout=TIMEOUT,
+        )
+        if not guard and new.name != old_name:
+            await amqp.delete_policy(old_name, vhost=vhost, timeout=TIMEOUT)
+        warnings = list(_remarks(topology, new))
+        return {"created": created and not is_edit, **({"warnings": warnings} if warnings else {})}
+
+    fields = [name for name in _FIELDS if name in arguments.given or not is_edit]
+    edit = Edit(arguments, f"policy {old_name!r}", fields, read, lambda old: plain(old) if old else {})
+    if not arguments.flag("dry_run"):
+        return await edit.apply(write)
+    old = await edit.current()
+    new = _wanted(arguments, vhost, old if is_edit else None)
+    check_policy_definition(new.definition)
+    plan = {
+        "name": new.name,
+        "changes": change_rows(_settings(old) if old else {}, _settings(new)),
+        "effects": [*_reach(topology, new, old_name), *_remarks(topology, new)],
+        "confirmed": edit.confirmed(old),
+    }
+    return with_losses(plan, await check_losses(account, arguments, _setting(new, old)))
+
+
+def _setting(new: AmqpPolicy, old: AmqpPolicy | None) -> losses.Call:
+    call = losses.set_policy(
+        new.name, new.pattern, new.definition, apply_to=new.apply_to, priority=new.priority, vhost=new.vhost
+    )
+    if old is not None and old.name != new.name:
+        call.change_amqp.replaces.name = old.name
+    return call
+
+
+def _wanted(arguments: Arguments, vhost: str, old: AmqpPolicy | None) -> AmqpPolicy:
+    """The policy that the arguments describe. What they leave out stays as in `old`."""
+    if old is not None:
+        kept = {name: getattr(old, name) for name in _FIELDS}
+        arguments = Arguments(kept | dict(arguments.given), PARAMETERS)
+    priority = str(arguments.given.get("priority") or 0).strip()
+    magnitude = whole_number("priority", priority.removeprefix("-"), 0, OFFSET_MAX)
+    return AmqpPolicy(
+        vhost=vhost,
+        name=arguments.text("name"),
+        pattern=arguments.text("pattern", "" if old and not old.pattern else None),
+        apply_to=arguments.choice("apply_to", APPLY_TO),
+        priority=-magnitude if priority.startswith("-") else magnitude,
+        definition=arguments.mapping("definition"),
+    )
+
+
+def _settings(policy: AmqpPolicy) -> Json:
+    settings = plain(policy)
+    definition = settings.pop("definition")
+    words = periods_in_words(definition)
+    return settings | {key: f"{value} ({words[key]})" if key in words else value for key, value in definition.items()}
+
+
+def _matched(topology: AmqpTopology, policy: AmqpPolicy) -> list[AmqpQueue]:
+    matches = matcher(policy.pattern)
+    return [one for one in topology.queues if one.vhost == policy.vhost and matches(one.name)]
+
+
+def _remarks(topology: AmqpTopology, policy: AmqpPolicy) -> Iterator[str]:
+    return policy_remarks(policy.apply_to, policy.definition, _matched(topology, policy))
+
+
+def _reach(topology: AmqpTopology, policy: AmqpPolicy, old_name: str) -> Iterator[str]:
+    """Say which queues and exchanges would get a policy, and which keep another one."""
+    others = [one for one in topology.policies if one.vhost == policy.vhost and one.name != old_name]
+    ranked = sorted([policy, *others], key=lambda one: (-one.priority, one.name))
+    targets = [(one.name, policy_kind(one)) for one in _matched(topology, policy)]
+    targets += [(one.name, "exchanges") for one in topology.exchanges if one.vhost == policy.vhost and one.name]
+    by_winner = defaultdict[str, list[str]](list)
+    for name, kind in targets:
+        if _fits(policy, name, kind):
+            by_winner[next(one for one in ranked if _fits(one, name, kind)).name].append(name)
+    own = by_winner.pop(policy.name, [])
+    yield f"It applies to {first_few(own)}." if own else "It applies to no queue or exchange that exists now."
+    for winner, names in by_winner.items():
+        yield f"It has no effect on {first_few(names)}, because the policy {winner} takes precedence."
+
+
+def _fits(policy: AmqpPolicy, name: str, kind: str) -> bool:
+    return is_policy_for(kind, policy.apply_to, policy.definition) and bool(matcher(policy.pattern)(name))
+
+
+async def delete(account: Account, arguments: Arguments) -> Json:
+    """Delete a policy."""
+    vhost = arguments.text("vhost", "/")
+    if previewed := await check_losses(account, arguments, losses.delete_policy(vhost, arguments.text("name"))):
+        return {"deleted": False} | previewed
+    return {"deleted": await account.client.amqp.delete_policy(arguments.text("name"), vhost=vhost, timeout=TIMEOUT)}

@@ -1,0 +1,253 @@
+"""Cron schedules and delayed messages."""
+
+import asyncio
+from base64 import b64encode
+from contextlib import suppress
+from copy import copy
+from functools import partial
+from typing import NamedTuple
+
+from quorumlog.aio.admin import LEADERS_SECONDS
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.managing.people import label_owners
+from quorumlog.aio.queueing.delayed import Place, pending_among, search_delayed
+from quorumlog.aio.queueing.scan import WITHHELD, Scan
+from quorumlog.aio.schedules import CONCURRENT_CALLS
+from quorumlog.common.text import first_few
+from quorumlog.console.accounts import TIMEOUT, Account
+from quorumlog.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, whole_number
+from quorumlog.console.errors import HttpError, invalid
+from quorumlog.console.handlers.editing import Edit
+from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES, record_from, searches
+from quorumlog.console.handlers.queues import topic_named
+from quorumlog.console.handlers.topics import queues_by_topic
+from quorumlog.console.monitor import MonitorSnapshot
+from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
+from quorumlog.console.viewing import View
+from quorumlog.core.cron import remarks_on
+from quorumlog.core.handles import Handle
+from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Record, Schedule
+from quorumlog.tools.diagnosis.partitions import Partition
+from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
+from quorumlog.tools.forms.text import as_text, shortened
+
+SEARCH_PAGE_MAX = 250
+
+
+async def list_all(account: Account, arguments: Arguments) -> Json:
+    """Return the cron schedules of the topics that the user may describe, each with the start of its value."""
+    # Asking a partition wakes its Raft group, so the status is used to leave out those without schedules.
+    account.monitor.invalidate()
+    try:
+        snapshot = await account.monitor.snapshot()
+        partitions = [one for one in snapshot.sample.partitions.values() if one.latest.schedules]
+        places = [(one.latest.topic, one.latest.partition) for one in partitions if one.leader is not None]
+        missing = _missing_partitions(account, snapshot, partitions)
+    except NotAuthorized:
+        topics = await account.client.topics.list(timeout=TIMEOUT)
+        places = [(topic.name, one.partition) for topic in topics for one in topic.partitions if one.leader]
+        missing = [
+            f"{topic.name} partition {one.partition}" for topic in topics for one in topic.partitions if not one.leader
+        ]
+    found: list[Schedule] = []
+    deadline = Deadline(TIMEOUT)
+
+    async def ask() -> None:
+        while places:
+            topic, number = places.pop()
+            attempt = Deadline(deadline.remaining(LEADERS_SECONDS))
+            try:
+                with suppress(NotAuthorized):
+                    found.extend(await account.client.schedules._of_partition(topic, number, attempt))
+            except Retriable:  # the metadata names a leader for a while after it has failed
+                missing.append(f"{topic} partition {number}")
+
+    await asyncio.gather(*(ask() for _ in range(CONCURRENT_CALLS)))
+    what = f"the schedules of {first_few(sorted(missing))}"
+    unknown = account.monitor.answers.unknown("schedules", missing, what, "no leader answers")
+    queues = await queues_by_topic(account) if found else {}
+    page = arguments.page(
+        (_listed(one, queues.get(one.topic)) for one in sorted(found)), "name", "topic", "display_name"
+    )
+    rows = [(row, row.pop("found")) for row in page["items"]]
+
+    async def preview() -> None:
+        while rows and not deadline.passed:
+            row, schedule = rows.pop()
+            with suppress(QuorumlogError):  # the list is shown without this preview
+                if (record := await account.client.schedules._record(schedule, deadline)) is not None:
+                    row["preview"] = shortened(record.value)
+
+    await asyncio.gather(*(preview() for _ in range(CONCURRENT_CALLS)))
+    await label_owners(account.cluster, page["items"], TIMEOUT)
+    return {"schedules": page, "complete": not unknown, "unknown": unknown}
+
+
+def _listed(schedule: Schedule, queue: Json | None) -> Json:
+    display_name = queue["name"] if queue else schedule.topic
+    return schedule_json(schedule) | {"display_name": display_name, "preview": None, "found": schedule}
+
+
+def _missing_partitions(account: Account, snapshot: MonitorSnapshot, partitions: list[Partition]) -> list[str]:
+    """`partitions` are those that are known to have schedules. One whose replicas are all silent may have some too."""
+    sample = snapshot.sample
+    reported = {(one.latest.topic, one.latest.partition) for one in sample.partitions.values()}
+    counts = sample.examination.outline.partition_counts
+    missing = [
+        f"{topic} partition {number}"
+        for topic in counts
+        for number in range(counts[topic])
+        if (topic, number) not in reported
+    ]
+    missing += [one.name for one in partitions if one.leader is None]
+    led = (one.name for one in partitions if one.leader is not None)
+    account.monitor.answers.note("schedules", led, missing, sample.at)
+    return missing
+
+
+async def put(account: Account, arguments: Arguments) -> Json:
+    """Create a schedule, or without `only_new` also replace one."""
+    record = record_from(arguments)
+    schedules = account.client.schedules
+    name = arguments.text("name").strip()
+    topic = await topic_named(account, arguments.text("topic"), arguments.vhost())
+    if arguments.flag("only_new") and await schedules._find(name, topic, Deadline(TIMEOUT), required=False):
+        raise HttpError(
+            409, "SCHEDULE_EXISTS", f"there is a schedule {name!r} already", "edit it, or choose another name"
+        )
+    schedule = await schedules.put(
+        name,
+        topic,
+        record.value,
+        cron=arguments.text("cron"),
+        zone=arguments.text("zone", "UTC"),
+        key=record.key,
+        headers=record.headers,
+        timeout=TIMEOUT,
+    )
+    return schedule_json(schedule) | _remarks(arguments)
+
+
+def _remarks(arguments: Arguments) -> Json:
+    remarks = remarks_on(arguments.text("cron", ""))
+    return {"warnings": remarks} if remarks else {}
+
+
+class _Stored(NamedTuple):
+    schedule: Schedule
+    record: pb.Record
+
+
+async def _read(account: Account, topic: str, name: str) -> _Stored:
+    schedules = account.client.schedules
+    deadline = Deadline(TIMEOUT)
+    schedule, *_ = await schedules._find(name, topic, deadline)
+    return _Stored(schedule, await schedules._required_record(schedule, deadline))
+
+
+def _stored_json(stored: _Stored) -> Json:
+    value = stored.record.value if stored.record.HasField("value") else None
+    text = None if value is None else as_text(value)
+    encoded = b64encode(value).decode() if value is not None and text is None else None
+    return schedule_json(stored.schedule) | {"value": text, "value_base64": encoded}
+
+
+async def describe(account: Account, _: Arguments, topic: str, name: str) -> Json:
+    """Return a schedule with its whole value."""
+    return _stored_json(await _read(account, topic, name))
+
+
+async def alter(account: Account, arguments: Arguments, topic: str, name: str) -> Json:
+    """Pause or resume a schedule, or change its rule, zone or value. The rest stays."""
+    schedules = account.client.schedules
+    paused = arguments.flag("paused")
+    fields = [one for one in ("cron", "zone") if arguments.has(one)]
+    if arguments.given.get("value") is not None:
+        fields += ["value", "value_base64"]
+
+    async def write(old: _Stored, _: bool) -> None:
+        record = copy(old.record)
+        if "value" in fields:
+            record.value = arguments.text("value", "").encode()
+        cron = arguments.text("cron", old.schedule.cron)
+        zone = arguments.text("zone", old.schedule.zone)
+        await schedules._revise(old.schedule, record, cron, zone, Deadline(TIMEOUT))
+
+    if fields:
+        read = partial(_read, account, topic, name)
+        await Edit(arguments, f"schedule {name!r}", fields, read, _stored_json).apply(write)
+    if arguments.has("paused"):
+        await (schedules.pause if paused else schedules.resume)(name, topic, timeout=TIMEOUT)
+    return schedule_json((await schedules._find(name, topic, Deadline(TIMEOUT)))[0]) | _remarks(arguments)
+
+
+async def run(account: Account, _: Arguments, topic: str, name: str) -> Json:
+    """Send a schedule's record now."""
+    await account.client.schedules.run(name, topic, timeout=TIMEOUT)
+    return {"ran": True}
+
+
+async def delete(account: Account, arguments: Arguments, topic: str, name: str) -> Json:
+    """Delete a schedule."""
+    if arguments.flag("dry_run"):
+        found = await account.client.schedules._find(name, topic, Deadline(TIMEOUT), required=False)
+        return {"deleted": False, "dry_run": True, "schedule": schedule_json(found[0]) if found else None}
+    return {"deleted": await account.client.schedules.delete(name, topic, timeout=TIMEOUT)}
+
+
+async def delayed(account: Account, arguments: Arguments, name: str) -> Json:
+    """Return a topic's matching delayed messages, the soonest first. A cursor is the place of the next to read."""
+    limit = arguments.number("limit", 1, LIMIT_MAX if arguments.has("download") else PAGE_ROWS) or PAGE_ROWS
+    view = View(account, arguments)
+    if len(parts := arguments.text("cursor", "0:0:0").split(":")) != len(Place._fields):
+        raise invalid("the cursor is not valid", "pass it unchanged from the previous response")
+    due_ms, timer_id, partition = (whole_number("a part of the cursor", part, 0, OFFSET_MAX) for part in parts)
+    after = Place(due_ms, timer_id, partition - 1)
+    page_size = min(limit, PAGE_ROWS) + 1
+    bound = Deadline(SECONDS_MAX)
+    records = list[Json]()
+    room = RESPONSE_BYTES
+    scanned = 0
+    scanned_bytes = 0
+    scan = Scan({}, None, TIMEOUT, long=True)
+
+    def result(cursor: str, *, bound_reached: bool = False) -> Json:
+        progress = {"scanned": scanned, "bound_reached": bound_reached, **view.unreadable_json()}
+        left_out = [WITHHELD] if scan.withheld else []
+        return {"records": records, "cursor": cursor, "more": bool(cursor), "left_out": left_out, **progress}
+
+    async with account.searching, searches:
+        while True:
+            found = await search_delayed(account.cluster, name, after, page_size, scan)
+            at_bound = scanned > 0 and (bound.passed or scanned >= RECORDS_MAX or scanned_bytes >= BYTES_MAX)
+            for one in found:
+                cursor = ":".join(map(str, after := Place.of(one)))
+                if at_bound or len(records) == limit or (room <= 0 and view.truncate is None):
+                    return result(cursor, bound_reached=at_bound)
+                record = Record(name, one.partition, -1, one.due.timestamp(), one.key, one.value, one.headers, -1)
+                scanned += 1
+                scanned_bytes += size_of(record)
+                await view.prepare([record])
+                if view.filter and not one.readable:
+                    view.filter.unreadable = view.filter.unreadable + 1
+                    view.problem = "no permission to read them"
+                elif view.filter.matches(record):
+                    records.append(view.record_json(record) | delayed_json(one) | {"cursor": cursor})
+                    room -= size_of(record)
+            if len(found) < page_size:
+                return result("")
+            page_size = max(PAGE_ROWS, min(SEARCH_PAGE_MAX, RESPONSE_BYTES * scanned // (scanned_bytes + 1)))
+
+
+async def cancel(account: Account, arguments: Arguments, handle: str) -> Json:
+    """Cancel a delayed message."""
+    if arguments.flag("dry_run"):
+        async with account.searching, searches:
+            if await pending_among(account.cluster, [Handle.parse(handle)], Scan({}, None, TIMEOUT)):
+                return {"cancelled": False, "dry_run": True}
+        raise HttpError(409, "ALREADY_RESOLVED", "this message is not pending", "it was due or cancelled already")
+    if not await account.client.cancel(handle, timeout=TIMEOUT):
+        raise HttpError(409, "ALREADY_RESOLVED", "it is too late to cancel this message", "it was due already")
+    return {"cancelled": True}

@@ -1,0 +1,185 @@
+"""How one request matches and shows records, including those with a schema id."""
+
+import asyncio
+import codecs
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import cache, lru_cache, partial
+from typing import TYPE_CHECKING, Final
+
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.queueing.queue_calls import list_queues
+from quorumlog.console.accounts import TIMEOUT, Account
+from quorumlog.console.arguments import Arguments, Json
+from quorumlog.console.auth.rights import READ_SCHEMAS
+from quorumlog.core.filters import PARTS, REPEATABLE
+from quorumlog.errors import QuorumlogError
+from quorumlog.proto.names import SCHEMAS_TOPIC
+from quorumlog.proto.queue_headers import DEAD_QUEUE
+from quorumlog.records import Record
+from quorumlog.schemas.cache import SchemaCache, require_extra
+from quorumlog.schemas.reading import Reader
+from quorumlog.schemas.sources import are_for_other_topics
+from quorumlog.tools.forms.records import record_fields
+from quorumlog.tools.forms.text import as_text
+from quorumlog.tools.registry.decoding import schema_text
+from quorumlog.tools.registry.state import RegistryState
+from quorumlog.util.clock import monotonic
+from quorumlog.util.schema_frames import schema_id_of
+
+if TYPE_CHECKING:
+    from quorumlog.schemas.deserializers import Schema
+
+PREVIEW_HEADERS: Final = 4
+PREVIEW_HEADER_BYTES: Final = 40
+REGISTRY_SECONDS: Final = 3.0
+"""The timeout of a call to the registry. A request stops asking once failed calls have taken this long."""
+
+_fetching = ThreadPoolExecutor(4)
+"""Not the loop's own threads, which a registry that hangs would use up."""
+
+
+@cache
+def _schemas_at(url: str) -> SchemaCache:
+    require_extra()
+    from quorumlog.schemas.remote import RemoteRegistry
+
+    return SchemaCache(RemoteRegistry(url, {"timeout": REGISTRY_SECONDS, "max.retries": 0}).fetch)
+
+
+@lru_cache(maxsize=1)
+def _schemas_of(state: RegistryState) -> SchemaCache:
+    """All users share it, so a request may use it only after it has read the registry's topic itself."""
+    return SchemaCache(partial(schema_text, state))
+
+
+class View(Reader):
+    """Call `prepare` for records before `filter` or `record_json`, which never wait for the registry."""
+
+    def __init__(self, account: Account, arguments: Arguments) -> None:
+        parts = {
+            name: arguments.texts(name) if name in REPEATABLE else arguments.text(name, "")
+            for name in PARTS
+            if name in arguments.given
+        }
+        super().__init__(None, "schema_registry_url on this node", **parts)
+        self.truncate = arguments.number("truncate", 1)
+        self._account = account
+        self._state: RegistryState | None = None
+        """The cluster's own registry, once it has been read for the records in hand."""
+        self._fetched: dict[int, Schema | str] = {}
+        """By id, the schema or why there is none."""
+        self._checked: set[tuple[int, str, bytes | None]] = set()
+        """The schema ids, each with a topic and a dead letter's queue, whose subjects have been looked at."""
+        self._failed_seconds = 0.0
+        self._last_failure = ""
+
+    async def prepare(self, records: Sequence[Record]) -> None:
+        """Fetch the schemas of these records. A registry's failure only makes them unreadable."""
+        self._state = None  # these records may be newer than it
+        fetch = self._fetch_from_url if self._account.registry_url else self._fetch_from_topic
+        for schema_id in filter(None, map(schema_id_of, [one.value for one in records] + [one.key for one in records])):
+            if schema_id not in self._fetched and self._failed_seconds < REGISTRY_SECONDS:
+                began = monotonic()
+                try:
+                    self._fetched[schema_id] = await fetch(schema_id)
+                except (ValueError, QuorumlogError) as error:
+                    self._last_failure = str(error)
+                    self._fetched[schema_id] = self._last_failure
+                    self._failed_seconds += monotonic() - began
+        if self._fetched and not self._account.registry_url:
+            for record in records:
+                for schema_id in filter(None, map(schema_id_of, (record.value, record.key))):
+                    await self._check_subjects(schema_id, record)
+
+    async def _check_subjects(self, schema_id: int, record: Record) -> None:
+        """Stop using a schema that is only for other topics. Registries count from 1, so the id may be another's."""
+        if isinstance(self._fetched.get(schema_id), str):
+            return
+        queue = dict(record.headers).get(DEAD_QUEUE)
+        if (schema_id, record.topic, queue) in self._checked:
+            return
+        self._checked.add((schema_id, record.topic, queue))
+        topics = [record.topic]
+        if queue:
+            topics.append(name := queue.decode(errors="replace"))
+            with suppress(QuorumlogError):  # it is deleted, or hidden from this user
+                topics += [one.topic for one in await list_queues(self._account.cluster, name, Deadline(TIMEOUT))]
+        subjects = [one.subject for one in self._account.schemas.last_read.versions_of_id(schema_id, deleted=True)]
+        if are_for_other_topics(subjects, [f"{topic}-{part}" for topic in topics for part in ("key", "value")]):
+            self._fetched[schema_id] = (
+                f"schema id {schema_id} may be another registry's, because the cluster's has it only for other topics; "
+                f"set schema_registry_url, or register the same schema under {topics[-1]:.255}-value"
+            )
+
+    async def _fetch_from_url(self, schema_id: int) -> Schema:
+        def fetch() -> Schema:
+            self.registry = _schemas_at(self._account.registry_url)
+            return self.registry.get(schema_id)
+
+        return await asyncio.get_running_loop().run_in_executor(_fetching, fetch)
+
+    async def _fetch_from_topic(self, schema_id: int) -> Schema:
+        if READ_SCHEMAS in self._account.refused:
+            raise ValueError(f"schema id {schema_id} needs the permission to read the topic {SCHEMAS_TOPIC}")
+        if self._state is None:
+            self._state = await self._account.schemas.read(timeout=REGISTRY_SECONDS)
+        self.registry = _schemas_of(self._state)
+        if (known := self.registry.known.get(schema_id)) is not None:
+            return known
+        if schema_id not in self._state.schemas:
+            raise ValueError(f"the cluster's registry lacks schema id {schema_id}; schema_registry_url names another")
+        source = schema_text(self._state, schema_id)  # here, because the loop changes the state
+        return await asyncio.get_running_loop().run_in_executor(_fetching, self.registry.add, source)
+
+    def schema(self, schema_id: int) -> Schema:
+        """Return a prepared schema."""
+        found = self._fetched.get(schema_id) or (self.registry.known.get(schema_id) if self.registry else None)
+        if found is None or isinstance(found, str):
+            raise ValueError(found or f"schema id {schema_id} was not fetched after this: {self._last_failure}")
+        return found
+
+    def unreadable_json(self) -> Json:
+        """Say how many values the search could not read, and why; and which keys it has narrowly missed."""
+        count = self.filter.unreadable
+        similar = sorted(filter(None, map(as_text, self.filter.similar_keys)))
+        unreadable = {"unreadable": count, "unreadable_cause": (self.problem or "not JSON") if count else None}
+        return unreadable | ({"similar_keys": similar} if similar else {})
+
+    def record_json(self, record: Record) -> Json:
+        """Return a record as `consume --output json` does, or a preview with `truncate` bytes of key and value."""
+        decoded, cut = self._decoded(record)
+        extra = {"decoded": decoded} if decoded else {}
+        if self.truncate is None:
+            return record_fields(record) | extra
+        headers = record.headers[:PREVIEW_HEADERS]
+        preview = record._replace(
+            key=_cut(record.key, self.truncate),
+            value=_cut(record.value, self.truncate),
+            headers=tuple((name[:PREVIEW_HEADER_BYTES], _cut(value, PREVIEW_HEADER_BYTES)) for name, value in headers),
+        )
+        sizes = {"truncated": cut or preview != record, "value_bytes": len(record.value or b"")}
+        return record_fields(preview) | sizes | extra
+
+    def _decoded(self, record: Record) -> tuple[Json, bool]:
+        facts: Json = {}
+        texts = {}
+        if (key := self.key(record.key, record.topic)) is not None and key != record.key:
+            texts["key"] = key.decode(errors="replace")
+        if record.value and (schema_id := schema_id_of(record.value)):
+            facts["schema_id"] = schema_id
+            try:
+                texts["value"] = self.text(record.value).decode(errors="replace")
+            except ValueError as error:
+                facts["error"] = str(error)
+        shown = {name: text[: self.truncate] for name, text in texts.items()}
+        return facts | shown, shown != texts
+
+
+def _cut(data: bytes | None, size: int) -> bytes | None:
+    if data is None or len(data) <= size:
+        return data
+    with suppress(UnicodeDecodeError):  # text is cut between characters, so that it stays text
+        return codecs.getincrementaldecoder("utf-8")().decode(data[:size]).encode()
+    return data[:size]

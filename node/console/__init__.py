@@ -1,0 +1,1 @@
+"""The node's side of `quorumlog.console`: its ports, and the start of its process."""
