@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from quorumlog.aio.managing.quotas import Limit, Quota, TeamLimit
     from quorumlog.aio.token_sources import ClientCredentials
     from quorumlog.codecs import JSON, Codec
+    from quorumlog.common.acls import Acl
     from quorumlog.core.queues.job import Job, Reject, SettleFuture
     from quorumlog.core.queues.settings import QueueDescription, QueueInfo
     from quorumlog.descriptions import (
@@ -103,7 +104,6 @@ if TYPE_CHECKING:
         WrongCluster,
     )
     from quorumlog.futures import BulkFuture, SendFuture
-    from quorumlog.proto.acls import Acl
     from quorumlog.records import (
         AppendedRange,
         DelayedMessage,
@@ -200,7 +200,7 @@ _HOMES = {
     ),
     "futures": ("BulkFuture", "SendFuture"),
     "aio.token_sources": ("ClientCredentials",),
-    "proto.acls": ("Acl",),
+    "common.acls": ("Acl",),
     "records": (
         "AppendedRange",
         "DelayedMessage",

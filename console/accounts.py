@@ -12,6 +12,7 @@ from quorumlog.aio.managing.security import Step, refused_in, who_am_i_request
 from quorumlog.aio.producer import Producer
 from quorumlog.aio.queueing.shared_letters import SharedLetters
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.common.acls import WILDCARD, Acl, acl_to_wire, denied
 from quorumlog.console.auth.logins import AnyLogin, Login
 from quorumlog.console.auth.rights import COMMON_NEEDS, DESCRIBE_CLUSTER, steps_of
 from quorumlog.console.errors import HttpError
@@ -24,7 +25,6 @@ from quorumlog.node.console.options import Options
 from quorumlog.node.security.backoff import LoginBackoff
 from quorumlog.node.security.visitors import Origin
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, Acl, acl_to_wire, denied
 from quorumlog.tools.registry.formats.checker import Checker
 from quorumlog.tools.registry.log import LocalCopy
 from quorumlog.tools.registry.store import Registry

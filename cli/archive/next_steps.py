@@ -6,11 +6,11 @@ from collections.abc import Collection
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.cli.login import TOKEN_OPTIONS
+from quorumlog.common.findings.archives import ARCHIVE_ID, Report, is_archive_group
 from quorumlog.common.text import printable
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto.backup_pb2_grpc import BackupStub
-from quorumlog.proto.findings.archives import ARCHIVE_ID, Report, is_archive_group
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.mirror.native_source import NativeSource
 

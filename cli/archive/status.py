@@ -16,10 +16,10 @@ from quorumlog.cli.archive.place import add_connection, add_place, open_source, 
 from quorumlog.cli.arguments import add_output
 from quorumlog.cli.errors import FAILED, CommandFailed
 from quorumlog.cli.output import Cell, Progress, print_json, print_table
+from quorumlog.common.findings.archives import BEHIND, Report, behind_finding, stalled_finding
 from quorumlog.common.text import first_few, printable, size
 from quorumlog.errors import ArchiveDamaged, QuorumlogError, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import BEHIND, Report, behind_finding, stalled_finding
 from quorumlog.tools.archiver.iceberg.pointer import read_pointer
 from quorumlog.tools.archiver.identity import read_identity
 from quorumlog.tools.archiver.progress import ArchiveGroup

@@ -13,8 +13,8 @@ from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_guard, check_losses, report_losses
 from quorumlog.cli.output import Cell, note, print_json, print_table
 from quorumlog.cli.people import labels_of
+from quorumlog.common.amqp.arguments import APPLY_TO, QUEUE_TYPES, STREAM
 from quorumlog.common.text import printable
-from quorumlog.proto.amqp.arguments import APPLY_TO, QUEUE_TYPES, STREAM
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.tools.forms.descriptions import periods_text
 from quorumlog.tools.forms.effects import policy_remarks

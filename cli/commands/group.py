@@ -14,11 +14,11 @@ from quorumlog.cli.archive.offsets import add_archive_option, check_group_rewind
 from quorumlog.cli.arguments import add_common, open_client, position, whole_32
 from quorumlog.cli.losses import add_guard, check_losses, losses_json, print_losses, report_losses
 from quorumlog.cli.output import note, note_unknown, or_unknown, print_json, print_table
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.common.text import printable
 from quorumlog.core.refusals import needing
 from quorumlog.errors import ArchiveDamaged, Retriable, UnknownGroup
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.names import ROCKETMQ_GROUP
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client

@@ -17,11 +17,11 @@ from quorumlog.cli.output import Progress, note, note_ignored, print_json, print
 from quorumlog.cli.plans import Placements, read_plan
 from quorumlog.cli.third_replicas import third_replicas
 from quorumlog.cli.waiting import PATIENCE_SECONDS, Waiting
+from quorumlog.common.findings import nodes_named
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import first_few, printable, size
 from quorumlog.descriptions import MovingPartition, PlacementChange, Recovery
 from quorumlog.errors import NotYetAvailable, QuorumlogError
-from quorumlog.proto.findings import nodes_named
 from quorumlog.records import TopicPartition
 from quorumlog.sync import Client
 from quorumlog.util.clock import monotonic, sleep

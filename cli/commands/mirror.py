@@ -29,11 +29,11 @@ from quorumlog.cli.arguments import (
 from quorumlog.cli.errors import FAILED, ExtraMissing, UsageError
 from quorumlog.cli.losses import add_confirm, add_dry_run, losses_json, note_periods, print_losses, require_confirmed
 from quorumlog.cli.output import Cell, Progress, ServiceProgress, note, print_json, print_table
+from quorumlog.common.mirrors.health import NO_STANDBY, health_of, lag_of, way_back
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import printable, size
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.mirrors.health import NO_STANDBY, health_of, lag_of, way_back
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.backup.protection import check_protected
 from quorumlog.tools.forms.text import counted

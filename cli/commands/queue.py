@@ -35,14 +35,14 @@ from quorumlog.cli.losses import add_guard, check_losses, report_losses
 from quorumlog.cli.output import note_unknown, or_unknown, print_json, print_table
 from quorumlog.cli.people import labels_of
 from quorumlog.cli.queue_names import add_vhost, look_up
+from quorumlog.common.mqtt_shares import is_share_queue
+from quorumlog.common.queues.backoff import retry_seconds
 from quorumlog.common.text import printable
 from quorumlog.common.units import in_words
 from quorumlog.core.queues.settings import QueueChanges, QueueInfo
 from quorumlog.errors import QuorumlogError, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import EARLIEST_LOCAL
-from quorumlog.proto.queues.backoff import retry_seconds
 from quorumlog.sync import Client
 from quorumlog.tools.diagnosis.queue_counts import counts_of, counts_of_all
 

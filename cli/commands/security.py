@@ -14,11 +14,11 @@ from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.losses import add_dry_run, report_dry_run
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.cli.people import labels_of
+from quorumlog.common.acls import OPERATIONS, ROLES, WILDCARD, Acl
+from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.oidc.names import labelled
 from quorumlog.common.text import printable
 from quorumlog.errors import AuthenticationFailed, QuorumlogError
-from quorumlog.proto.acls import OPERATIONS, ROLES, WILDCARD, Acl
-from quorumlog.proto.amqp.grants import by_key
 from quorumlog.sync import Client
 from quorumlog.tools.forms.text import counted
 from quorumlog.tools.forms.unknown_names import acl_remarks

@@ -15,12 +15,12 @@ from quorumlog.cli.arguments import add_common, deletion_position, open_client, 
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.losses import add_dry_run, add_guard, check_losses, losses_json, print_losses, report_losses
 from quorumlog.cli.output import note, plain, print_json, print_table
+from quorumlog.common.findings.replication import two_replicas_finding
 from quorumlog.common.text import first_few, size
 from quorumlog.core.consumer.positions import to_start
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
 from quorumlog.errors import QuorumlogError, Retriable, TopicExists, UnknownTopic
-from quorumlog.proto.findings.replication import two_replicas_finding
 from quorumlog.sync import Client
 from quorumlog.tools.forms.descriptions import archived_json, holders_json, periods_text, topic_json
 from quorumlog.tools.forms.effects import (

@@ -8,10 +8,10 @@ from quorumlog.cli.arguments import ClientCommand
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.losses import add_dry_run, report_dry_run
 from quorumlog.cli.output import note, print_json, print_table
+from quorumlog.common.amqp.grants import RIGHTS, Grant, as_dict, by_key
 from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.common.text import printable
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.grants import RIGHTS, Grant, as_dict, by_key
 from quorumlog.sync import Client
 from quorumlog.tools.definitions.changes import clear_permission, set_permission, set_tags
 from quorumlog.tools.forms.text import counted

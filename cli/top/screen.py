@@ -10,8 +10,8 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.live import Live
 from rich.text import Text
 
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.common.text import size
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.tools.diagnosis.queues import QueueRow
 from quorumlog.tools.diagnosis.traffic import Traffic
 from quorumlog.tools.diagnosis.view import GroupRow, NodeRow, TopicRow, Verdict, View

@@ -11,6 +11,7 @@ from quorumlog.aio.offsets import list_offsets
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
 from quorumlog.common.backoff import doubled
+from quorumlog.common.findings.holds import CAUSE_NAMES, KIND_NAMES, release_command
 from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_start, whole_number
 from quorumlog.core.existing import check_periods, compare_topic, configs_to_raise, log_raised, without_units
 from quorumlog.core.metadata import describe
@@ -18,7 +19,6 @@ from quorumlog.core.refusals import needing
 from quorumlog.descriptions import TopicDescription, TopicHolder, TopicHolders
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TopicExists, UnknownPartition, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.holds import CAUSE_NAMES, KIND_NAMES, release_command
 from quorumlog.proto.names import NameInvalid, check_topic_name
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.durations import Timeout, limit

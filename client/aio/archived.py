@@ -8,12 +8,12 @@ from typing import Final, Literal
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.coordinator import Coordinator
 from quorumlog.aio.offsets import list_offsets, trimmed_offsets
+from quorumlog.common.findings.archives import ARCHIVE_ID, only_archived
 from quorumlog.common.text import first_few
 from quorumlog.core.consumer.cursor import Start
 from quorumlog.core.metadata import Topic
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import ARCHIVE_ID, only_archived
 from quorumlog.proto.names import EARLIEST_LOCAL
 
 ASKING_SECONDS: Final = 5.0

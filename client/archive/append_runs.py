@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
 
-from quorumlog.proto.append_times import CLOCK_SKEW_MS, UNKNOWN_MS
+from quorumlog.common.append_times import CLOCK_SKEW_MS, UNKNOWN_MS
 
 RUNS_MAX: Final = 256
 """Every reader of a file downloads them, with its metadata."""

@@ -10,12 +10,12 @@ from functools import cache
 from math import inf
 from typing import Any, cast
 
+from quorumlog.common.queues.rates import per_second
 from quorumlog.common.units import PERIOD_CONFIGS, UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.core.queues.settings import QueueChanges, QueueInfo, info_of, to_policy
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, QueueExists, TopicExists
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.queues.rates import per_second
 
 TOPIC_SETTINGS = ("partitions", "replicas", "configs")
 _POLICY = "cleanup.policy"

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 
+from quorumlog.common.acls import denied
 from quorumlog.errors import NotAuthorized, QuorumlogError, from_wire
-from quorumlog.proto.acls import denied
 
 _LOOKUPS = ("describe", "describe-configs")
 

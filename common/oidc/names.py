@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+from quorumlog.common.acls import USER_CHARACTERS_MAX, is_name
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import USER_CHARACTERS_MAX, is_name
 
 DEFAULT_PREFIX: Final = "oidc"
 PREFIX: Final = re.compile(r"oidc(-(?!group\b)[a-z0-9]{1,16})?")

@@ -5,7 +5,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from quorumlog.aio.managing.security import Step
-from quorumlog.proto.acls import WILDCARD, amqp_resource
+from quorumlog.common.acls import WILDCARD, amqp_resource
 from quorumlog.proto.names import MQTT_MESSAGES, SCHEMAS_TOPIC
 
 Needs = Mapping[str, Collection[Step]]

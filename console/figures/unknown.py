@@ -4,8 +4,8 @@ from collections.abc import Hashable, Iterable, Sequence
 
 from quorumlog.aio.activity.admin import silent_nodes
 from quorumlog.aio.cluster import Cluster
+from quorumlog.common.findings import nodes_named
 from quorumlog.console.arguments import Json
-from quorumlog.proto.findings import nodes_named
 from quorumlog.util.clock import monotonic
 
 

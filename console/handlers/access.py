@@ -7,13 +7,13 @@ from quorumlog.aio.managing import security
 from quorumlog.aio.managing.people import labels, user_rows
 from quorumlog.aio.managing.quotas import Amount, TeamLimit, team_limits
 from quorumlog.aio.managing.security import change_acls, describe_security
+from quorumlog.common.acls import RESOURCE_TYPES, ROLES, WILDCARD, Acl
+from quorumlog.common.amqp.grants import as_dict, by_key
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.auth.rights import DESCRIBE_CLUSTER
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.editing import Edit
-from quorumlog.proto.acls import RESOURCE_TYPES, ROLES, WILDCARD, Acl
-from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
 from quorumlog.tools.forms.numbers import parse_amount
 from quorumlog.tools.forms.unknown_names import acl_remarks, limit_remarks

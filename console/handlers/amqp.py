@@ -10,12 +10,12 @@ from typing import Any, cast
 from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
 from quorumlog.aio.managing.people import label_owners
+from quorumlog.common.amqp.arguments import check_exchange_arguments, meaningful
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import HttpError, invalid, not_found
 from quorumlog.console.handlers.losses import check_losses
 from quorumlog.console.handlers.messages import record_from
-from quorumlog.proto.amqp.arguments import check_exchange_arguments, meaningful
 from quorumlog.proto.amqp_headers import to_json
 
 

@@ -13,6 +13,7 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.group_progress import progress_of
 from quorumlog.aio.managing.groups import describe_group, member_of
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_number
 from quorumlog.console.errors import invalid
@@ -21,7 +22,6 @@ from quorumlog.core.refusals import needing
 from quorumlog.descriptions import MemberDescription
 from quorumlog.errors import NotAuthorized, OffsetOutOfRange, UnknownGroup
 from quorumlog.proto import activity_pb2 as ap
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.consumers import GroupProgress
 from quorumlog.tools.diagnosis.sample import Sample

@@ -6,6 +6,7 @@ from typing import Final
 
 from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.amqp import AmqpPolicy, AmqpQueue, AmqpTopology
+from quorumlog.common.amqp.arguments import APPLY_TO, check_policy_definition, is_policy_for
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_number
@@ -14,7 +15,6 @@ from quorumlog.console.handlers.amqp import plain
 from quorumlog.console.handlers.editing import Edit, change_rows
 from quorumlog.console.handlers.losses import check_losses, with_losses
 from quorumlog.node.util.patterns import matcher
-from quorumlog.proto.amqp.arguments import APPLY_TO, check_policy_definition, is_policy_for
 from quorumlog.tools.forms.descriptions import periods_in_words
 from quorumlog.tools.forms.effects import policy_kind, policy_remarks
 

@@ -7,6 +7,7 @@ from contextlib import suppress
 from quorumlog.aio.activity.admin import ask_activity
 from quorumlog.aio.managing import losses
 from quorumlog.aio.queueing.names import delayed_exchanges, is_stream
+from quorumlog.common.findings.archives import is_archive_group, only_archived
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
@@ -16,7 +17,6 @@ from quorumlog.console.handlers.losses import check_losses
 from quorumlog.console.handlers.topic_settings import given_configs, warnings_on
 from quorumlog.errors import NotAuthorized, Retriable
 from quorumlog.proto import activity_pb2 as ap
-from quorumlog.proto.findings.archives import is_archive_group, only_archived
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.consumers import first_readable
 from quorumlog.tools.diagnosis.sample import Sample

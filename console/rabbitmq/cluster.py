@@ -6,14 +6,14 @@ from starlette.responses import JSONResponse, Response
 
 import quorumlog
 from quorumlog.aio.activity.admin import ask_activity
+from quorumlog.common.amqp import RABBITMQ_VERSION
+from quorumlog.common.amqp.arguments import EXCHANGE_TYPES
 from quorumlog.console.accounts import TIMEOUT
 from quorumlog.console.arguments import Json
 from quorumlog.console.rabbitmq.call import ManagementCall, first, node_name
 from quorumlog.console.rabbitmq.connections import list_connections
 from quorumlog.console.rabbitmq.queues import figures
 from quorumlog.proto import activity_pb2 as ap
-from quorumlog.proto.amqp import RABBITMQ_VERSION
-from quorumlog.proto.amqp.arguments import EXCHANGE_TYPES
 
 # Strict decoders need these fields, which describe Erlang.
 _ERLANG_OVERVIEW: Final = {"erlang_version": "", "erlang_full_version": "", "statistics_db_event_queue": 0}

@@ -5,13 +5,13 @@ from functools import partial
 from starlette.responses import Response
 
 from quorumlog.aio.managing.security import user_names
+from quorumlog.common.acls import acl_command
+from quorumlog.common.amqp.grants import RIGHTS, as_dict, by_key, key_of, to_wire
 from quorumlog.console.arguments import Json
 from quorumlog.console.errors import HttpError, invalid
 from quorumlog.console.rabbitmq.call import GUEST, ManagementCall, deleted, first, not_found, put
 from quorumlog.console.rabbitmq.users import change, list_users, security_state
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_command
-from quorumlog.proto.amqp.grants import RIGHTS, as_dict, by_key, key_of, to_wire
 from quorumlog.tools.definitions.changes import allowing_acls, clear_permission, set_permission
 from quorumlog.tools.definitions.permissions import is_within, names_in, permissions_json
 from quorumlog.util.threads import in_thread

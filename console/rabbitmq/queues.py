@@ -8,6 +8,7 @@ from typing import Final
 from starlette.responses import Response
 
 from quorumlog.aio.activity.types import QueueActivity
+from quorumlog.common.amqp.arguments import QUORUM_DELIVERY_LIMIT
 from quorumlog.console.accounts import TIMEOUT
 from quorumlog.console.arguments import Json
 from quorumlog.console.errors import HttpError, invalid
@@ -15,7 +16,6 @@ from quorumlog.console.figures.queue_rates import PERIOD_SECONDS_MIN, QueueRates
 from quorumlog.console.rabbitmq.call import ManagementCall, deleted, first, node_name, put
 from quorumlog.console.rabbitmq.connections import consumer_rows
 from quorumlog.console.rabbitmq.listing import name_filter
-from quorumlog.proto.amqp.arguments import QUORUM_DELIVERY_LIMIT
 from quorumlog.util.clock import monotonic
 
 LEADER_WAIT_SECONDS: Final = 2.0

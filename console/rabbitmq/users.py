@@ -7,6 +7,7 @@ from functools import partial
 from starlette.responses import Response
 
 from quorumlog.aio.managing.security import alter_security, deletable_names, describe_security, user_names
+from quorumlog.common.acls import WILDCARD, acl_from_wire
 from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.console.accounts import TIMEOUT
 from quorumlog.console.arguments import Json
@@ -17,7 +18,6 @@ from quorumlog.errors import NotAuthorized
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, acl_from_wire
 from quorumlog.proto.scram import IMPORTED_HASHES, PASSWORD_BYTES_MAX, hash_password, matches
 from quorumlog.tools.definitions.changes import set_tags
 from quorumlog.tools.definitions.document import Entry

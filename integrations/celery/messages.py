@@ -10,10 +10,10 @@ from kombu.entity import maybe_delivery_mode
 from kombu.serialization import dumps
 
 from celery import Celery
+from quorumlog.common.amqp.bindings import Binding, BindingIndex
 from quorumlog.core.producer.batch import Headers
 from quorumlog.core.producer.options import option_headers
 from quorumlog.errors import InvalidRequest
-from quorumlog.proto.amqp.bindings import Binding, BindingIndex
 from quorumlog.proto.amqp_fields import encode_table, short_string
 from quorumlog.proto.amqp_headers import ENVELOPE, ENVELOPE_BYTES_MAX, KEY
 from quorumlog.proto.names import stored_name

@@ -2,10 +2,7 @@
 
 from typing import Any, Final
 
-from quorumlog.node.amqp.errors import refusing_invalid
-from quorumlog.node.util.ignored import log_ignored
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import (
+from quorumlog.common.amqp.arguments import (
     ALTERNATE,
     LIMIT_KEYS,
     QUORUM_DELIVERY_LIMIT,
@@ -15,7 +12,10 @@ from quorumlog.proto.amqp.arguments import (
     check_queue_arguments,
     meaningful,
 )
-from quorumlog.proto.amqp.declared import queue_arguments, queue_type
+from quorumlog.common.amqp.declared import queue_arguments, queue_type
+from quorumlog.node.amqp.errors import refusing_invalid
+from quorumlog.node.util.ignored import log_ignored
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Table, decode_table, encode_table, split_table
 
 STORED_BYTES_MAX: Final = 2048

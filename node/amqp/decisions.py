@@ -2,6 +2,14 @@
 
 from typing import Final
 
+from quorumlog.common.amqp.arguments import (
+    DELAYED,
+    DELAYED_PREFIX,
+    check_binding,
+    check_exchange_arguments,
+)
+from quorumlog.common.amqp.bindings import Binding
+from quorumlog.common.amqp.declared import queue_type
 from quorumlog.node.amqp import policies, streams
 from quorumlog.node.amqp.arguments import policy_of
 from quorumlog.node.amqp.equivalence import check_same_exchange, is_same_exchange
@@ -15,14 +23,6 @@ from quorumlog.node.metadata.mqtt_topics import refuse_share_deletion
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import (
-    DELAYED,
-    DELAYED_PREFIX,
-    check_binding,
-    check_exchange_arguments,
-)
-from quorumlog.proto.amqp.bindings import Binding
-from quorumlog.proto.amqp.declared import queue_type
 from quorumlog.proto.amqp_fields import decode_table, encode_table
 from quorumlog.proto.internal_pb2 import AmqpRequest, ChangeAmqp, ChangeQueues
 from quorumlog.proto.names import stored_name

@@ -2,10 +2,10 @@
 
 from typing import Final
 
+from quorumlog.common.amqp.arguments import ALTERNATE, QUEUE_ARGUMENTS, STRATEGY
+from quorumlog.common.amqp.declared import exchange_arguments, queue_arguments, queue_type
 from quorumlog.node.amqp.errors import refused
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import ALTERNATE, QUEUE_ARGUMENTS, STRATEGY
-from quorumlog.proto.amqp.declared import exchange_arguments, queue_arguments, queue_type
 from quorumlog.proto.amqp_fields import Table
 
 _COMMON: Final = frozenset(

@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
+from quorumlog.common.amqp.arguments import TTL_MS_MAX
 from quorumlog.node.amqp.errors import refused
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import TTL_MS_MAX
 from quorumlog.proto.amqp_fields import (
     Malformed,
     Table,

@@ -5,17 +5,7 @@ from copy import copy
 from functools import lru_cache
 from typing import Any, Final
 
-from quorumlog.node.amqp import streams
-from quorumlog.node.amqp.arguments import STORED_BYTES_MAX, in_effect, policy_of
-from quorumlog.node.amqp.errors import ReplyCode, from_error, refused, refusing_invalid
-from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
-from quorumlog.node.metadata.changes import stale_edit
-from quorumlog.node.metadata.queues import refuse_partitions
-from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.util.ignored import log_ignored
-from quorumlog.node.util.patterns import matcher
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import (
+from quorumlog.common.amqp.arguments import (
     ALTERNATE,
     APPLY_TO,
     DELAYED_PREFIX,
@@ -26,8 +16,18 @@ from quorumlog.proto.amqp.arguments import (
     check_policy_definition,
     is_policy_for,
 )
-from quorumlog.proto.amqp.declared import queue_arguments, queue_type, without_policy
-from quorumlog.proto.amqp.patterns import SYNTAX_HINT
+from quorumlog.common.amqp.declared import queue_arguments, queue_type, without_policy
+from quorumlog.common.amqp.patterns import SYNTAX_HINT
+from quorumlog.node.amqp import streams
+from quorumlog.node.amqp.arguments import STORED_BYTES_MAX, in_effect, policy_of
+from quorumlog.node.amqp.errors import ReplyCode, from_error, refused, refusing_invalid
+from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
+from quorumlog.node.metadata.changes import stale_edit
+from quorumlog.node.metadata.queues import refuse_partitions
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.util.ignored import log_ignored
+from quorumlog.node.util.patterns import matcher
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.internal_pb2 import ChangeAmqp
 

@@ -5,6 +5,10 @@ declared them).
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
+from quorumlog.common.acls import amqp_resource
+from quorumlog.common.amqp.bindings import Binding
+from quorumlog.common.amqp.declared import queue_arguments
+from quorumlog.common.findings import finding
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, SERVER_NAMED, TOPICS_EXCHANGE
 from quorumlog.node.metadata.permissions import (
     Need,
@@ -19,11 +23,7 @@ from quorumlog.node.metadata.permissions import (
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import BIND
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.bindings import Binding
-from quorumlog.proto.amqp.declared import queue_arguments
 from quorumlog.proto.amqp_fields import decode_table
-from quorumlog.proto.findings import finding
 
 Source = pb.AmqpQueue | pb.AmqpExchange
 """A queue with a dead-letter exchange, or an exchange that has an alternate one or delays messages."""

@@ -3,15 +3,15 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from quorumlog.common.acls import amqp_resource
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
+from quorumlog.common.findings import finding
 from quorumlog.node.amqp.route_permissions import RoutePermissions, Source, is_permanent, is_private, routes_by_name
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.permissions import Need, dead_letter_refusal, queue_names, topic_need
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
 from quorumlog.proto.amqp_fields import decode_table, to_bytes
-from quorumlog.proto.findings import finding
 from quorumlog.proto.names import DEAD_SUFFIX
 
 

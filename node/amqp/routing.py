@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, Final
 
+from quorumlog.common.amqp.arguments import DELAYED, DELAYED_PREFIX, HASH
+from quorumlog.common.amqp.bindings import Binding, choose_by_hash
 from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.route_permissions import RoutePermissions, Source, is_permanent
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, TOPICS_EXCHANGE, Exchange
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import DELAYED, DELAYED_PREFIX, HASH
-from quorumlog.proto.amqp.bindings import Binding, choose_by_hash
 from quorumlog.proto.amqp_fields import Table, decode_table, to_bytes, to_text
 
 REPLY_TO: Final = "amq.rabbitmq.reply-to"

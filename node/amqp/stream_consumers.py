@@ -2,12 +2,12 @@
 
 from typing import Final, NamedTuple
 
+from quorumlog.common.amqp.arguments import AGE_FORM, age_ms
 from quorumlog.node.amqp.errors import refused
 from quorumlog.node.amqp.message import AmqpMessage, from_record
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.streams import not_supported
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import AGE_FORM, age_ms
 from quorumlog.proto.amqp_fields import decode_table, decode_value, encode_value, split_table
 from quorumlog.proto.relay_pb2 import StreamStart
 

@@ -2,10 +2,10 @@
 
 from typing import Final
 
+from quorumlog.common.amqp.arguments import QUEUE_TYPES
 from quorumlog.node.amqp.errors import refused
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import QUEUE_TYPES
 from quorumlog.proto.internal_pb2 import AmqpRequest, ChangeAmqp
 
 METADATA_BYTES_MAX: Final = 4096

@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
+from quorumlog.common.acls import RECOVERY_USER, USER_CHARACTERS_MAX
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import FIRST_ADMIN, FIRST_LOGIN, RECOVERY_LOGIN, RequestContext
 from quorumlog.node.api.host import ApiHost
@@ -16,7 +17,6 @@ from quorumlog.node.clock import Clock
 from quorumlog.node.security.backoff import LoginBackoff
 from quorumlog.node.security.password_checks import Check, Offload, PasswordChecks
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import RECOVERY_USER, USER_CHARACTERS_MAX
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
 from quorumlog.proto.scram import IMPORTED_HASHES, ITERATIONS, SALT_BYTES, hash_password

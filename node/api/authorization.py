@@ -4,6 +4,16 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from quorumlog.common.acls import (
+    DEVICE,
+    NAME_CHARACTERS_MAX,
+    WILDCARD,
+    Acl,
+    AmqpResource,
+    acl_command,
+    amqp_resource,
+    device_prefix,
+)
 from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.node.amqp.route_permissions import RoutePermissions
 from quorumlog.node.api.audit import AuditLog
@@ -28,16 +38,6 @@ from quorumlog.node.security import devices
 from quorumlog.node.security.grants import WRITE_ANY_KEY, acl_operation
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import (
-    DEVICE,
-    NAME_CHARACTERS_MAX,
-    WILDCARD,
-    Acl,
-    AmqpResource,
-    acl_command,
-    amqp_resource,
-    device_prefix,
-)
 from quorumlog.proto.errors import make_error
 
 EXPIRY_CHECK_SECONDS: Final = 1.0

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from quorumlog.common.acls import WILDCARD, AmqpResource
 from quorumlog.node.api.context import AccessDenied, RequestContext, RequestRejected
 from quorumlog.node.api.rules import ADMINISTRATOR, RULES
 from quorumlog.node.broker.core.resources.permits import Permit
@@ -10,7 +11,6 @@ from quorumlog.node.containment import Owner
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, AmqpResource
 from quorumlog.proto.peer_pb2 import ForwardedPermit
 
 

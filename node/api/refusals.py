@@ -4,11 +4,11 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from quorumlog.common.acls import WILDCARD
 from quorumlog.node.api.activity.connections import shown
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.clock import Clock
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.names import SCHEMAS_TOPIC
 
 RECENT_SECONDS: Final = 600

@@ -6,6 +6,7 @@ from functools import cache
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
+from quorumlog.common.acls import MQTT_TOPIC, WILDCARD, Acl, acl_from_wire, amqp_resource, device_prefix
 from quorumlog.node.amqp.routing import find_definition
 from quorumlog.node.api.activity.queues import queue_names
 from quorumlog.node.metadata.amqp_topology import TOPICS_EXCHANGE
@@ -16,7 +17,6 @@ from quorumlog.node.security.mqtt_rights import USER_VARIABLE, rights_of
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import DevicePrincipal
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import MQTT_TOPIC, WILDCARD, Acl, acl_from_wire, amqp_resource, device_prefix
 from quorumlog.proto.amqp_fields import decode_table, to_bytes
 from quorumlog.proto.internal_pb2 import ChangeSecurity
 from quorumlog.proto.names import MQTT_MESSAGES

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from quorumlog.common.acls import WILDCARD, AmqpResource, acl_from_wire
+from quorumlog.common.amqp.grants import as_dict, by_key
 from quorumlog.node.api.client_api import ClientApi, Reply
 from quorumlog.node.api.context import RECOVERY_LOGIN, RequestContext, RequestRejected
 from quorumlog.node.api.revocations import first_warnings, revocation_warnings
@@ -19,8 +21,6 @@ from quorumlog.node.security.decisions import (
 from quorumlog.node.security.rotation import salts_of
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, AmqpResource, acl_from_wire
-from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity, SecurityRequest
 

@@ -8,9 +8,9 @@ from typing import Final
 from quorumlog.archive.append_runs import AppendRun
 from quorumlog.archive.footer import Footer
 from quorumlog.archive.rows import Rows, slice_columns
+from quorumlog.common.append_times import CLOCK_SKEW_MS, UNKNOWN_MS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_headers import with_plain_headers
-from quorumlog.proto.append_times import CLOCK_SKEW_MS, UNKNOWN_MS
 from quorumlog.proto.batch import APPEND_TIME, MakeBatch, header_for, seal
 from quorumlog.proto.compression import deflate
 from quorumlog.proto.kafka_records import encode_at_offsets

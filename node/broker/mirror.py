@@ -6,6 +6,8 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from quorumlog.common.mirrors.configs import SHORT_RETENTION_MS
+from quorumlog.common.mirrors.health import follows_log_start, suspended_retention
 from quorumlog.node.broker.admin.topics import AdminHandler
 from quorumlog.node.broker.backup.export import find_led
 from quorumlog.node.broker.cleanup.expiry import ExpirySearch
@@ -37,8 +39,6 @@ from quorumlog.proto.batch import header_of
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ControlRecord, LogStart, MirrorProgress
 from quorumlog.proto.invalid import BatchInvalid
-from quorumlog.proto.mirrors.configs import SHORT_RETENTION_MS
-from quorumlog.proto.mirrors.health import follows_log_start, suspended_retention
 from quorumlog.raft import EntryKind
 
 # How long one request may keep the event loop. The mirror sends the rest again.

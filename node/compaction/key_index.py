@@ -15,6 +15,7 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Final, NamedTuple
 
+from quorumlog.common.append_times import AppendTimes, append_times_of
 from quorumlog.node.compaction.cleaner import end_of
 from quorumlog.node.storage.kv.interface import Family, Storage, WriteBatch
 from quorumlog.node.storage.kv.keys import IndexRow, index_prefix
@@ -22,7 +23,6 @@ from quorumlog.node.storage.log.batches import entry_to_wire
 from quorumlog.node.storage.log.reads import ReadPlan, read_records
 from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.append_times import AppendTimes, append_times_of
 from quorumlog.proto.batch import BatchLimits
 from quorumlog.proto.murmur2 import partitions_of_keys
 from quorumlog.proto.rows import NO_RECORD, BatchRows, SerializedRows

@@ -10,13 +10,13 @@ so those stay in columns, one batch for each run of offsets.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from quorumlog.common.append_times import BATCH_SPAN_MS, has_event_times
 from quorumlog.node.config.fields import INFLATED_SIZE_BYTES_MAX
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.amqp_headers import ENVELOPE
-from quorumlog.proto.append_times import BATCH_SPAN_MS, has_event_times
 from quorumlog.proto.batch import APPEND_TIME, BatchHeader, RecordColumns, encode_columns, header_of, pack_stored
 from quorumlog.proto.compression import deflate
 from quorumlog.proto.crc32c import crc32c

@@ -3,11 +3,11 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from quorumlog.common.addresses import is_loopback
+from quorumlog.common.findings import finding
 from quorumlog.node.config.addresses import split_address
 from quorumlog.node.config.fields import FIELDS
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 
 def loopback_findings(config: NodeConfig, resolved: Mapping[str, Sequence[str]]) -> Iterator[pb.Finding]:

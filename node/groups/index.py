@@ -3,8 +3,8 @@
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.groups.group import Group
-from quorumlog.proto.findings.archives import is_archive_group
 
 
 class GroupIndex:

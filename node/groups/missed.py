@@ -6,13 +6,13 @@ The count is stored with the group, because its consumers move on by themselves,
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings.archives import is_archive_group
+from quorumlog.common.mirrors.holds import is_mirror_group
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.subscribed import is_copy, topics_of
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, to_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import CommittedOffset, DeletedRecords, MissedRecords
-from quorumlog.proto.mirrors.holds import is_mirror_group
 
 RECENT_SECONDS: Final = 86_400
 """For how long a loss is a warning."""

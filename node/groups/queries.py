@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 from typing import Final
 
+from quorumlog.common.findings.archives import is_archive_group
+from quorumlog.common.mirrors.holds import is_mirror_group
 from quorumlog.node.groups.group import CommittedOffset, Group, Member
 from quorumlog.node.groups.kafka.embedded import CONSUMER, decode_assignment, decode_subscription, metadata_of
 from quorumlog.node.groups.requests import unknown_topic
@@ -10,9 +12,7 @@ from quorumlog.node.groups.starts import valid_starts
 from quorumlog.node.groups.state import NO_OFFSET, GroupsState, unknown_group
 from quorumlog.node.groups.topics import TopicDirectory, TopicPartition, resolve, to_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import ClassicState
-from quorumlog.proto.mirrors.holds import is_mirror_group
 
 LISTED_COMMITS_BYTES: Final = 2 << 20
 _COMMIT_BYTES: Final = 40

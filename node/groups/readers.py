@@ -2,14 +2,14 @@
 
 from typing import NamedTuple
 
+from quorumlog.common.findings.archives import Report, is_archive_group, reported_offsets
+from quorumlog.common.mirrors.holds import is_mirror_group
 from quorumlog.node.groups import subscribed
 from quorumlog.node.groups.group import CommittedOffset, Group
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.groups.throw_away import Standing, standing_of
 from quorumlog.node.groups.topics import TopicPartition
-from quorumlog.proto.findings.archives import Report, is_archive_group, reported_offsets
 from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
-from quorumlog.proto.mirrors.holds import is_mirror_group
 
 
 class _Row(NamedTuple):

@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.groups.group import Group, Member, loaded_offset, stored_offset
 from quorumlog.node.groups.index import GroupIndex
 from quorumlog.node.groups.kafka.conversion import reverted
@@ -23,7 +24,6 @@ from quorumlog.node.util.state_machine import UnknownCommand, parse_whole
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import is_archive_group
 
 NO_OFFSET = -1
 """In a commit: forget the partition. In an answer: nothing is committed."""

@@ -4,8 +4,8 @@ import re
 from enum import IntEnum
 from typing import Final
 
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.groups.group import Group
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import GroupCommand
 
 PRESENT_HOURS: Final = 24

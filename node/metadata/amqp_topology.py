@@ -6,9 +6,9 @@ The topology has its own version, so that short-lived queues and bindings do not
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from quorumlog.common.amqp.arguments import DELAYED, DELAYED_PREFIX
+from quorumlog.common.amqp.bindings import Binding, BindingIndex
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import DELAYED, DELAYED_PREFIX
-from quorumlog.proto.amqp.bindings import Binding, BindingIndex
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.internal_pb2 import ChangeAmqp
 

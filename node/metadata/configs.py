@@ -10,14 +10,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from quorumlog.common.amqp.arguments import age_ms
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.common.topic_defaults import DEFAULT_RETENTION_MS
 from quorumlog.common.units import UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import age_ms
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.proto.names import MQTT_MARK, SCHEMAS_DELETABLE, SCHEMAS_FIRST_ID
 
 NO_LIMIT: Final = -1

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.common.text import first_few
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
 from quorumlog.node.metadata.changes import stale_edit
@@ -47,7 +48,6 @@ from quorumlog.node.metadata.topics import (
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.names import MQTT_MARK, NameInvalid, check_topic_name
 from quorumlog.proto.quotas import DEFAULT_LIMITS, PARTITIONS
 

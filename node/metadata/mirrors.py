@@ -7,6 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from copy import copy
 from dataclasses import replace
 
+from quorumlog.common.mirrors.configs import COPIED
+from quorumlog.common.mirrors.health import RETENTION, suspended_retention
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.served_archives import with_source_archive
@@ -16,8 +18,6 @@ from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import AlterTopic, TopicMirror, UpdateMirror
-from quorumlog.proto.mirrors.configs import COPIED
-from quorumlog.proto.mirrors.health import RETENTION, suspended_retention
 
 
 def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> CatalogueChange:

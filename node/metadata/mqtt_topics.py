@@ -8,11 +8,11 @@ Each `refuse_` function returns the error that forbids something, or None if it 
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED, NAME_CHARACTERS_MAX, serves_mqtt
 
 _COMMON: Final = {MQTT_MARK: "true", "max.message.bytes": str((1 << 20) + (64 << 10))}

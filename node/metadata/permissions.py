@@ -8,11 +8,7 @@ import shlex
 from collections.abc import Container, Sequence
 from typing import NamedTuple
 
-from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
-from quorumlog.node.metadata.state import CatalogueState
-from quorumlog.node.security.grants import USE, acl_operation, needed_match
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import (
+from quorumlog.common.acls import (
     WILDCARD,
     Acl,
     AmqpResource,
@@ -21,6 +17,10 @@ from quorumlog.proto.acls import (
     denied,
     split_amqp_resource,
 )
+from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
+from quorumlog.node.metadata.state import CatalogueState
+from quorumlog.node.security.grants import USE, acl_operation, needed_match
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import DEAD_SUFFIX
 from quorumlog.proto.queue_headers import DEAD_QUEUE
 

@@ -10,6 +10,8 @@ from typing import Final
 
 from google.protobuf.field_mask_pb2 import FieldMask
 
+from quorumlog.common.mqtt_shares import is_share_queue
+from quorumlog.common.queues.rates import RATE_FORM, per_second
 from quorumlog.node.metadata.changes import stale_edit
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
 from quorumlog.node.metadata.features import FeatureLevel
@@ -21,7 +23,6 @@ from quorumlog.node.util.mqtt_filters import is_filter
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeQueues, CreateTopic
-from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import (
     DEAD_SUFFIX,
     MQTT_MESSAGES,
@@ -33,7 +34,6 @@ from quorumlog.proto.names import (
     group_queue_name,
 )
 from quorumlog.proto.queue_headers import KEY_TAG, PRIORITY_MAX, TAGS_MAX
-from quorumlog.proto.queues.rates import RATE_FORM, per_second
 from quorumlog.proto.quotas import PARTITIONS, QUEUES
 
 LEASE_MS_MIN: Final = 100

@@ -7,11 +7,11 @@ what only the archiver can do.
 from collections.abc import Mapping
 from typing import Final
 
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
 from quorumlog.node.metadata.configs import is_compacted
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
 from quorumlog.proto.internal_pb2 import TopicMirror
 
 _CONSENT: Final = "remote.log.delete.on.disable"

@@ -4,12 +4,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from quorumlog.common.acls import DEFAULT_VHOST_PREFIX
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, SERVER_NAMED
 from quorumlog.node.metadata.quotas import Team, TeamUsage
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
 from quorumlog.proto.quotas import PARTITIONS, QUEUES
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from copy import copy
 
+from quorumlog.common.mirrors.health import RETENTION
 from quorumlog.node.metadata.configs import validate_configs
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import PlaceTopic
@@ -13,7 +14,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ClusterCommand, MirrorProgress, UpdateMirror
 from quorumlog.proto.mirror_pb2 import ChangeMirrorRequest, SourceRange
-from quorumlog.proto.mirrors.health import RETENTION
 
 
 def decide(

@@ -3,10 +3,10 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
+from quorumlog.common.findings import finding
+from quorumlog.common.mirrors.health import MAY_LACK_TOMBSTONES, NO_STANDBY, health_of, way_back
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
-from quorumlog.proto.mirrors.health import MAY_LACK_TOMBSTONES, NO_STANDBY, health_of, way_back
 
 
 def mirror_findings(topics: Iterable[Topic], now_ms: int) -> Iterator[pb.Finding]:

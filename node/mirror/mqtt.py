@@ -4,10 +4,10 @@ A *mirror* copies topics from a source cluster to the standby, and reports how f
 the copying. MQTT stores all messages in the topic `mqtt`, and copies the retained ones from there to `mqtt.retained`.
 """
 
+from quorumlog.common.mirrors.mqtt import is_copied
 from quorumlog.node.metadata.mqtt_topics import is_marked
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import Topic
-from quorumlog.proto.mirrors.mqtt import is_copied
 from quorumlog.proto.names import MQTT_MARK, MQTT_RETAINED
 
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator
 from statistics import median_low
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings import finding
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 SAMPLE_SECONDS: Final = 1.0
 RECENT_SECONDS: Final = 30

@@ -7,12 +7,12 @@ queue at first use. It takes no other dead letters, and the Kafka and AMQP ports
 from hashlib import sha256
 from typing import Final
 
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.node.metadata import queues
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ChangeQueues, KeepLettersRequest
-from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import DEAD_SUFFIX
 
 STEM_CHARACTERS_MAX: Final = 224

@@ -20,6 +20,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
+from quorumlog.common.queues.backoff import backoff_ms
 from quorumlog.node.clock import ClusterClock
 from quorumlog.node.metadata.queues import LEASE_MS_MIN
 from quorumlog.node.queues.log import QueueLog
@@ -39,7 +40,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import QueueResignation
 from quorumlog.proto.queue_headers import cut_error
-from quorumlog.proto.queues.backoff import backoff_ms
 
 DELAY_MS_MAX: Final = 366 * 24 * 3600 * 1000
 # Limits on what a resigning leader passes to its successor. Messages beyond them are treated as after a crash.

@@ -4,12 +4,12 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from math import inf
 
+from quorumlog.common.queues.rates import per_second
 from quorumlog.node.queues.backlog import Backlogs
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.table import MessageTable
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.queues.rates import per_second
 
 
 def is_bounded(policy: pb.QueuePolicy) -> bool:

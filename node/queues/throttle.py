@@ -3,9 +3,9 @@
 from math import inf
 from typing import Final
 
+from quorumlog.common.queues.rates import per_second
 from quorumlog.node.clock import ClusterClock
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.queues.rates import per_second
 
 UNLIMITED: Final = 1 << 62
 SAVED_SECONDS: Final = 1.0

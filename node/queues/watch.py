@@ -5,10 +5,10 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.common.queues.wanted_tags import WantedTags
 from quorumlog.node.clock import Clock
 from quorumlog.node.timers import Timer, Timers
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.queues.wanted_tags import WantedTags
 
 WATCHED_SECONDS: Final = 60.0
 """A caller counts as present for this long."""

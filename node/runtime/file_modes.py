@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 _GROUP_AND_OTHERS: Final = 0o077
 

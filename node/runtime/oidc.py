@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
+from quorumlog.common.acls import WILDCARD
+from quorumlog.common.findings import finding
 from quorumlog.common.oidc.formats import unverified_claims
 from quorumlog.common.oidc.provider import TIMEOUT_SECONDS, Provider, read_keys
 from quorumlog.node.api.client_api import ClientApi
@@ -31,9 +33,7 @@ from quorumlog.node.security.tokens import (
 )
 from quorumlog.node.storage.datadir.files import DataFolder
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings import finding
 
 log = logging.getLogger(__name__)
 

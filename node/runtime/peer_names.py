@@ -10,12 +10,12 @@ from dataclasses import fields
 from typing import TYPE_CHECKING, Final
 
 from quorumlog.common.addresses import host_of
+from quorumlog.common.findings import finding
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import NodeError
 from quorumlog.node.net.resolver import SLOW_SECONDS, Resolver, is_ip
 from quorumlog.node.storage.datadir.files import DataFolder, FileSystem
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 if TYPE_CHECKING:  # `config check` needs no broker
     from quorumlog.node.broker.broker import Broker

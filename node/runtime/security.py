@@ -4,6 +4,7 @@ import logging
 from collections.abc import Callable
 from pathlib import Path
 
+from quorumlog.common.acls import RECOVERY_USER
 from quorumlog.common.text import TextInvalid, read_password
 from quorumlog.node.api import audit
 from quorumlog.node.api.authentication import Authenticator
@@ -12,7 +13,6 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
 from quorumlog.node.runtime.workers import ThreadPool
 from quorumlog.node.telemetry.audit_file import AuditFile
-from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.proto.client_pb2 import ScramCredential
 from quorumlog.proto.scram import hash_password
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.node.bootstrap.init import ClusterBootstrap, wiped_fix
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.peers.outbox import Lane
@@ -14,7 +15,6 @@ from quorumlog.node.runtime.peer_names import name_findings
 from quorumlog.node.runtime.usage import process_usage
 from quorumlog.node.storage.datadir.opened import NodeState, Opened
 from quorumlog.proto import client_pb2
-from quorumlog.proto.findings import finding
 
 _LEADERLESS: Final = ("MAJORITY_LOST", "NO_LEADER", "NEW_REPLICAS_NO_LEADER")
 

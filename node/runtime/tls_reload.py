@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from quorumlog.common.files import is_missing
+from quorumlog.common.findings import finding
 from quorumlog.common.tls import AUTHORITIES_NAME, CERTIFICATE_NAME
 from quorumlog.node.clock import Clock, wall_time
 from quorumlog.node.config.settings import NodeConfig
@@ -23,7 +24,6 @@ from quorumlog.node.tls.expiry import TimesLeft, authority_findings, client_ends
 from quorumlog.node.tls.in_use import WARNING_TIME
 from quorumlog.node.tls.trust import authority_ends, peer_trust
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 log = logging.getLogger(__name__)
 

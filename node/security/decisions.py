@@ -6,16 +6,7 @@ import shlex
 from collections.abc import Container, Iterator
 from typing import Final
 
-from quorumlog.common.oidc.names import is_sign_on_name, is_token_user
-from quorumlog.node.security.grant_changes import decide_grants
-from quorumlog.node.security.policy import Policy
-from quorumlog.node.security.principals import DISPLAY_NAME_CHARACTERS_MAX
-from quorumlog.node.security.rotation import previous_password
-from quorumlog.node.security.state import SecurityState, changes_grants
-from quorumlog.node.security.token_users import to_record
-from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, is_filter
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import (
+from quorumlog.common.acls import (
     MQTT_TOPIC,
     NAME_CHARACTERS_MAX,
     OPERATIONS,
@@ -29,6 +20,15 @@ from quorumlog.proto.acls import (
     is_name,
     is_user_name,
 )
+from quorumlog.common.oidc.names import is_sign_on_name, is_token_user
+from quorumlog.node.security.grant_changes import decide_grants
+from quorumlog.node.security.policy import Policy
+from quorumlog.node.security.principals import DISPLAY_NAME_CHARACTERS_MAX
+from quorumlog.node.security.rotation import previous_password
+from quorumlog.node.security.state import SecurityState, changes_grants
+from quorumlog.node.security.token_users import to_record
+from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, is_filter
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ChangeSecurity
 from quorumlog.proto.scram import HASHES, ITERATIONS, ITERATIONS_MIN, KEEP_PREVIOUS_MS_MAX, are_valid

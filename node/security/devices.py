@@ -4,11 +4,11 @@ A client with a certificate from `mqtt_client_ca` is a *device*, and gets that n
 not be able to claim it.
 """
 
+from quorumlog.common.acls import USER_CHARACTERS_MAX, WILDCARD, device_prefix, is_name
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import DevicePrincipal
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import USER_CHARACTERS_MAX, WILDCARD, device_prefix, is_name
 from quorumlog.proto.errors import make_error
 
 

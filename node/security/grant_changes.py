@@ -3,13 +3,13 @@
 from collections.abc import Container, Iterator
 from typing import Final
 
+from quorumlog.common.acls import USER_CHARACTERS_MAX, USER_NAME_HINT, is_name, is_user_name
+from quorumlog.common.amqp.grants import RIGHTS, Grant, by_key, to_wire
+from quorumlog.common.amqp.patterns import PERMISSION_CHARACTERS_MAX, SYNTAX_HINT, unsupported_syntax
 from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.node.security.grants import Grants
 from quorumlog.node.util.patterns import matcher
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import USER_CHARACTERS_MAX, USER_NAME_HINT, is_name, is_user_name
-from quorumlog.proto.amqp.grants import RIGHTS, Grant, by_key, to_wire
-from quorumlog.proto.amqp.patterns import PERMISSION_CHARACTERS_MAX, SYNTAX_HINT, unsupported_syntax
 from quorumlog.proto.errors import make_error, with_name
 
 GRANTS_MAX: Final = 10_000

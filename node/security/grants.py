@@ -4,11 +4,11 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from quorumlog.common.acls import split_amqp_resource
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
+from quorumlog.common.amqp.grants import DEFAULT_EXCHANGE, Grant, key_of
 from quorumlog.node.util.patterns import matcher
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import split_amqp_resource
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
-from quorumlog.proto.amqp.grants import DEFAULT_EXCHANGE, Grant, key_of
 
 # Operations that RabbitMQ tells apart, and ACLs do not.
 BIND: Final = "bind"

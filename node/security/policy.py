@@ -5,11 +5,7 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Final
 
-from quorumlog.common.oidc.names import group_principal
-from quorumlog.node.security.grants import Grants, acl_operation
-from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal
-from quorumlog.node.tls.names import NODE_SUBJECT
-from quorumlog.proto.acls import (
+from quorumlog.common.acls import (
     DEFAULT_VHOST_PREFIX,
     WILDCARD,
     Acl,
@@ -18,7 +14,11 @@ from quorumlog.proto.acls import (
     in_default_vhost,
     split_amqp_resource,
 )
-from quorumlog.proto.amqp.grants import DEFAULT_EXCHANGE
+from quorumlog.common.amqp.grants import DEFAULT_EXCHANGE
+from quorumlog.common.oidc.names import group_principal
+from quorumlog.node.security.grants import Grants, acl_operation
+from quorumlog.node.security.principals import DevicePrincipal, TokenPrincipal
+from quorumlog.node.tls.names import NODE_SUBJECT
 
 DECISIONS_MAX: Final = 32_768
 SEARCHES_MAX: Final = 4096

@@ -4,12 +4,12 @@ from collections.abc import Callable, Collection, Iterable
 from heapq import nsmallest
 from typing import Final
 
+from quorumlog.common.acls import acl_from_wire, acl_to_wire
+from quorumlog.common.amqp.grants import by_key, to_wire
 from quorumlog.common.oidc.names import labelled
 from quorumlog.node.security.grants import Grants
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_from_wire, acl_to_wire
-from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, PreviousPassword
 from quorumlog.proto.scram import IMPORTED_HASHES
 

@@ -9,12 +9,12 @@ from typing import Any, Final
 import jwt
 from jwt.utils import base64url_decode
 
+from quorumlog.common.acls import USER_CHARACTERS_MAX, is_name
 from quorumlog.common.oidc.formats import TOKEN_BYTES_MAX, time_claim, unverified_claims
 from quorumlog.common.oidc.names import group_principal
 from quorumlog.common.text import printable
 from quorumlog.node.config.issuers import Issuer
 from quorumlog.node.security.principals import DISPLAY_NAME_CHARACTERS_MAX, SigningKey, Token
-from quorumlog.proto.acls import USER_CHARACTERS_MAX, is_name
 
 ALGORITHMS: Final = ("RS256", "PS256", "ES256")
 RSA_BITS_MIN: Final = 2048

@@ -10,6 +10,7 @@ from functools import partial
 
 from quorumlog.aio.client import Client
 from quorumlog.aio.credentials import Credentials
+from quorumlog.common.acls import Acl
 from quorumlog.common.files import exists
 from quorumlog.common.text import TextInvalid, read_password
 from quorumlog.descriptions import ClusterStatus
@@ -19,7 +20,6 @@ from quorumlog.node.setup.folder import ADMIN, BACKUP_USER, Folder
 from quorumlog.node.setup.host.machine import SetupFailed, say
 from quorumlog.node.setup.host.readiness import wait
 from quorumlog.node.setup.plan import PORTS, Host, Plan
-from quorumlog.proto.acls import Acl
 from quorumlog.tools.diagnosis.examine import Examination
 
 

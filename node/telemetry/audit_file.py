@@ -12,9 +12,9 @@ from logging.handlers import WatchedFileHandler
 from pathlib import Path
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.common.text import size
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 log = logging.getLogger(__name__)
 

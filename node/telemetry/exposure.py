@@ -3,11 +3,11 @@
 import logging
 from collections.abc import Iterator
 
+from quorumlog.common.findings import finding
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 log = logging.getLogger(__name__)
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
+from quorumlog.common.findings.archives import is_archive_group, only_archived, reported_offsets
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.groups.group import CommittedOffset, Group
 from quorumlog.node.groups.index import GroupIndex
@@ -27,7 +28,6 @@ from quorumlog.node.telemetry.ages import AppendTimes
 from quorumlog.node.telemetry.metrics import Labels, Metric, Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.pacing import paced
-from quorumlog.proto.findings.archives import is_archive_group, only_archived, reported_offsets
 
 
 class _Home(NamedTuple):

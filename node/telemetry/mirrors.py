@@ -3,10 +3,10 @@
 The leader of the metadata log (`__cluster`) reports them, because a mirror that has died could not report itself.
 """
 
+from quorumlog.common.mirrors.health import STATES, health_of, lag_of
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.names import Names
-from quorumlog.proto.mirrors.health import STATES, health_of, lag_of
 
 
 def survey_mirrors(broker: Broker, sample: Sample) -> None:

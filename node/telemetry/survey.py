@@ -4,6 +4,7 @@ import os
 
 import psutil
 
+from quorumlog.common.findings.holds import KIND_NAMES
 from quorumlog.node.amqp.route_permissions import ROUTE_KINDS
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.core.cluster.count_uses import count_uses
@@ -20,7 +21,6 @@ from quorumlog.node.storage.kv.rocks_options import PENDING_COMPACTION_SLOWDOWN_
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.names import Names
 from quorumlog.node.telemetry.pacing import paced
-from quorumlog.proto.findings.holds import KIND_NAMES
 from quorumlog.raft import LogIndex
 
 

@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
+from quorumlog.common.acls import DEVICE, MAKER_PATTERN
 from quorumlog.common.tls import strict_pem
 from quorumlog.node.errors import CertificateUnusable
 from quorumlog.node.tls.checking import common_name, explaining, has_signed, parse_certificates
 from quorumlog.node.tls.client_ports import is_issued_by
 from quorumlog.node.tls.names import DeviceAuthority
-from quorumlog.proto.acls import DEVICE, MAKER_PATTERN
 
 FILE_BYTES_MAX: Final = 1 << 20
 _BEGIN: Final = b"-----BEGIN CERTIFICATE-----"

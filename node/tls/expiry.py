@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings import finding
 from quorumlog.node.tls.in_use import (
     NAMES_MAX,
     UNUSED_TIME_MAX,
@@ -19,7 +20,6 @@ from quorumlog.node.tls.in_use import (
     ClientPool,
 )
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 WARNING_SHARE: Final = 0.25
 """A short-lived certificate is due for renewal once this fraction of its lifetime is left. Automatic renewal happens

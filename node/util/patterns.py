@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 import re2
 
-from quorumlog.proto.amqp.patterns import split_exclusion
+from quorumlog.common.amqp.patterns import split_exclusion
 
 PROGRAM_SIZE_MAX: Final = 5000
 MEMORY_BYTES_MAX: Final = 256 * 1024

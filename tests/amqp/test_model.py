@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pamqp import commands, decode, encode, frame
 
+from quorumlog.common.amqp.bindings import Binding, BindingIndex, choose_by_hash
 from quorumlog.node.listeners.amqp.codec import Method, decode_method, method_frame
 from quorumlog.node.util.patterns import matcher
-from quorumlog.proto.amqp.bindings import Binding, BindingIndex, choose_by_hash
 from quorumlog.proto.amqp_fields import Malformed, check_table, decode_table, encode_table, long_string
 
 TYPES = {"B": "octet", "H": "short", "-": "short", "I": "long", "Q": "longlong", "b": "bit", "n": "shortstr"}
@@ -105,7 +105,7 @@ def test_a_message_is_tested_against_few_of_many_header_bindings(monkeypatch):
     for tenant in range(1000):
         index.add(binding([], tenant)._replace(arguments=encode_table({"type": "order", "tenant": tenant})))
     compared = []
-    monkeypatch.setattr("quorumlog.proto.amqp.bindings._same", lambda a, b: compared.append(a) or a == b)
+    monkeypatch.setattr("quorumlog.common.amqp.bindings._same", lambda a, b: compared.append(a) or a == b)
     assert [one.destination for one in index.match([], {"type": "order", "tenant": 7})] == ["7"]
     assert len(compared) <= 4
 

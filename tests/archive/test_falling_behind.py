@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.archive.disk import DiskStore
-from quorumlog.proto.findings.archives import GROUP_PREFIX
+from quorumlog.common.findings.archives import GROUP_PREFIX
 from quorumlog.tools.archiver import pace
 from quorumlog.tools.archiver.backlog import FileLimits
 from quorumlog.tools.archiver.copier import Totals

@@ -17,9 +17,9 @@ from quorumlog.archive.links import Lineage, Link, Stage, read_link, write_link
 from quorumlog.archive.location import open_store
 from quorumlog.archive.parquet import TIMESTAMP_HEADER, TIMESTAMP_MS_MAX
 from quorumlog.archive.writing import FileBuilder
+from quorumlog.common.append_times import append_times_of
 from quorumlog.node.archive.batches import add_batches
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.append_times import append_times_of
 from quorumlog.proto.batch import CONTROL
 from quorumlog.util.arrow import record_schema
 from tests.archive.files import CHAIN, batch, write_chain

@@ -17,7 +17,7 @@ import pytest
 
 from quorumlog import ArchiveError
 from quorumlog.archive.disk import DiskStore
-from quorumlog.proto.findings.archives import GROUP_PREFIX
+from quorumlog.common.findings.archives import GROUP_PREFIX
 from quorumlog.tools.archiver.backlog import FileLimits
 from tests.archive.archivers import Archive, read, send
 from tests.harness.cluster import Cluster

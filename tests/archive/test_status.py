@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.archive.disk import DiskStore
 from quorumlog.cli.main import main
-from quorumlog.proto.findings import archives
+from quorumlog.common.findings import archives
 from quorumlog.tools.archiver.identity import read_identity
 from tests.archive.archivers import send
 from tests.security.site import PASSWORD, Site

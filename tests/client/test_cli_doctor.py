@@ -5,9 +5,9 @@ import json
 import socket
 
 from quorumlog.cli.commands.doctor import report, report_json
+from quorumlog.common import findings as coded
 from quorumlog.errors import ConnectionFailed
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto import findings as coded
 from quorumlog.tools.diagnosis.examine import Examination, examine, judge
 from tests.client.command_line import answer, healthy
 

@@ -3,8 +3,8 @@
 import shlex
 
 from quorumlog.cli.commands.doctor import report, report_json
+from quorumlog.common.findings.archives import GROUP_PREFIX
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import GROUP_PREFIX
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.backlogs import seconds_to_judge
 from quorumlog.tools.diagnosis.consumers import GroupProgress

@@ -4,10 +4,10 @@ import pickle
 
 import pytest
 
+from quorumlog.common.acls import Acl, acl_to_wire, denied
 from quorumlog.core.refusals import refusal_of
 from quorumlog.errors import from_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire, denied
 
 
 @pytest.mark.parametrize("lookup", ["describe", "describe-configs"])

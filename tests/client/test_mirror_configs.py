@@ -1,7 +1,7 @@
 """Which topic configs a mirror copies."""
 
+from quorumlog.common.mirrors.configs import COPIED
 from quorumlog.node.metadata.configs import CONFIGS
-from quorumlog.proto.mirrors.configs import COPIED
 from quorumlog.proto.names import MQTT_MARK
 from quorumlog.tools.mirror.configs import translate
 from quorumlog.tools.mirror.source import Config

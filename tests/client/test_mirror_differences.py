@@ -5,10 +5,10 @@ from contextlib import nullcontext
 
 import pytest
 
+from quorumlog.common.mirrors.health import health_of
+from quorumlog.common.mirrors.problems import LEFT_BEHIND, add_problem
 from quorumlog.proto.internal_pb2 import MirrorReport, TopicMirror
 from quorumlog.proto.mirror_pb2 import DescribeMirrorResponse, MirroredTopic
-from quorumlog.proto.mirrors.health import health_of
-from quorumlog.proto.mirrors.problems import LEFT_BEHIND, add_problem
 from quorumlog.tools.mirror import promote
 from quorumlog.tools.mirror.differences import Bounds, GroupOffsets, differences_of, expiry_of
 from quorumlog.tools.mirror.source import MirrorError

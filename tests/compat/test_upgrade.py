@@ -10,11 +10,11 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import quorumlog
+from quorumlog.common.mirrors.health import SILENT_SECONDS
 from quorumlog.core.versions import OLDEST_RELEASE
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
-from quorumlog.proto.mirrors.health import SILENT_SECONDS
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from tests.archive.archivers import Archive, read, send
 from tests.compat import sample_data

@@ -11,8 +11,8 @@ import pytest
 
 import quorumlog.aio
 from quorumlog.cli.main import main
+from quorumlog.common.acls import Acl
 from quorumlog.console.routes import API, PAGES
-from quorumlog.proto.acls import Acl
 from quorumlog.proto.client_pb2 import WhoAmIRequest
 from tests.console.web import Http
 from tests.harness.cluster import Cluster

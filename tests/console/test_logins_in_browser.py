@@ -15,11 +15,11 @@ import pytest
 import uvicorn
 
 import quorumlog
+from quorumlog.common.acls import Acl
 from quorumlog.console import app
 from quorumlog.console.accounts import Accounts
 from quorumlog.console.auth.sessions import SESSION_SECONDS
 from quorumlog.node.console.options import Options
-from quorumlog.proto.acls import Acl
 from quorumlog.util.clock import monotonic
 from tests.console.proxy import reverse_proxy
 from tests.console.web import Http, chromium, console_address

@@ -10,7 +10,7 @@ import pytest
 import quorumlog
 from quorumlog.cli.commands.doctor import consult
 from quorumlog.cli.main import main
-from quorumlog.proto.acls import Acl
+from quorumlog.common.acls import Acl
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.diagnosis.history import History
 from quorumlog.tools.diagnosis.sample import take_sample

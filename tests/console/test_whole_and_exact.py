@@ -13,8 +13,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import quorumlog
+from quorumlog.common.findings.archives import GROUP_PREFIX
 from quorumlog.console.search import RECORDS_MAX
-from quorumlog.proto.findings.archives import GROUP_PREFIX
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 

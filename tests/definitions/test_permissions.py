@@ -4,8 +4,8 @@ import random
 import re
 from itertools import product
 
+from quorumlog.common.acls import Acl, amqp_resource
 from quorumlog.node.security.policy import Policy
-from quorumlog.proto.acls import Acl, amqp_resource
 from quorumlog.tools.definitions.permissions import RIGHTS, to_patterns
 
 NAMES = ["".join(one) for size in (1, 2, 3) for one in product("ab./", repeat=size)] + ["*", "amq.default"]

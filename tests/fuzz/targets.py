@@ -13,6 +13,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from quorumlog.aio.managing.amqp import AmqpTopology
+from quorumlog.common.amqp.patterns import unsupported_syntax
 from quorumlog.common.text import TextInvalid, decode_text
 from quorumlog.console.counted import Counted
 from quorumlog.console.errors import HttpError
@@ -46,7 +47,6 @@ from quorumlog.node.storage.log import entry
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import client_pb2, peer_pb2
-from quorumlog.proto.amqp.patterns import unsupported_syntax
 from quorumlog.proto.amqp_headers import ENVELOPE, NOTES, set_plain_headers
 from quorumlog.proto.batch import BatchLimits, check_batch, check_crc, header_of, seal, unpack_stored
 from quorumlog.proto.columns import decode_columns, join_columns

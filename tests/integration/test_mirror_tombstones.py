@@ -6,7 +6,7 @@ import pytest
 
 import quorumlog
 from quorumlog.cli.main import main
-from quorumlog.proto.mirrors.holds import is_mirror_group
+from quorumlog.common.mirrors.holds import is_mirror_group
 from quorumlog.tools.diagnosis import backlogs
 from quorumlog.tools.mirror import promote
 from tests.harness.cluster import Cluster

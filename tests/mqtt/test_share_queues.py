@@ -2,9 +2,9 @@
 
 import pytest
 
+from quorumlog.common.mqtt_shares import is_share_queue, share_queue_name
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
-from quorumlog.proto.mqtt_shares import is_share_queue, share_queue_name
 from quorumlog.tools.backup.mqtt import topics_in_the_way
 from quorumlog.tools.backup.store import BackupError
 

@@ -13,8 +13,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 import quorumlog
+from quorumlog.common.acls import acl_to_wire
 from quorumlog.node.config.settings import NodeConfig
-from quorumlog.proto.acls import acl_to_wire
 from tests.harness.ports import free_ports
 from tests.kafka.cluster import fresh
 from tests.kafka.wire import Wire

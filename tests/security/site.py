@@ -8,9 +8,9 @@ import pika
 from google.protobuf.message_factory import GetMessageClass
 
 import quorumlog
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.proto import activity_pb2, backup_pb2, messaging_pb2, mirror_pb2, mqtt_admin_pb2
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.scram import HASHES, from_salted_password
 from tests.harness.waiting import WAIT
 from tests.kafka.cluster import KafkaCluster, fresh

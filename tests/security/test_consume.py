@@ -3,7 +3,7 @@
 import grpc
 import pytest
 
-from quorumlog.proto.acls import acl_to_wire
+from quorumlog.common.acls import acl_to_wire
 from tests.harness.streams import consuming
 from tests.harness.waiting import until
 from tests.kafka.cluster import fresh

@@ -6,6 +6,8 @@ from itertools import product
 
 import pytest
 
+from quorumlog.common.acls import amqp_resource
+from quorumlog.common.amqp.grants import key_of, to_wire
 from quorumlog.node.security import grants
 from quorumlog.node.security.decisions import decide
 from quorumlog.node.security.grants import BIND, Grants
@@ -13,8 +15,6 @@ from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.security.state import SecurityState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.grants import key_of, to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterSnapshot
 from quorumlog.tools.backup.plan import settings
 from tests.security.site import CREDENTIALS, acl_of

@@ -15,9 +15,9 @@ import pika
 import pytest
 from pika.exceptions import AMQPError
 
+from quorumlog.common.acls import Acl
 from quorumlog.console.routes import API, PAGES
 from quorumlog.core.handles import Handle
-from quorumlog.proto.acls import Acl
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, short_string
 from tests.console.web import Http, console_address
 from tests.harness.waiting import WAIT, until

@@ -11,9 +11,9 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 from pika.exceptions import ChannelClosedByBroker, ProbableAuthenticationError
 
+from quorumlog.common.acls import RESOURCE_TYPES
 from quorumlog.node.api.rules import RULES
 from quorumlog.node.listeners.amqp.codec import Method
-from quorumlog.proto.acls import RESOURCE_TYPES
 from tests.harness.waiting import until
 from tests.kafka.wire import BY_NAME, Wire, request
 from tests.security.operations import AMQP, GRPC, KAFKA, TO_CONNECT, VIEW, T, kafka_version, leaves

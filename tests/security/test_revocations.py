@@ -4,12 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from quorumlog.common.acls import Acl
 from quorumlog.node.api import revocations
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.security.policy import Policy
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl
 from quorumlog.proto.amqp_fields import encode_table
 from quorumlog.proto.internal_pb2 import ChangeAmqp, ChangeSecurity
 

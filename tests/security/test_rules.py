@@ -7,13 +7,13 @@ import pytest
 
 import quorumlog
 from quorumlog.aio.credentials import Credentials
+from quorumlog.common.acls import acl_to_wire
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.security.backoff import LoginBackoff
 from quorumlog.node.security.decisions import decide
 from quorumlog.node.security.policy import Policy
 from quorumlog.node.security.sasl import ScramExchange
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_to_wire
 from quorumlog.proto.internal_pb2 import ClusterCommand, Founding
 from quorumlog.proto.scram import from_salted_password
 from tests.security.site import CREDENTIALS, acl_of

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog import NotAuthorized
 from quorumlog.cli.main import main
-from quorumlog.proto.acls import Acl
+from quorumlog.common.acls import Acl
 from tests.console.web import Http, console_address
 from tests.security.site import PASSWORD
 

@@ -17,6 +17,7 @@ from jwt.utils import base64url_encode
 
 import quorumlog
 from quorumlog.aio.credentials import TokenCredentials, credentials_of
+from quorumlog.common.acls import acl_to_wire
 from quorumlog.common.oidc.formats import unverified_claims
 from quorumlog.common.oidc.provider import Provider, ProviderFailed
 from quorumlog.node.api.authorization import Authorizer
@@ -33,7 +34,6 @@ from quorumlog.node.security.state import SecurityState
 from quorumlog.node.security.token_users import TOKEN_USERS_MAX
 from quorumlog.node.security.tokens import TokenInvalid, signing_keys
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_to_wire
 from quorumlog.tools.diagnosis.oidc import oidc_findings
 from tests.security.oidc import CONFIG, ISSUER, Key, curve_key, forged
 from tests.security.site import acl_of

@@ -8,12 +8,12 @@ log. A session's key is its user, a zero byte and its client id. See docs/contri
 from quorumlog.chaos.sim.checks.serving import ServingRules
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.chaos.sim.cluster.node import ADMIN, CALLER
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.broker.mqtt import hub
 from quorumlog.node.mqtt.packets import SUBACK, SUBSCRIBE
 from quorumlog.node.mqtt.retained import Retained
 from quorumlog.node.mqtt.wire import sized
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.helpers.security import change_security
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.scenes import answer, founded, leader, replica_of

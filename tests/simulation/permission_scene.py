@@ -1,9 +1,9 @@
 """A simulated cluster with two users, one of whom can be denied everything."""
 
 from quorumlog.chaos.sim.cluster.node import ADMIN, CALLER
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.api.context import RequestContext
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterCommand
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.security import change_security

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from quorumlog.common.findings.archives import RUNNING, Report
 from quorumlog.node.api.amqp import AmqpAdminApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.amqp.streams import buffer
@@ -13,7 +14,6 @@ from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import Encoded, encode_properties, encode_table
-from quorumlog.proto.findings.archives import RUNNING, Report
 from quorumlog.proto.rows import BatchRows
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.consumers import call

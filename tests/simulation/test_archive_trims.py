@@ -2,8 +2,8 @@
 
 import pytest
 
+from quorumlog.common.findings.archives import RUNNING, Report
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import RUNNING, Report
 from tests.simulation.consumers import call
 from tests.simulation.helpers.recovering import recovered
 from tests.simulation.helpers.unread import commit, log_start

@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
+from quorumlog.common.findings.archives import BEHIND, FAILING, FINISHED, GROUP_PREFIX, RUNNING, Report
 from quorumlog.node.groups.settings import GroupSettings
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import BEHIND, FAILING, FINISHED, GROUP_PREFIX, RUNNING, Report
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.scheduling import call, set_clocks
 from tests.simulation.scenes import answer, restart, with_topic

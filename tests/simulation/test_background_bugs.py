@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.chaos.sim.cluster.node import ADMIN
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.api.audit import AuditLog
 from quorumlog.node.api.authorization import Authorizer
 from quorumlog.node.api.context import RequestContext
@@ -14,7 +15,6 @@ from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.listeners.amqp.connection import AmqpConnection
 from quorumlog.node.telemetry import ages
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.bugs import bug, failures, recovers
 from tests.simulation.helpers.queues import SOURCE, with_queue

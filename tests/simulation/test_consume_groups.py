@@ -3,12 +3,12 @@
 import pytest
 
 from quorumlog.chaos.sim.cluster.node import ADMIN
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.broker.share_groups import temporary_groups
 from quorumlog.node.metadata.queues import QUEUES_PER_TOPIC_MAX
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
-from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.consumers import QUEUE, Reader, call, change_queue, coordinator, describe, store, with_topic
 from tests.simulation.helpers.security import change_security
 

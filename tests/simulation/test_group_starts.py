@@ -6,13 +6,13 @@ import pytest
 
 from quorumlog.chaos.sim.clients.kafka.client import fetch_request
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.broker.starts.watches import StartWatches
 from quorumlog.node.groups.group import Group
 from quorumlog.node.groups.kafka import embedded
 from quorumlog.node.groups.topics import TopicPartition
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from tests.simulation.helpers.kafka import at_coordinator, send, with_kafka
 from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import answer, leader, others, restart, with_topic

@@ -6,6 +6,8 @@ from functools import partial
 import pytest
 
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.common.mirrors import health
+from quorumlog.common.mirrors.problems import add_problem, problems_of
 from quorumlog.node.groups.state import GroupsState
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.replica.partition import PartitionMachine
@@ -15,8 +17,6 @@ from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import UpdateMirror
-from quorumlog.proto.mirrors import health
-from quorumlog.proto.mirrors.problems import add_problem, problems_of
 from quorumlog.tools.backup.replay import Replay
 from tests.simulation.helpers import backup, unread
 from tests.simulation.helpers.compaction import EAGER, alter, keyed, offsets_on_all_replicas, rows_on

@@ -5,6 +5,7 @@ from paho.mqtt.packettypes import PacketTypes
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
+from quorumlog.common.acls import Acl
 from quorumlog.node.listeners.mqtt import connection
 from quorumlog.node.mqtt.packets import CONNACK, CONNECT, NO_LOCAL, PINGREQ, PUBACK, PUBCOMP, PUBREC, PUBREL, UNSUBACK
 from quorumlog.node.mqtt.wire import V5, V31, V311, Property, Reason, encode_property, sized
@@ -14,7 +15,6 @@ from quorumlog.node.security.principals import DevicePrincipal
 from quorumlog.node.util import ignored
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl
 from tests.simulation.mqtt_client import encode_properties, publish_packet
 from tests.simulation.mqtt_scene import permit
 

@@ -5,6 +5,7 @@ from paho.mqtt.packettypes import PacketTypes
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.chaos.sim.clients.mqtt.packets import Will
+from quorumlog.common.acls import Acl
 from quorumlog.node.broker.mqtt import hub
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.mqtt import state
@@ -13,7 +14,6 @@ from quorumlog.node.mqtt.wire import Reason
 from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.util.drops import Drop
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl
 from tests.simulation.mqtt_client import (
     MqttClient,
     decode_properties,

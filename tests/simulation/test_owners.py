@@ -5,9 +5,9 @@ from functools import partial
 
 import pytest
 
+from quorumlog.common.amqp.bindings import Binding
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.bindings import Binding
 from quorumlog.proto.internal_pb2 import ChangeAmqp
 from tests.simulation.helpers.scheduling import CANCELLED, HOUR_MS, call, send, store, visible
 from tests.simulation.helpers.security import change_security

@@ -2,10 +2,10 @@
 
 import pytest
 
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.broker.amqp import route_review
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.amqp_fields import encode_table
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.security import change_security

@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.aio.managing import losses as calls
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, RUNNING, Report
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.archive.answers import LINKS_SECONDS
 from quorumlog.node.broker.core.archive.downloads import DOWNLOADS_MAX
@@ -19,7 +20,6 @@ from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
 from quorumlog.proto.batch import CONTROL
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, RUNNING, Report
 from quorumlog.proto.rows import batch_to_rows
 from tests.simulation.consumers import Reader, call, coordinator
 from tests.simulation.helpers.archive import EPOCH_MS, FAULTS, ID, with_archive

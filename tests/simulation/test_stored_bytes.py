@@ -4,10 +4,10 @@ import random
 
 import pytest
 
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from tests.simulation.helpers.scheduling import HOUR_MS, resolve, send, store, visible
 from tests.simulation.helpers.stored_bytes import set_limit, totals, write

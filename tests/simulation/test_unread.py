@@ -4,12 +4,12 @@ import pytest
 
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.common.mirrors.holds import hold_group
 from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.replica.searches import LogSearches
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.mirrors.holds import hold_group
 from quorumlog.raft import RawNode
 from tests.simulation.consumers import Reader, call
 from tests.simulation.helpers import compaction

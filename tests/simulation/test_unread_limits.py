@@ -10,6 +10,8 @@ import pytest
 
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.common.acls import Acl, acl_to_wire
+from quorumlog.common.mirrors.holds import hold_group
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.cleanup.held_messages import Thresholds
 from quorumlog.node.broker.unread.room import SURVEY_SECONDS
@@ -20,9 +22,7 @@ from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.node.telemetry.metrics import Metric
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ClusterCommand
-from quorumlog.proto.mirrors.holds import hold_group
 from tests.simulation.consumers import CALLER, Reader, call, store
 from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.queues import Worker, transfer, with_queue, work

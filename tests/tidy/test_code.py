@@ -270,7 +270,7 @@ def only_the_command_line_prints(source: Source) -> None:
 def findings_have_codes(source: Source) -> None:
     for line, called, _ in calls(source) if source.folder == "node" else ():
         by_hand = called.endswith(("pb.Finding", "pb2.Finding", "findings.add"))
-        assert not by_hand, f"{source.name}:{line}: use quorumlog.proto.findings.finding"
+        assert not by_hand, f"{source.name}:{line}: use quorumlog.common.findings.finding"
 
 
 @each_source

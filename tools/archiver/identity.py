@@ -17,8 +17,8 @@ from quorumlog.aio.managing.groups import Groups
 from quorumlog.archive.location import Location
 from quorumlog.archive.names import list_topics
 from quorumlog.archive.store import ID_BYTES, ID_PATH, Store, is_archive, read_archive_id
+from quorumlog.common.findings.archives import GROUP_PREFIX, Report
 from quorumlog.descriptions import TopicDescription
-from quorumlog.proto.findings.archives import GROUP_PREFIX, Report
 from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.progress import ArchiveGroup
 from quorumlog.tools.archiver.source import Source, logs_of

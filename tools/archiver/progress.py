@@ -8,9 +8,9 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from quorumlog.aio.coordinator import Coordinator
+from quorumlog.common.findings.archives import REPORT_SECONDS, Report
 from quorumlog.errors import OffsetOutOfRange, from_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import REPORT_SECONDS, Report
 from quorumlog.records import Offset
 from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.partition import PartitionArchiver

@@ -7,13 +7,13 @@ from quorumlog.aio.admin import Topics
 from quorumlog.aio.producing.conditional import BATCH_BYTES_MAX
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.archive.rows import slice_columns
+from quorumlog.common.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.core.consumer.chunk import read_batch
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, OffsetConflict, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL, RecordColumns, encode_columns, header_for, seal
 from quorumlog.proto.compression import deflate_within_ratio
-from quorumlog.proto.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.tools.archiver.source import Log, Source
 

@@ -16,9 +16,9 @@ from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.archive.deletions import Deletions
 from quorumlog.archive.names import knows_topic, register_topic
 from quorumlog.archive.store import KEYS_REFUSED, Store, check_conditional_writes
+from quorumlog.common.findings.archives import FINISHED, RUNNING
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import QuorumlogError, WrongCluster
-from quorumlog.proto.findings.archives import FINISHED, RUNNING
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.records import Offset
 from quorumlog.tools.archiver import stops

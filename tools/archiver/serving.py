@@ -5,9 +5,9 @@ from functools import cache
 from math import inf
 from typing import Final
 
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import QuorumlogError
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.tools.archiver.source import Source
 from quorumlog.util.clock import monotonic
 

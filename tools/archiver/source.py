@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.archive.names import ChainId
+from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import NoLeader, NotAuthorized, NotYetAvailable, OffsetOutOfRange, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.records import Offset
 
 FETCH_BYTES: Final = 4 << 20

@@ -13,9 +13,9 @@ from quorumlog.archive.chain import Chain
 from quorumlog.archive.lives import Lives, read_lives
 from quorumlog.archive.names import ChainId, list_chains, list_partitions
 from quorumlog.archive.store import Store
+from quorumlog.common.findings.archives import BEHIND, FAILING, FINISHED, REPORT_SECONDS
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import ArchiveDamaged, NotAuthorized, QuorumlogError, UnknownTopic
-from quorumlog.proto.findings.archives import BEHIND, FAILING, FINISHED, REPORT_SECONDS
 from quorumlog.tools.archiver import stops
 from quorumlog.tools.archiver.backlog import FileLimits
 from quorumlog.tools.archiver.duty import Duty

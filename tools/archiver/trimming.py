@@ -6,9 +6,9 @@ Delayed and scheduled messages need no care here. A node keeps a pending timer w
 
 import asyncio
 
+from quorumlog.common.findings.holds import reader_named, release_command
 from quorumlog.errors import NotYetAvailable, OffsetOutOfRange
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.holds import reader_named, release_command
 from quorumlog.records import Offset, TopicPartition
 from quorumlog.tools.archiver.source import Log, Source, end_of
 from quorumlog.tools.registry.usage import names_in_batches

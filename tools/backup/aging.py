@@ -3,10 +3,10 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from quorumlog.common.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.common.text import first_few
 from quorumlog.common.topic_defaults import DEFAULT_RETENTION_MS
 from quorumlog.proto.backup_pb2 import ImportTopic
-from quorumlog.proto.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.tools.backup.store import BackupError
 
 RESTORED_AGE_LEVEL: Final = 14

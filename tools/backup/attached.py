@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, PartitionSnapshot, QueueUpdate, TopicState
-from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.tools.backup.folder import Backup, Folder
 from quorumlog.tools.backup.remote import Remote, partitions_of
 from quorumlog.tools.backup.store import BackupError

@@ -21,11 +21,11 @@ from quorumlog.aio.archived import left_out_of_copy
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing.groups import Groups
 from quorumlog.aio.transactions import Transactions
+from quorumlog.common.findings.archives import ARCHIVE_ID, is_archive_group
+from quorumlog.common.mirrors.holds import is_mirror_group
 from quorumlog.errors import OffsetOutOfRange, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
-from quorumlog.proto.findings.archives import ARCHIVE_ID, is_archive_group
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, PartitionSnapshot
-from quorumlog.proto.mirrors.holds import is_mirror_group
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.backup.folder import Backup, Folder, LogFile
 from quorumlog.tools.backup.order import checkpoint_order

@@ -12,11 +12,11 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from quorumlog.aio.client import Client
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.core.message_ids import keeping_id
 from quorumlog.errors import QuorumlogError, UnknownTopic
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
-from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, serves_mqtt
 from quorumlog.records import Record
 from quorumlog.tools.backup.remote import Partition, Remote, partitions_of

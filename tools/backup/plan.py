@@ -2,13 +2,13 @@
 
 from collections.abc import Iterable, Mapping
 
+from quorumlog.common.amqp.declared import without_policy
+from quorumlog.common.amqp.grants import by_key, to_wire
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.common.text import first_few
 from quorumlog.core.versions import check_level
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.declared import without_policy
-from quorumlog.proto.amqp.grants import by_key, to_wire
 from quorumlog.proto.backup_pb2 import ImportSettings, ImportTopic
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.proto.internal_pb2 import ClusterSnapshot
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.backup.folder import Backup

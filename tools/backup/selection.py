@@ -12,14 +12,14 @@ from copy import copy
 from hashlib import sha256
 from typing import Literal, NamedTuple
 
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
+from quorumlog.common.amqp.declared import queue_arguments
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
-from quorumlog.proto.amqp.declared import queue_arguments
 from quorumlog.proto.amqp_fields import encode_table, split_table
 from quorumlog.proto.backup_pb2 import Contents
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, TopicState
-from quorumlog.proto.mqtt_shares import is_share_queue
 from quorumlog.proto.names import DEAD_SUFFIX, NameInvalid, check_queue_name, stored_name
 from quorumlog.tools.backup.folder import Backup
 from quorumlog.tools.backup.store import BackupError

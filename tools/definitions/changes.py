@@ -4,9 +4,9 @@ Each also removes the ACLs that were shown in its place, such as those of an imp
 a permission would take nothing away.
 """
 
+from quorumlog.common.acls import Acl, acl_from_wire, acl_to_wire
+from quorumlog.common.amqp.grants import by_key, key_of, to_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_from_wire, acl_to_wire
-from quorumlog.proto.amqp.grants import by_key, key_of, to_wire
 from quorumlog.tools.definitions.permissions import ADMINISTRATOR, is_within, to_tags
 
 

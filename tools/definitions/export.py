@@ -9,10 +9,10 @@ from typing import Final
 from google.protobuf.json_format import MessageToDict
 
 from quorumlog.aio.managing.amqp import AmqpExchange, AmqpQueue, AmqpTopology
+from quorumlog.common.acls import acl_from_wire
+from quorumlog.common.amqp import RABBITMQ_VERSION
+from quorumlog.common.amqp.grants import as_dict, by_key
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_from_wire
-from quorumlog.proto.amqp import RABBITMQ_VERSION
-from quorumlog.proto.amqp.grants import as_dict, by_key
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.proto.scram import IMPORTED_HASHES
 from quorumlog.tools.definitions.document import ACLS, AS_WRITTEN, CREDENTIALS, Json

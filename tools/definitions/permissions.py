@@ -3,9 +3,9 @@
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from quorumlog.common.acls import DEFAULT_VHOST_PREFIX, WILDCARD, Acl, acl_from_wire, amqp_resource, in_default_vhost
+from quorumlog.common.amqp.grants import DEFAULT_EXCHANGE, GrantKey, as_dict, by_key
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, Acl, acl_from_wire, amqp_resource, in_default_vhost
-from quorumlog.proto.amqp.grants import DEFAULT_EXCHANGE, GrantKey, as_dict, by_key
 from quorumlog.tools.definitions.document import Json
 from quorumlog.tools.definitions.patterns import EVERYTHING, Names, common, to_pattern
 

@@ -5,9 +5,9 @@ from dataclasses import asdict, dataclass, field
 from typing import Final
 
 from quorumlog.aio.managing.amqp import AmqpTopology
+from quorumlog.common.acls import Acl
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl
 from quorumlog.tools.definitions.document import Entry, Json
 
 KINDS: Final = ("vhosts", "policies", "exchanges", "queues", "bindings")

@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from quorumlog.proto.amqp import arguments as rules
-from quorumlog.proto.amqp.patterns import SYNTAX_HINT, is_malformed, unsupported_syntax
+from quorumlog.common.amqp import arguments as rules
+from quorumlog.common.amqp.patterns import SYNTAX_HINT, is_malformed, unsupported_syntax
 from quorumlog.tools.definitions.document import Entry, Json
 from quorumlog.tools.definitions.plan import Plan
 

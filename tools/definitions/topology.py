@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from dataclasses import asdict
 from typing import Final
 
-from quorumlog.proto.amqp import arguments as rules
+from quorumlog.common.amqp import arguments as rules
 from quorumlog.tools.definitions.document import Entry, Json
 from quorumlog.tools.definitions.export import exchange_json, is_built_in, queue_json
 from quorumlog.tools.definitions.limits import plan_limits

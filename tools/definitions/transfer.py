@@ -7,9 +7,9 @@ from itertools import groupby
 from math import inf
 
 from quorumlog.aio.client import Client
+from quorumlog.common.amqp.grants import RIGHTS, to_wire
 from quorumlog.errors import AmqpRefused, InvalidRequest, LimitExceeded, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.grants import RIGHTS, to_wire
 from quorumlog.tools.backup.remote import for_each
 from quorumlog.tools.definitions import export
 from quorumlog.tools.definitions.document import SECURITY_LISTS, Entry, Json

@@ -3,9 +3,7 @@
 from base64 import b64decode
 from collections import defaultdict
 
-from quorumlog.common.oidc.names import is_sign_on_name
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import (
+from quorumlog.common.acls import (
     OPERATIONS,
     RESOURCE_TYPES,
     USER_CHARACTERS_MAX,
@@ -17,8 +15,10 @@ from quorumlog.proto.acls import (
     is_name,
     is_user_name,
 )
-from quorumlog.proto.amqp.grants import Grant, GrantKey, by_key, key_of, to_wire
-from quorumlog.proto.amqp.patterns import PERMISSION_CHARACTERS_MAX, is_malformed, unsupported_syntax
+from quorumlog.common.amqp.grants import Grant, GrantKey, by_key, key_of, to_wire
+from quorumlog.common.amqp.patterns import PERMISSION_CHARACTERS_MAX, is_malformed, unsupported_syntax
+from quorumlog.common.oidc.names import is_sign_on_name
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.scram import IMPORTED_HASHES, IMPORTED_SALT_BYTES, are_valid, hash_password, matches
 from quorumlog.tools.definitions.document import ACLS, AS_WRITTEN, CREDENTIALS, Entry
 from quorumlog.tools.definitions.limits import plan_limits

@@ -7,10 +7,10 @@ import shlex
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.findings.archives import is_archive_group
+from quorumlog.common.mirrors.holds import SILENT_SECONDS, is_mirror_group
 from quorumlog.common.text import first_few
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import is_archive_group
-from quorumlog.proto.mirrors.holds import SILENT_SECONDS, is_mirror_group
 from quorumlog.proto.names import internal_last
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.causes import Diagnosis, diagnosis

@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
+from quorumlog.common.findings import PEER_UNREACHABLE, About, finding, nodes_named
 from quorumlog.core.status import finding_of
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import PEER_UNREACHABLE, About, finding, nodes_named
 
 _GONE_FOR_GOOD: Final = (
     "only if permanently lost: quorumlog cluster recover --all, then quorumlog cluster drain and remove"

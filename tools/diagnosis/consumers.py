@@ -8,10 +8,10 @@ from typing import Final
 
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.common.findings.archives import is_archive_group, only_archived, reported_offsets
+from quorumlog.common.mirrors.holds import is_mirror_group
 from quorumlog.errors import QuorumlogError, UnknownGroup
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import is_archive_group, only_archived, reported_offsets
-from quorumlog.proto.mirrors.holds import is_mirror_group
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.outline import Outline
 from quorumlog.tools.diagnosis.partitions import Partition

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
+from quorumlog.common.acls import amqp_resource
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import activity_pb2 as ap
-from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.activity_pb2_grpc import ActivityStub
 
 ASKING_SECONDS: Final = 2.0

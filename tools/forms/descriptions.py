@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from fractions import Fraction
 
+from quorumlog.common.amqp.arguments import age_ms
 from quorumlog.common.units import PERIOD_CONFIGS, in_words
 from quorumlog.descriptions import TopicDescription, TopicHolders
-from quorumlog.proto.amqp.arguments import age_ms
 from quorumlog.records import DelayedMessage, Schedule
 
 _AMQP_PERIODS = ("message-ttl", "expires", "x-message-ttl", "x-expires")

@@ -3,10 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from quorumlog.aio.managing.amqp import AmqpQueue
-from quorumlog.common.text import first_few
-from quorumlog.descriptions import TopicDescription
-from quorumlog.errors import InvalidRequest
-from quorumlog.proto.amqp.arguments import (
+from quorumlog.common.amqp.arguments import (
     ALTERNATE,
     FOREIGN_KEYS,
     IGNORED_KEYS,
@@ -16,7 +13,10 @@ from quorumlog.proto.amqp.arguments import (
     STREAM_KEYS,
     is_policy_for,
 )
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
+from quorumlog.common.text import first_few
+from quorumlog.descriptions import TopicDescription
+from quorumlog.errors import InvalidRequest
 
 REMARK_SECONDS = 2.0
 """How long to wait for an answer that can only add a remark."""

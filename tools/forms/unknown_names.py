@@ -9,9 +9,9 @@ from contextlib import suppress
 
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing.security import deletable_names, describe_security
+from quorumlog.common.acls import DEFAULT_VHOST_PREFIX, WILDCARD, Acl, device_prefix, split_amqp_resource
 from quorumlog.common.oidc.names import is_sign_on_name, is_token_user, suggestion
 from quorumlog.errors import QuorumlogError
-from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, Acl, device_prefix, split_amqp_resource
 from quorumlog.proto.quotas import ANONYMOUS
 
 

@@ -5,13 +5,13 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
+from quorumlog.common.mirrors.holds import is_mirror_group
+from quorumlog.common.mirrors.problems import add_problem
 from quorumlog.common.text import first_few
 from quorumlog.core.versions import GROUP_STARTS_LEVEL
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import MirrorReport
-from quorumlog.proto.mirrors.holds import is_mirror_group
-from quorumlog.proto.mirrors.problems import add_problem
 from quorumlog.records import TopicPartition
 from quorumlog.tools.backup.remote import PARALLEL, for_each
 from quorumlog.tools.mirror.differences import GroupOffsets

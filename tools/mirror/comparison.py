@@ -3,11 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from quorumlog.common.mirrors.health import follows_log_start, suspended_retention
+from quorumlog.common.mirrors.problems import add_problem
 from quorumlog.core.versions import OLDEST_LEVEL
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport
-from quorumlog.proto.mirrors.health import follows_log_start, suspended_retention
-from quorumlog.proto.mirrors.problems import add_problem
 from quorumlog.records import TopicPartition
 from quorumlog.tools.backup.remote import for_each
 from quorumlog.tools.mirror.differences import Bounds, Difference, GroupOffsets, differences_of, expiry_of

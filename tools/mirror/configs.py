@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
+from quorumlog.common.mirrors.configs import COPIED, SOFT_DEFAULTS
 from quorumlog.core.producer.send_plan import MESSAGE_BYTES_MAX
-from quorumlog.proto.mirrors.configs import COPIED, SOFT_DEFAULTS
 from quorumlog.proto.names import MQTT_MARK, SCHEMAS_FIRST_ID
 from quorumlog.tools.mirror.source import Config
 

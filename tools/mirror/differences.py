@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from quorumlog.common.mirrors.health import RETENTION, suspended_retention
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.mirrors.health import RETENTION, suspended_retention
 
 
 class Difference(NamedTuple):

@@ -6,10 +6,10 @@ from typing import Final
 
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.managing.groups import Groups, ask_coordinator, describe_group
+from quorumlog.common.mirrors.holds import GROUP_PREFIX, RENEW_SECONDS, hold_group
 from quorumlog.errors import NotAuthorized, QuorumlogError, UnknownGroup, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.mirrors.holds import GROUP_PREFIX, RENEW_SECONDS, hold_group
 from quorumlog.tools.mirror.source import Note
 from quorumlog.tools.mirror.target import REQUEST_ITEMS, Target
 from quorumlog.tools.mirror.tombstones import is_compacted

@@ -8,9 +8,9 @@ search the whole log.
 import contextlib
 from collections.abc import Mapping
 
+from quorumlog.common.mirrors.mqtt import is_copied
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto.internal_pb2 import MirrorReport, RetainedCheckpoint
-from quorumlog.proto.mirrors.mqtt import is_copied
 from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED
 from quorumlog.records import TopicPartition
 from quorumlog.tools.mirror.source import Source, SourceTopic

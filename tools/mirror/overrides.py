@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from quorumlog.aio.managing import losses
+from quorumlog.common.mirrors.health import RETENTION
 from quorumlog.core.existing import without_units
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.mirrors.health import RETENTION
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.forms.losses import Loss, Preview
 from quorumlog.tools.mirror.target import Target

@@ -6,11 +6,11 @@ from collections.abc import Collection
 from typing import Final
 
 from quorumlog.aio.cluster import Deadline
+from quorumlog.common.mirrors.health import MAY_LACK_TOMBSTONES, health_of, lag_of, way_back
+from quorumlog.common.mirrors.problems import LEFT_BEHIND, problems_of
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
-from quorumlog.proto.mirrors.health import MAY_LACK_TOMBSTONES, health_of, lag_of, way_back
-from quorumlog.proto.mirrors.problems import LEFT_BEHIND, problems_of
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.records import TopicPartition
 from quorumlog.tools.backup.remote import for_each

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
+from quorumlog.common.mirrors.health import MAY_LACK_TOMBSTONES
 from quorumlog.proto.internal_pb2 import MirrorReport
-from quorumlog.proto.mirrors.health import MAY_LACK_TOMBSTONES
 
 NOT_COPIED: Final = (
     "queues and their acks",

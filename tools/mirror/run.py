@@ -10,12 +10,12 @@ from functools import partial
 from typing import Final
 
 from quorumlog.aio.archived import ASKING_SECONDS, left_out_of_copy
+from quorumlog.common.findings.archives import ARCHIVE_ID, is_archive_group
+from quorumlog.common.mirrors.health import RETENTION, lag_of, way_back
+from quorumlog.common.mirrors.problems import LEFT_BEHIND, LEFT_BEHIND_MESSAGE, problem, problems_of, set_problems
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.findings.archives import ARCHIVE_ID, is_archive_group
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
-from quorumlog.proto.mirrors.health import RETENTION, lag_of, way_back
-from quorumlog.proto.mirrors.problems import LEFT_BEHIND, LEFT_BEHIND_MESSAGE, problem, problems_of, set_problems
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.records import TopicPartition
 from quorumlog.tools.forms.losses import Preview

@@ -5,9 +5,9 @@ from copy import copy
 from itertools import zip_longest
 from typing import Final
 
+from quorumlog.common.mirrors.configs import SOFT_DEFAULTS
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
-from quorumlog.proto.mirrors.configs import SOFT_DEFAULTS
 
 DELAY_MS_MIN: Final = 30_000
 """A shorter delay may be only a slow round, during which records were copied."""

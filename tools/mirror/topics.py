@@ -3,12 +3,12 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
+from quorumlog.common.findings.archives import ARCHIVE_ID
+from quorumlog.common.mirrors.configs import COPIED
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mirror_pb2 as mp
-from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.internal_pb2 import TopicMirror
-from quorumlog.proto.mirrors.configs import COPIED
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.mirror.configs import translate
 from quorumlog.tools.mirror.overrides import Overrides

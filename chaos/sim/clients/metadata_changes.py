@@ -9,13 +9,13 @@ from quorumlog.chaos.sim.clients.workload import Workload
 from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata, Condition
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.common.acls import acl_from_wire
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_from_wire
 
 PAUSE_SECONDS: Final = 2.0
 """The longest pause after a change."""

@@ -15,6 +15,7 @@ from quorumlog.chaos.sim.cluster.committed_metadata import CommittedMetadata, Co
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.chaos.sim.cluster.tcp import Disconnected
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.common.acls import acl_from_wire
 from quorumlog.node.api.backup import BackupApi
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.queues import QueuesApi
@@ -23,7 +24,6 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import acl_from_wire
 from quorumlog.proto.internal_pb2 import RestoreControl, TimersSnapshot
 from quorumlog.proto.rows import rows_to_batch
 from quorumlog.raft import Entry

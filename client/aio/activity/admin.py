@@ -13,10 +13,10 @@ from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, METADATA_SECONDS, Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_nodes
+from quorumlog.common.findings import nodes_named
 from quorumlog.errors import NoLeader, QuorumlogError
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto.activity_pb2_grpc import ActivityStub
-from quorumlog.proto.findings import nodes_named
 from quorumlog.util.durations import Timeout, limit
 
 _log = logging.getLogger("quorumlog")

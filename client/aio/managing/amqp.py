@@ -7,11 +7,11 @@ from typing import Self
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.common.amqp.declared import exchange_arguments, queue_arguments, queue_type
 from quorumlog.core.message_ids import ID_HEADER, received_id
 from quorumlog.core.producer.send_plan import headers_for
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.declared import exchange_arguments, queue_arguments, queue_type
 from quorumlog.proto.amqp_fields import (
     NUMERIC_PROPERTIES,
     PROPERTIES,

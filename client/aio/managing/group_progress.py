@@ -8,12 +8,12 @@ from typing import Any
 from quorumlog.aio.archived import archive_reports
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets, parting_offset
+from quorumlog.common.findings.archives import only_archived
 from quorumlog.common.text import first_few
 from quorumlog.core.metadata import Topic
 from quorumlog.descriptions import GroupOffset
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import only_archived
 from quorumlog.records import Offset, TopicPartition
 
 

@@ -10,10 +10,10 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.managing.amqp import policy_request
 from quorumlog.aio.managing.groups import ask_coordinator
 from quorumlog.aio.rpc.channels import Connection
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.core.queues.settings import QueueChanges, queue_name, to_policy
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import is_archive_group
 
 Call = pb.PreviewLossRequest
 

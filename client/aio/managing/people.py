@@ -7,10 +7,10 @@ from typing import Any
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.managing.security import Step, describe_security, refused_steps, user_names
+from quorumlog.common.acls import WILDCARD
 from quorumlog.common.oidc.names import is_token_user, labelled
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD
 from quorumlog.util.durations import Timeout
 
 

@@ -11,12 +11,12 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.credentials import encode_password
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.schedules import Schedules
+from quorumlog.common.acls import Acl, acl_from_wire, acl_to_wire
+from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.oidc.names import suggestion
 from quorumlog.core.consumer.positions import text
 from quorumlog.errors import InvalidRequest, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_from_wire, acl_to_wire
-from quorumlog.proto.amqp.grants import by_key
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.scram import KEEP_PREVIOUS_MS_MAX, hash_password
 from quorumlog.util import durations

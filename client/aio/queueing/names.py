@@ -10,9 +10,9 @@ from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.managing.amqp import Amqp, AmqpExchange
 from quorumlog.aio.queueing.shared_letters import length_of
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX, STREAM
 from quorumlog.core.queues.settings import QueueDescription
 from quorumlog.errors import InvalidRequest, QuorumlogError, UnknownQueue
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX, STREAM
 
 EXCHANGES_SECONDS: Final = 2.0
 NO_LEADER_ANSWERS: Final = "a partition has no leader that answers"

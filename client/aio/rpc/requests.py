@@ -15,6 +15,7 @@ from quorumlog.aio.credentials import COMMAND_LINE, Login
 from quorumlog.aio.rpc.channels import Connection, Pool, diagnose, is_of_tls, no_answer, rpc_failed
 from quorumlog.aio.rpc.tls import ClientTls
 from quorumlog.aio.rpc.trouble import TroubleLog
+from quorumlog.common.acls import RECOVERY_USER
 from quorumlog.common.text import first_few
 from quorumlog.core.metadata import MetadataCache
 from quorumlog.errors import (
@@ -31,7 +32,6 @@ from quorumlog.errors import (
     from_wire,
 )
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import RECOVERY_USER
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
 from quorumlog.util.timeouts import InterruptedBy

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import Any, NamedTuple
 
+from quorumlog.common.append_times import AppendTimes, append_times_of
 from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.cursor import Cursor
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.append_times import AppendTimes, append_times_of
 from quorumlog.records import Record
 
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Literal, TypedDict
 
+from quorumlog.common.queues.rates import RATE_FORM, per_second
 from quorumlog.core.consumer.positions import one_of, text, whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
-from quorumlog.proto.queues.rates import RATE_FORM, per_second
 from quorumlog.util.durations import Duration, Period, Size, period_seconds, seconds, size_bytes
 
 Overflow = Literal["reject", "drop-head"]

@@ -3,6 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from quorumlog.common.acls import WILDCARD, amqp_resource
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, refused
 from quorumlog.node.amqp.policies import check_policy
 from quorumlog.node.api.amqp.access import AmqpAccess
@@ -15,7 +16,6 @@ from quorumlog.node.broker.losses.rows import Loss, added_up
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD, amqp_resource
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import AmqpRequest

@@ -7,6 +7,7 @@ from itertools import islice
 from math import isfinite
 from typing import Final
 
+from quorumlog.common.acls import amqp_resource
 from quorumlog.node.api.activity.connections import ClientConnection, shown
 from quorumlog.node.api.activity.queues import QueueName, describe_queue, own_name, queue_names
 from quorumlog.node.api.client_api import ClientApi, Reply
@@ -15,7 +16,6 @@ from quorumlog.node.broker.broker import Broker
 from quorumlog.node.config.budgets import budgets_of
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.errors import make_error
 
 log = logging.getLogger(__name__)

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
+from quorumlog.common.acls import DEFAULT_VHOST_PREFIX, WILDCARD, AmqpResource, amqp_resource
+from quorumlog.common.amqp.arguments import ALTERNATE, DELAYED, DELAYED_PREFIX
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, from_rejection
 from quorumlog.node.amqp.message import AmqpMessage
 from quorumlog.node.amqp.route_permissions import Source, hide_maker, is_private, routes_by_name
@@ -24,8 +26,6 @@ from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.security.grants import DECLARE_PASSIVELY, REDECLARE
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import DEFAULT_VHOST_PREFIX, WILDCARD, AmqpResource, amqp_resource
-from quorumlog.proto.amqp.arguments import ALTERNATE, DELAYED, DELAYED_PREFIX
 from quorumlog.proto.amqp_fields import decode_table, to_text
 from quorumlog.proto.errors import make_error
 

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from quorumlog.common.amqp.bindings import Binding
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error, refused, refusing_invalid
 from quorumlog.node.amqp.message import BODY_BYTES_MAX, AmqpMessage
 from quorumlog.node.amqp.routing import find_definition
@@ -17,7 +18,6 @@ from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, Topology
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Callback, uninterrupted
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.bindings import Binding
 from quorumlog.proto.amqp_fields import check_table, decode_properties, decode_table, sorted_table
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import AmqpRequest

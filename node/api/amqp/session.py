@@ -4,6 +4,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Concatenate, Final
 
+from quorumlog.common.acls import amqp_resource
+from quorumlog.common.amqp.arguments import DELAYED
+from quorumlog.common.amqp.bindings import Binding
 from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.arguments import log_unapplied, set_exchange_arguments, set_queue_arguments
 from quorumlog.node.amqp.decisions import is_declared
@@ -30,9 +33,6 @@ from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.metadata.amqp_topology import SERVER_NAMED, TOPICS_EXCHANGE
 from quorumlog.node.util.tasks import uninterrupted
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.arguments import DELAYED
-from quorumlog.proto.amqp.bindings import Binding
 from quorumlog.proto.amqp_fields import decode_table, encode_table, split_table, to_text
 from quorumlog.proto.errors import with_name
 from quorumlog.proto.internal_pb2 import AmqpRequest

@@ -3,6 +3,7 @@
 import shlex
 from typing import Final
 
+from quorumlog.common.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
 from quorumlog.common.oidc.names import group_principal
 from quorumlog.common.text import first_few
 from quorumlog.node.api.client_api import ClientApi
@@ -16,7 +17,6 @@ from quorumlog.node.security.principals import TokenPrincipal
 from quorumlog.node.util.ignored import log_ignored
 from quorumlog.node.util.mqtt_filters import SHARE_PREFIX, overlap, shared_filter
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import MQTT_TOPIC, NAME_CHARACTERS_MAX, WILDCARD, Acl, acl_to_wire, denied
 from quorumlog.proto.names import MQTT_MESSAGES
 
 OPERATION: Final = "mqtt_connect"

@@ -5,11 +5,11 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby, islice
 from operator import attrgetter
 
+from quorumlog.common.acls import Acl, acl_command, acl_from_wire, amqp_resource
 from quorumlog.common.oidc.names import group_principal, is_sign_on_name, is_token_user, prefix_of, suggestion
 from quorumlog.node.api.revocations import WARNINGS_MAX
 from quorumlog.node.broker.broker import Broker
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_command, acl_from_wire, amqp_resource
 from quorumlog.proto.internal_pb2 import ChangeSecurity
 
 

@@ -5,6 +5,8 @@ from copy import copy
 from functools import partial
 from typing import Final
 
+from quorumlog.common.findings import nodes_named
+from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.changes import Decision
@@ -17,8 +19,6 @@ from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings import nodes_named
-from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.internal_pb2 import ClusterCommand
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.proto.quotas import PARTITIONS

@@ -5,6 +5,7 @@ from functools import partial
 from itertools import starmap
 from typing import Final
 
+from quorumlog.common.amqp.arguments import STRATEGY
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, AmqpMessage, from_record
 from quorumlog.node.amqp.routing import Queue, RouteTarget
@@ -17,7 +18,6 @@ from quorumlog.node.queues.moves import MoveId
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import STRATEGY
 from quorumlog.proto.amqp_fields import to_text
 from quorumlog.proto.errors import RECORD_ERRORS, make_error
 

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
 from quorumlog.node.amqp.message import KEYS_BYTES_MAX, from_record
 from quorumlog.node.amqp.routing import Queue, RouteTarget
 from quorumlog.node.broker.amqp.cluster import Cluster
@@ -13,7 +14,6 @@ from quorumlog.node.queues.dead_letters import LetterProgress, Route
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
 from quorumlog.proto.errors import RECORD_ERRORS
 
 

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.acls import amqp_resource
+from quorumlog.common.findings import finding
 from quorumlog.node.broker.amqp.sized_log import SizedLog
 from quorumlog.node.broker.queues.findings import OLD_MS
 from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.findings import finding
 
 _FIX: Final = "restart the subscriber or close its connection; to drop old messages, set a max-length-bytes policy"
 

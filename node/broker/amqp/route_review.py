@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.node.amqp.route_reach import RouteReach
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 FIRST_STEPS: Final = 2000
 STEPS_PER_TICK: Final = 200

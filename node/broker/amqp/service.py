@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.amqp.direct import DirectConsumers
 from quorumlog.node.broker.amqp.findings import unread_findings
@@ -24,7 +25,6 @@ from quorumlog.node.config.budgets import budgets_of
 from quorumlog.node.queues.dead_letters import Route
 from quorumlog.node.storage.datadir.files import FileSystem
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
 
 FINDINGS_MAX: Final = 20
 SWEEP_SECONDS: Final = 1.0

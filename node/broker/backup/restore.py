@@ -7,6 +7,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from quorumlog.common.findings import finding
 from quorumlog.common.text import and_more
 from quorumlog.node.backup.decisions import decide
 from quorumlog.node.backup.entries import import_entry
@@ -24,7 +25,6 @@ from quorumlog.node.util.state_machine import UnknownCommand
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings import finding
 from quorumlog.proto.internal_pb2 import ControlRecord, RestoreProgress
 from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED
 from quorumlog.raft import EntryKind

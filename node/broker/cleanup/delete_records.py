@@ -6,6 +6,7 @@ after which no archive supplies them either.
 
 from functools import partial
 
+from quorumlog.common.findings.archives import ARCHIVE_ID, only_archived
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
@@ -25,7 +26,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID, only_archived
 from quorumlog.raft import EntryKind
 
 

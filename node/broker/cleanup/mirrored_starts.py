@@ -5,6 +5,7 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
+from quorumlog.common.mirrors.health import follows_log_start
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
@@ -14,7 +15,6 @@ from quorumlog.node.metadata.configs import effective
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ControlRecord, LogStart
-from quorumlog.proto.mirrors.health import follows_log_start
 from quorumlog.raft import EntryKind
 
 _IS_COPY: Final = attrgetter("is_copy")

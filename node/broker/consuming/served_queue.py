@@ -11,6 +11,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from quorumlog.common.amqp.arguments import STRATEGY
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.clock import Clock
 from quorumlog.node.queues.dead_letters import names_dead_letters
@@ -19,7 +20,6 @@ from quorumlog.node.queues.memory import DeliveryMemory
 from quorumlog.node.queues.replicated.message import Status
 from quorumlog.node.queues.workers import Worker
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import STRATEGY
 from quorumlog.proto.relay_pb2 import Consume, Response
 
 RETURN_SECONDS: Final = 10.0

@@ -13,13 +13,13 @@ Older programs are shut out before: from the folder by `storage/datadir/old_form
 import logging
 from collections.abc import Iterator
 
+from quorumlog.common.findings import finding
 from quorumlog.node.broker.controller.upgrade import ClusterUpgrade
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata.features import MIGRATION_FIX
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 from quorumlog.proto.internal_pb2 import ClusterCommand, RaiseFeatureLevel
 
 log = logging.getLogger(__name__)

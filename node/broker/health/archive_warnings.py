@@ -8,13 +8,13 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from quorumlog.common.findings.archives import BEHIND, Report, behind_finding, stalled_finding
 from quorumlog.common.text import first_few
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.broker.groups import GroupsHandler
 from quorumlog.node.groups.group import Group
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import BEHIND, Report, behind_finding, stalled_finding
 
 
 class ArchiveHealth(NamedTuple):
@@ -28,7 +28,7 @@ class ArchiveHealth(NamedTuple):
 
 
 class ArchiveWarnings(Service):
-    """Judges each archive by its group's commits; see `proto/findings/archives.py`."""
+    """Judges each archive by its group's commits; see `common/findings/archives.py`."""
 
     def __init__(self, context: BrokerContext, groups: GroupsHandler) -> None:
         self._catalogue = context.catalogue

@@ -7,12 +7,12 @@ while that node is short of disk space.
 from collections.abc import Iterator, Sequence
 from math import ceil
 
+from quorumlog.common.findings import finding
 from quorumlog.common.text import first_few, size
 from quorumlog.node.broker.core.cluster.copy_progress import CopyProgress, PartitionCopy
 from quorumlog.node.broker.health.placement_findings import WAIT
 from quorumlog.node.metadata.placing.copy_space import SMALL_BYTES
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 
 def copy_findings(progress: CopyProgress, seconds_left: float | None) -> Iterator[pb.Finding]:

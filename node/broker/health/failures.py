@@ -4,11 +4,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.common.text import first_few
 from quorumlog.node.broker.core.supervisor import Supervisor
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 FIX: Final = (
     "this is a bug: report the traceback in the node's log, and restart the nodes on a version without it; "

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
+from quorumlog.common.findings import PEER_UNREACHABLE, finding, nodes_named
 from quorumlog.common.text import first_few
 from quorumlog.node.broker.cleanup.retention import Held, Retention
 from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager, era_of
@@ -26,7 +27,6 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.datadir.opened import NodeState, Opened, Severity
 from quorumlog.node.storage.startup.open import ENTERED_REPAIR, REPAIR_FIX
 from quorumlog.proto import client_pb2
-from quorumlog.proto.findings import PEER_UNREACHABLE, finding, nodes_named
 from quorumlog.proto.names import internal_last, is_internal
 
 LEADERLESS_SECONDS: Final = 3.0

@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.common.text import size
 from quorumlog.node.broker.core.cluster.count_uses import count_uses
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 NEAR_SHARE: Final = 0.8
 """Above this share of a count limit, the node warns. The alert `QuorumlogLimitNear` has the same threshold."""

@@ -3,12 +3,12 @@
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
+from quorumlog.common.findings import finding, nodes_named
 from quorumlog.common.text import first_few
 from quorumlog.node.metadata.placing import reassigning
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import CLUSTER_TOPIC, Partition, PlacedReplica, Topic
 from quorumlog.proto import client_pb2
-from quorumlog.proto.findings import finding, nodes_named
 from quorumlog.proto.names import internal_last
 
 VOTERS_SAFE: Final = 3

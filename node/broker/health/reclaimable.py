@@ -6,10 +6,10 @@ The database frees that space only later, by copying the remaining records out o
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.storage.kv.interface import Storage
 from quorumlog.proto import client_pb2
-from quorumlog.proto.findings import finding
 
 _REPORTED_BYTES_MIN: Final = 4 << 20
 """Less than this is not worth a finding."""

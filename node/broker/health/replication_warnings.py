@@ -6,14 +6,14 @@ With two replicas, the loss of either stops writes. And a `min.insync.replicas` 
 import logging
 from collections.abc import Iterator, Sequence
 
+from quorumlog.common.findings import finding
+from quorumlog.common.findings.replication import topics_named, two_replicas_finding
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.configs import MIN_IN_SYNC, majority_of
 from quorumlog.node.metadata.topics import Partition, Topic
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.replication import topics_named, two_replicas_finding
 
 log = logging.getLogger(__name__)
 

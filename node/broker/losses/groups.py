@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.losses.rows import Loss, counted_together, unknown
 from quorumlog.node.broker.share_groups.positions import PositionCalls
@@ -11,7 +12,6 @@ from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import is_archive_group
 
 ARCHIVER_NEEDS: Final = "only its position in this group protects the records that the archiver has not copied"
 BOUNDS_SECONDS: Final = 1.0

@@ -5,6 +5,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.common.findings.archives import only_archived
 from quorumlog.common.text import first_few
 from quorumlog.node.broker.cleanup.expiry import Expiry, ExpirySearch
 from quorumlog.node.broker.core.archive.service import source_of
@@ -26,7 +27,6 @@ from quorumlog.node.replica.searches import Missed
 from quorumlog.node.util.tasks import Callback, Refused, gather
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import only_archived
 from quorumlog.proto.internal_pb2 import LossQuery
 
 CALL_SECONDS: Final = 5.0

@@ -9,6 +9,8 @@ from dataclasses import replace
 from math import inf
 from typing import Final
 
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
+from quorumlog.common.mirrors.health import STALE_SECONDS, follows_log_start
 from quorumlog.node.amqp.arguments import policy_of
 from quorumlog.node.amqp.decisions import decide
 from quorumlog.node.amqp.errors import AmqpError
@@ -28,11 +30,9 @@ from quorumlog.node.metadata.schemas_topic import refuse_registry_trim
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
 from quorumlog.proto.amqp_fields import decode_table
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import AmqpRequest, ChangeAmqp, LossQuery, TopicMirror
-from quorumlog.proto.mirrors.health import STALE_SECONDS, follows_log_start
 from quorumlog.proto.names import MQTT_MESSAGES, MQTT_RETAINED, SCHEMAS_TOPIC
 from quorumlog.proto.relay_pb2 import Request
 

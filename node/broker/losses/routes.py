@@ -6,12 +6,12 @@ A row names a queue or an exchange of AMQP as an ACL does, with its virtual host
 from collections import Counter
 from collections.abc import Iterator
 
+from quorumlog.common.acls import amqp_resource
+from quorumlog.common.amqp.arguments import DELAYED_PREFIX
 from quorumlog.node.broker.losses.rows import Loss, of_queue
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, Topology
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
-from quorumlog.proto.amqp.arguments import DELAYED_PREFIX
 from quorumlog.proto.amqp_fields import decode_table
 
 

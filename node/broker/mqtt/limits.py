@@ -4,6 +4,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings import finding
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper
 from quorumlog.node.metadata.mqtt_topics import SHARES_MAX
@@ -11,7 +12,6 @@ from quorumlog.node.mqtt.filter_memory import CLIENT_BYTES_MAX, FilterMemory
 from quorumlog.node.mqtt.reserve import UserShare
 from quorumlog.node.mqtt.usage import SESSIONS_MAX, client_id_of, user_of
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.quotas import ANONYMOUS
 

@@ -11,6 +11,7 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.node.broker.cleanup.compaction import READ_BYTES, Compactor, CopyOrder
 from quorumlog.node.broker.cleanup.held_messages import Gains, GainSearch, Thresholds
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
@@ -30,7 +31,6 @@ from quorumlog.node.replica.searches import Missed
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, Refused, pause
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.mqtt_shares import is_share_queue
 
 THRESHOLDS: Final = Thresholds(freed_bytes=16 << 10)
 """A pass copies at most a fraction of what it frees, so even a small one is worth it."""

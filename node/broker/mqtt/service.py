@@ -13,6 +13,7 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings import finding
 from quorumlog.node.backup.sealing import being_replaced, is_sealed
 from quorumlog.node.broker.admin.forwarding import TopicForwarder
 from quorumlog.node.broker.cleanup.compaction import Compactor
@@ -53,7 +54,6 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
 from quorumlog.proto.batch import TRANSACTIONAL
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings import finding
 from quorumlog.proto.names import MQTT_MARK, MQTT_MESSAGES, MQTT_RETAINED
 from quorumlog.proto.relay_pb2 import Request, Response
 

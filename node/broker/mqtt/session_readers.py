@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 
+from quorumlog.common.mqtt_readers import UNEXAMINED, reader_name
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP
 from quorumlog.node.broker.mqtt.session_review import Absent, SessionReview, Survey
 from quorumlog.node.broker.readers.reader import LocalReaders, Reader
@@ -18,7 +19,6 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_pb2 as mq
-from quorumlog.proto.mqtt_readers import UNEXAMINED, reader_name
 
 
 class SessionReaders(LocalReaders):

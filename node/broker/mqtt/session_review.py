@@ -12,6 +12,7 @@ from heapq import nsmallest
 from math import inf
 from typing import Final, NamedTuple
 
+from quorumlog.common.mqtt_shares import share_queue_name
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP, Keeper
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.mqtt.expiry import is_throw_away
@@ -23,7 +24,6 @@ from quorumlog.node.queues.replicated.state import QueueState
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Refused, pause
 from quorumlog.proto import mqtt_pb2 as mq
-from quorumlog.proto.mqtt_shares import share_queue_name
 
 PAUSE_SECONDS_MIN: Final = 2.0
 SESSIONS_PER_SECOND: Final = 5000

@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.common.mqtt_shares import is_share_queue, share_queue_name
 from quorumlog.node.broker.consuming.service import Subscriptions
 from quorumlog.node.broker.consuming.subscription import Subscription
 from quorumlog.node.broker.consuming.window import Window
@@ -29,7 +30,6 @@ from quorumlog.node.util.mqtt_filters import is_topic, shared_filter
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.mqtt_shares import is_share_queue, share_queue_name
 from quorumlog.proto.names import MQTT_MESSAGES
 from quorumlog.proto.queue_headers import KEY_TAG
 

@@ -13,6 +13,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings import finding
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.node.config.budgets import budgets_of
@@ -20,7 +21,6 @@ from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.queues.replicated.move_receipts import NO_QUEUE, MoveReceipts
 from quorumlog.node.replica.receipts import REQUEST_IDS_MAX, Receipts
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 from quorumlog.proto.internal_pb2 import ControlRecord, ForgetReceipts
 from quorumlog.raft import EntryKind
 

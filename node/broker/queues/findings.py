@@ -3,12 +3,12 @@
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.metadata.configs import effective
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
-from quorumlog.proto.mqtt_shares import is_share_queue
 
 OLD_MS: Final = 15 * 60_000
 PINNED_BYTES_MIN: Final = 64 << 20

@@ -8,6 +8,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.common.acls import amqp_resource
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.routing import Found
@@ -34,7 +35,6 @@ from quorumlog.node.queues.watch import QueueWatch
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
-from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.rows import batch_to_rows
 

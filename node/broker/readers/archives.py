@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 from functools import partial
 
+from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.readers.commits import CommitCalls
 from quorumlog.node.groups.requests import unknown_topic
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.internal_pb2 import ReadersAnswer, ReadersQuery
 
 

@@ -11,6 +11,9 @@ from functools import partial
 from itertools import chain, islice
 from typing import Final
 
+from quorumlog.common.findings.archives import is_archive_group
+from quorumlog.common.mirrors.holds import is_mirror_group
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
@@ -25,10 +28,7 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.node.util.tasks import Callback, Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.epochs import recovery_epoch
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import GroupReader, ReadersAnswer, ReadersQuery
-from quorumlog.proto.mirrors.holds import is_mirror_group
-from quorumlog.proto.mqtt_shares import is_share_queue
 
 FRESH_SECONDS: Final = 3.0
 """For how long an answer permits deleting. A group that is reset backwards in that time may find its records gone."""

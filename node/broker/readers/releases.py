@@ -5,12 +5,12 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings import finding
+from quorumlog.common.findings.holds import KIND_NAMES, reader_named
 from quorumlog.common.text import first_few
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.holds import KIND_NAMES, reader_named
 
 SHOWN_SECONDS: Final = 24 * 3600.0
 SHOWN_MAX: Final = 1000

@@ -4,12 +4,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.node.metadata.permissions import refusal, topic_need
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.scheduling.owners import is_paused
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 OVERDUE_MS: Final = 60_000
 """A half message is overdue this long after its first check-back was due."""

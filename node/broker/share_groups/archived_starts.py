@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
+from quorumlog.common.findings.archives import ARCHIVE_ID, only_archived
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.readers.archives import describe_archived
 from quorumlog.node.broker.readers.commits import CommitCalls
@@ -14,7 +15,6 @@ from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID, only_archived
 from quorumlog.proto.names import ROCKETMQ_GROUP
 
 log = logging.getLogger(__name__)

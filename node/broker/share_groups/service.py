@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
@@ -36,7 +37,6 @@ from quorumlog.node.util import tasks
 from quorumlog.node.util.tasks import Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.internal_pb2 import Position, PositionQuery, ShareGroupRequest
 from quorumlog.proto.names import EARLIEST_LOCAL, ROCKETMQ_GROUP
 

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
@@ -22,7 +23,6 @@ from quorumlog.node.metadata.changes import CatalogueChange
 from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.util.tasks import Callback, Task, gather
-from quorumlog.proto.findings.archives import is_archive_group
 from quorumlog.proto.internal_pb2 import StartAnswer, StartChooser, StartQuery, StoreStarts, TopicStarts
 
 GROUPS_PER_TICK: Final = 200

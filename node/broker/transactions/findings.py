@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.node.replica.machine import CommandMachine
 from quorumlog.node.replica.replica import Replica
 from quorumlog.node.transactions.state import TransactionsState
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 from quorumlog.proto.internal_pb2 import TransactionState
 
 OLD_SECONDS: Final = 30

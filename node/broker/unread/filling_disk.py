@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.common.findings.holds import DELETERS, reader_named
 from quorumlog.common.text import size
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.core.context import BrokerContext
@@ -23,7 +24,6 @@ from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.metadata.placing.copy_space import margin_bytes
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.holds import DELETERS, reader_named
 
 SOFT: Final = (Standing.NO_POSITION, Standing.THROW_AWAY)
 FIRM_SHARE: Final = 1 / 10

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.service import Service
@@ -24,7 +25,6 @@ from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.node.util.tasks import Callback, Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings.archives import is_archive_group
 
 LOOKS_PER_HOUR: Final = 60
 GROUPS_PER_STEP: Final = 500

@@ -4,6 +4,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from quorumlog.common.findings import finding
+from quorumlog.common.findings.holds import DELETERS, reader_named
 from quorumlog.common.text import size
 from quorumlog.node.broker.core.cluster.stored_bytes import HeldPartition
 from quorumlog.node.broker.core.context import BrokerContext
@@ -18,8 +20,6 @@ from quorumlog.node.broker.unread.ways_out import ways_out
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.util.tasks import Refused
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.holds import DELETERS, reader_named
 
 FINDINGS_MAX: Final = 20
 """A node's findings name only its largest holders."""

@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
+from quorumlog.common.mirrors.holds import is_mirror_group
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
 from quorumlog.node.broker.groups import GroupsHandler
@@ -26,7 +27,6 @@ from quorumlog.node.util.tasks import Callback, Refused, check
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.proto.internal_pb2 import ReadersAnswer, ReadersQuery, ReleaseGroup, ReleaseGroupAnswer
-from quorumlog.proto.mirrors.holds import is_mirror_group
 
 SURVEY_SECONDS: Final = 10.0
 """For how long a survey's candidates, or their absence, count."""

@@ -1,9 +1,9 @@
 """The commands that end a hold, for errors and findings. The first works on the reader as it is."""
 
+from quorumlog.common.findings.holds import release_command
 from quorumlog.node.broker.readers.holds import Hold
 from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.holds import release_command
 
 
 def ways_out(hold: Hold, reader: Reader) -> str:

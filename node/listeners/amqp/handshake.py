@@ -2,6 +2,7 @@
 
 from typing import Any, Final
 
+from quorumlog.common.amqp import RABBITMQ_VERSION
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_error
 from quorumlog.node.api.activity.connections import shown
 from quorumlog.node.api.amqp import AmqpSession
@@ -12,7 +13,6 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.listeners.amqp.client import CHANNEL_MAX, FRAME_MAX, AmqpClientState
 from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.node.listeners.amqp.login import authenticate, mechanisms, renew
-from quorumlog.proto.amqp import RABBITMQ_VERSION
 from quorumlog.proto.amqp_fields import decode_table, encode_table
 
 FRAME_MIN: Final = 4096

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
+from quorumlog.common.acls import OPERATIONS, WILDCARD
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.discovery import ListenerEndpoint, live_endpoints
@@ -22,7 +23,6 @@ from quorumlog.node.listeners.kafka.response_errors import refusals_in
 from quorumlog.node.listeners.kafka.share.sessions import ShareSessions
 from quorumlog.node.net.connection import BaseConnection
 from quorumlog.node.security.principals import TokenLogin
-from quorumlog.proto.acls import OPERATIONS, WILDCARD
 from quorumlog.proto.batch import BatchLimits
 
 _FIRST_OPERATION_CODE: Final = 2

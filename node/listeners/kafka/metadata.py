@@ -7,6 +7,7 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.common.acls import WILDCARD
 from quorumlog.node.api.context import RequestRejected
 from quorumlog.node.api.discovery import (
     ListenerEndpoint,
@@ -25,7 +26,6 @@ from quorumlog.node.listeners.kafka.errors import Code, code_of, text_of
 from quorumlog.node.listeners.kafka.layout import NO_UUID
 from quorumlog.node.metadata import mqtt_topics
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import WILDCARD
 from quorumlog.proto.names import is_internal
 
 log = logging.getLogger(__name__)

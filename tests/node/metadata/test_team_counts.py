@@ -2,10 +2,10 @@
 
 import random
 
+from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.node.metadata.teams import team_counts
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import Acl, acl_to_wire
 from quorumlog.proto.internal_pb2 import ChangeAmqp, ChangeSecurity
 from tests.node.metadata.founded import Cluster, good
 

@@ -5,9 +5,9 @@ from itertools import combinations, pairwise
 
 import pytest
 
+from quorumlog.common.queues.rates import per_second
 from quorumlog.core.queues.session import WorkSession
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.queues.rates import per_second
 from tests.node.queues.rig import Attached
 
 

@@ -9,10 +9,10 @@ from quorumlog.archive.names import ChainId
 from quorumlog.archive.store import ID_PATH
 from quorumlog.archive.writing import FileBuilder
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.errors import ArchiveUnavailable
 from quorumlog.node.archive.answers import Answers
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import ARCHIVE_ID
 from quorumlog.proto.internal_pb2 import ArchiveQuestion
 from tests.simulation.consumers import call
 from tests.simulation.scenes import acked, batch, fetch, fetched, leader, produce, with_topic

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from quorumlog.chaos.sim.clients.kafka.share_load import ACCEPT
 from quorumlog.chaos.sim.clients.members import SimMember
+from quorumlog.common.findings.archives import GROUP_PREFIX
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings.archives import GROUP_PREFIX
 from quorumlog.proto.names import ROCKETMQ_GROUP, group_queue_name
 from tests.simulation import consumers
 from tests.simulation.helpers.kafka import EARLIEST, at_coordinator, join

@@ -8,9 +8,9 @@ from collections import OrderedDict
 from collections.abc import Collection
 from typing import Final
 
+from quorumlog.common.queues.wanted_tags import ALL_TAGS, WantedTags
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.queue_headers import TAG, TAGS_MAX
-from quorumlog.proto.queues.wanted_tags import ALL_TAGS, WantedTags
 
 GRACE_SECONDS: Final = 30.0
 RETURNED_MAX: Final = 8192

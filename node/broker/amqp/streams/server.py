@@ -7,6 +7,8 @@ from functools import partial
 from math import inf
 from typing import Final
 
+from quorumlog.common.acls import amqp_resource
+from quorumlog.common.findings import finding
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
 from quorumlog.node.broker.core.peers.relay import RelaySession, failure
@@ -17,9 +19,7 @@ from quorumlog.node.broker.share_groups.archived_starts import ArchivedStarts
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_BYTES
 from quorumlog.node.util.tasks import Callback
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import amqp_resource
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings import finding
 from quorumlog.proto.relay_pb2 import Request, Response, StreamStart
 
 log = logging.getLogger(__name__)

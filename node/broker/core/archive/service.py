@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.findings import finding
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
 from quorumlog.common.text import first_few
 from quorumlog.node.broker.core.archive.downloads import Downloads
 from quorumlog.node.broker.core.archive.lookups import Lookups
@@ -18,8 +20,6 @@ from quorumlog.node.replica.replica import Replica
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.epochs import recovery_epoch
 from quorumlog.proto.errors import make_error
-from quorumlog.proto.findings import finding
-from quorumlog.proto.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
 
 UPKEEP_SECONDS: Final = 5.0
 LOOK_SECONDS: Final = 20.0

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.node.amqp import decisions as amqp_decisions
 from quorumlog.node.amqp import policies
 from quorumlog.node.broker.core.cluster.counts import all_counts
@@ -13,7 +14,6 @@ from quorumlog.node.replica.multi_raft import MultiRaft
 from quorumlog.node.scheduling import requests as timer_requests
 from quorumlog.node.scheduling.state import PartitionTimers
 from quorumlog.node.security import decisions, token_users
-from quorumlog.proto.mqtt_shares import is_share_queue
 
 _DELETE_OR_RAISE: Final = "see quorumlog limit list; delete what is unused, or raise the limit with quorumlog limit set"
 _FIXES_WITHOUT_DELETING: Final = {

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from quorumlog.common.acls import OPERATIONS, WILDCARD
 from quorumlog.node.api.context import ITEM_BYTES
 from quorumlog.node.api.security import SecurityApi
 from quorumlog.node.listeners.kafka.admin.batch import ItemFailed, check, result_of
@@ -11,7 +12,6 @@ from quorumlog.node.listeners.kafka.codec import Message
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.security.decisions import check_acl
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.acls import OPERATIONS, WILDCARD
 
 _ANY: Final = 1
 _MATCH = 2

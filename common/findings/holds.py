@@ -3,8 +3,8 @@
 import shlex
 from typing import Final
 
+from quorumlog.common.mqtt_readers import end_command
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.mqtt_readers import end_command
 
 KIND_NAMES: Final = {
     pb.READER_GROUP: "group",

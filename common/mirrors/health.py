@@ -2,8 +2,8 @@
 
 from typing import Final, NamedTuple
 
+from quorumlog.common.mirrors.problems import problem, problems_of
 from quorumlog.proto.internal_pb2 import MirrorProblem, MirrorReport, TopicMirror
-from quorumlog.proto.mirrors.problems import problem, problems_of
 
 STALE_SECONDS: Final = 10.0
 """`mirror run` reports every three seconds. An older report may mean a dead mirror, or only a slow round."""

@@ -4,9 +4,9 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from quorumlog.common.queues.rates import RATE_FORM, per_second
 from quorumlog.proto.amqp_fields import Table, to_bytes
 from quorumlog.proto.queue_headers import PRIORITY_MAX
-from quorumlog.proto.queues.rates import RATE_FORM, per_second
 
 TTL_MS_MAX: Final = 315_360_000_000
 """Ten years, as in RabbitMQ."""

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 from urllib.parse import quote, unquote
 
+from quorumlog.common.findings import finding
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 GROUP_PREFIX: Final = "quorumlog-archive-"
 """How the name of an archiver's consumer group begins. The archive's identity follows."""

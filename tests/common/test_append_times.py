@@ -2,8 +2,8 @@
 
 import pytest
 
+from quorumlog.common.append_times import append_times_of
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.append_times import append_times_of
 
 MINUTE_MS = 60_000
 

@@ -4,8 +4,8 @@ import shlex
 from collections.abc import Sequence
 from typing import Final
 
+from quorumlog.common.findings import finding
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.findings import finding
 
 TOPICS_NAMED_MAX: Final = 100
 

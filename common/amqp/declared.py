@@ -2,8 +2,8 @@
 
 from copy import copy
 
+from quorumlog.common.amqp.arguments import ALTERNATE
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.amqp.arguments import ALTERNATE
 from quorumlog.proto.amqp_fields import Table, decode_table
 
 
