@@ -18,7 +18,7 @@ from quorumlog.console.auth.rights import COMMON_NEEDS, DESCRIBE_CLUSTER, steps_
 from quorumlog.console.errors import HttpError
 from quorumlog.console.figures.queue_rates import QueueRates
 from quorumlog.console.monitor import ConnectionRates, Monitor
-from quorumlog.console.registry.checker import RememberingChecker
+from quorumlog.console.schema_checker import RememberingChecker
 from quorumlog.console.visitors import VISITOR, dialing_of
 from quorumlog.errors import AuthenticationFailed, NotAuthorized, QuorumlogError, from_wire
 from quorumlog.node.console.options import Options
