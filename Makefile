@@ -170,7 +170,7 @@ lint: setup ## ruff and mypy
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy -p quorumlog
-	$(BIN)/mypy deploy integrations/celery_plugin tests/bench/compare tests/bench/company tests/bench/growth.py tests/bench/growth_disks.py
+	$(BIN)/mypy deploy integrations/celery_plugin dev/bench/compare dev/bench/company dev/bench/growth.py dev/bench/growth_disks.py
 
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going
@@ -198,12 +198,12 @@ outages: setup ## SEEDS=n FIRST=k: whole servers and clients under virtual time,
 
 fuzz: FUZZ := --seconds 600 --keep
 fuzz-quick: FUZZ := --seconds 60
-fuzz-quick: FUZZ_ENV := FUZZ_UNREACHED="$$($(BIN)/python -m tests.fuzz.unreached)"
+fuzz-quick: FUZZ_ENV := FUZZ_UNREACHED="$$($(BIN)/python -m dev.fuzz.unreached)"
 fuzz: ## coverage-guided fuzzing of every decoder for ten CPU-minutes; keeps new inputs
 fuzz-quick: ## the same for a minute, and keeps nothing
 fuzz fuzz-quick: setup
 	$(BIN)/pip install --quiet --require-hashes --requirement $(FUZZ_LOCK)
-	PYTHONHASHSEED=0 $(FUZZ_ENV) $(BIN)/python -m tests.fuzz $(FUZZ) $(if $(SEED),--seed $(SEED)) $(TARGETS)
+	PYTHONHASHSEED=0 $(FUZZ_ENV) $(BIN)/python -m dev.fuzz $(FUZZ) $(if $(SEED),--seed $(SEED)) $(TARGETS)
 
 hostile: setup ## a node with 512 MiB, alone and as one of three, under each attack and under all at once; ten minutes
 	QUORUMLOG_HOSTILE_LONG=1 $(BIN)/pytest -s -o faulthandler_timeout=0 tests/integration/test_hostile.py
@@ -222,22 +222,22 @@ chaos-long: setup ## RUNS=n AT_ONCE=k: runs of two minutes, each fault alone and
 	$(BIN)/python -m quorumlog.chaos.long --runs $(RUNS) --at-once $(AT_ONCE)
 
 planted: setup ## ROWS=names AT_ONCE=k: check that `chaos run` finds bugs planted in programs; 15 minutes a row
-	$(BIN)/python -m tests.chaos.planted --at-once $(AT_ONCE) $(ROWS)
+	$(BIN)/python -m dev.planted --at-once $(AT_ONCE) $(ROWS)
 
 judge: setup ## check that the chaos checkers raise no alarm on 10,000 legal histories
 	QUORUMLOG_HISTORIES=10000 $(BIN)/pytest -n 2 tests/chaos/test_judge.py
 
 convict: setup ## check that chaos runs detect seeded bugs; more than an hour
-	$(BIN)/python -m tests.mutants.convicting --at-once $(AT_ONCE)
+	$(BIN)/python -m dev.mutants.convicting --at-once $(AT_ONCE)
 
 mutants: setup ## check that the tests detect each seeded bug
-	$(BIN)/python -m tests.mutants --shard $(SHARD) $(SHARDS)
+	$(BIN)/python -m dev.mutants --shard $(SHARD) $(SHARDS)
 
 deploy-check: setup ## run or lint each file of deploy/, and say which; needs root, and fetches its tools into .tools/
 	$(BIN)/python -m tests.deploy
 
 docs: setup ## generate docs/reference from the code, and build the site in build/site
-	$(BIN)/python -m tests.docs
+	$(BIN)/python -m dev.docs
 	$(BIN)/python -m mkdocs build --strict
 
 proto: setup ## generate the Python code of proto/*.proto
@@ -246,20 +246,20 @@ proto: setup ## generate the Python code of proto/*.proto
 bench: setup ## throughput, latency, and the cost of a record and of every feature, for three nodes on this machine
 	$(BIN)/quorumlog bench produce --output json
 	$(BIN)/quorumlog bench latency --output json
-	$(BIN)/python -m tests.bench.costs
-	$(BIN)/python -m tests.bench.features
+	$(BIN)/python -m dev.bench.costs
+	$(BIN)/python -m dev.bench.features
 
 compare: setup ## measure beside Kafka, RabbitMQ and NATS; takes 22 minutes; ARGS=--help lists the options
-	$(BIN)/python -m tests.bench.compare $(ARGS)
+	$(BIN)/python -m dev.bench.compare $(ARGS)
 
 compare-docs: setup ## write the results of `make compare` into the performance page and the README's chart
-	$(BIN)/python -m tests.bench.compare.publish $(ARGS)
+	$(BIN)/python -m dev.bench.compare.publish $(ARGS)
 
 growth: setup ## cost with 10 GB stored, freeing disks, 1,000 partitions, six nodes, idle nodes, and a company's cluster; ARGS=--help lists the options
-	$(BIN)/python -m tests.bench.growth $(ARGS)
+	$(BIN)/python -m dev.bench.growth $(ARGS)
 
 release: setup ## check, build and try the last commit; TAG=vX.Y.Z also requires a dated changelog; publishes nothing
-	$(BIN)/python -m tests.packaging.release
+	$(BIN)/python -m dev.release
 
 COMPILE := uv pip compile --quiet --generate-hashes --python-version $(VERSION) --no-header --no-annotate
 EXTRAS = $(addprefix --extra ,$(filter-out dev,$(shell sed -n '/^.project.optional/,/^.dependency-groups/s/ = .$$//p' pyproject.toml)))

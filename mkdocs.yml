@@ -4,7 +4,7 @@ site_dir: build/site
 strict: true
 use_directory_urls: false  # so that the pages also open as files
 hooks:
-  - tests/docs/site_hooks.py
+  - dev/docs/site_hooks.py
 
 validation:
   omitted_files: warn

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from kombu import pools
 
+from dev.bench.compare.processes import end, spawn
 from quorumlog.celery.backend import Backend
 from quorumlog.sql import create_tables
-from tests.bench.compare.processes import end, spawn
 from tests.celery.shop import create_app
 from tests.harness.cluster import Cluster
 

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
+from dev.bench.compare.processes import end
 from quorumlog.proto.names import stored_name
 from quorumlog.sql import status
-from tests.bench.compare.processes import end
 from tests.celery.shop import WORKER
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until

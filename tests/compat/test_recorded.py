@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import quorumlog
+from dev.docs.markdown import ROOT
 from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, data_format
 from quorumlog.node.setup.host import software
@@ -26,7 +27,6 @@ from tests.compat.nodes import (
 from tests.compat.release import PREVIOUS, RELEASES
 from tests.compat.sample_messaging import RequestId
 from tests.compat.sample_setup import CHOICES, manifest_in, nodes_in
-from tests.docs.markdown import ROOT
 from tests.harness.waiting import until
 from tests.setup.machines import use_no_index
 

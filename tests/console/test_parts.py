@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dev.docs.markdown import ROOT
 from quorumlog.console import search
 from quorumlog.console.auth.logins import Login
 from quorumlog.console.auth.sessions import SESSION_SECONDS, SESSIONS_PER_USER, Sessions
@@ -19,7 +20,6 @@ from quorumlog.core.filters import Filter
 from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
 from quorumlog.records import Record
-from tests.docs.markdown import ROOT
 
 PAGING = ("page", "per_page", "sort", "csv")
 ENTRIES = st.lists(st.tuples(st.integers(0, 9), st.sampled_from([b"hit", b"miss", None])), max_size=12)

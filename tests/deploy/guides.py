@@ -3,8 +3,8 @@
 import shutil
 import textwrap
 
+from dev.docs.markdown import FENCE
 from tests.deploy.tools import ROOT, run, tool
-from tests.docs.markdown import FENCE
 
 
 def blocks(text, heading):

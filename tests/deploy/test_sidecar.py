@@ -6,7 +6,7 @@ from http.server import BaseHTTPRequestHandler
 
 import pytest
 
-from tests.docs.markdown import ROOT
+from dev.docs.markdown import ROOT
 from tests.harness.http_server import serving
 from tests.node.tls.company import Company
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.docs.markdown import FENCE
+from dev.docs.markdown import FENCE
 
 END_OF_BLOCK = "--- end of block ---"
 

@@ -5,9 +5,9 @@ import tomllib
 import pytest
 
 import quorumlog
+from dev.docs.markdown import ROOT, files
 from quorumlog.proto.names import SCHEMAS_DELETABLE, SCHEMAS_TOPIC
 from tests.docs.examples import examples_in, run_page
-from tests.docs.markdown import ROOT, files
 
 pytestmark = pytest.mark.slow
 

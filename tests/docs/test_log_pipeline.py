@@ -17,8 +17,8 @@ import pytest
 import yaml
 
 import quorumlog
+from dev.docs.markdown import FENCE, ROOT
 from quorumlog.sync.log_format import JsonLineFormatter
-from tests.docs.markdown import FENCE, ROOT
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.sql.postgres import Postgres

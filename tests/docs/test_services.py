@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 import pytest
 
 import quorumlog
-from tests.docs.markdown import FENCE, ROOT
+from dev.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow

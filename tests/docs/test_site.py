@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from tests.docs.markdown import ROOT
+from dev.docs.markdown import ROOT
 
 
 @pytest.mark.slow

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
+from dev.docs.markdown import ROOT, files
 from tests.docs.examples import examples_in
-from tests.docs.markdown import ROOT, files
 
 
 def module_of(page):

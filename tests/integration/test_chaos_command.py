@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.docs import faults_run
 from quorumlog.chaos import cli
 from quorumlog.chaos.checkers.verdict import APPLICATION_FAILED
 from quorumlog.chaos.cluster.command import Command
@@ -24,7 +25,6 @@ from quorumlog.chaos.report.timeline import timeline
 from quorumlog.chaos.run import application
 from quorumlog.cli.main import main
 from quorumlog.errors import InvalidRequest
-from tests.docs import faults_run
 from tests.harness.waiting import WAIT, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -4,8 +4,8 @@ import socket
 
 import pytest
 
+from dev.bench.memory import probe, running_site
 from quorumlog.chaos.sim.clients.kafka.client import request
-from tests.bench.memory import probe, running_site
 from tests.harness.waiting import until
 
 pytestmark = pytest.mark.slow

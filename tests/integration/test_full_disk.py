@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from dev.bench.storage import FOREVER, Logs
 from quorumlog.node.config.fields import DISK_FREE_BYTES_MIN
 from quorumlog.node.errors import StorageBusy
 from quorumlog.node.storage.kv.interface import DiskSpace, Family, WriteBatch
@@ -16,7 +17,6 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 from quorumlog.proto import client_pb2 as pb
-from tests.bench.storage import FOREVER, Logs
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.node import NodeProcess
 from tests.harness.waiting import until

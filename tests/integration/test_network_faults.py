@@ -11,8 +11,8 @@ import pytest
 from confluent_kafka import Producer
 
 import quorumlog
+from dev.docs.markdown import FENCE, ROOT
 from quorumlog.testing import LocalCluster
-from tests.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import WAIT, until
 from tests.mqtt.clients import Device
 

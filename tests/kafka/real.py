@@ -1,9 +1,9 @@
-"""One node of Apache Kafka on loopback. `python -m tests.bench.compare.install kafka` installs it."""
+"""One node of Apache Kafka on loopback. `python -m dev.bench.compare.install kafka` installs it."""
 
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from tests.bench.compare.clusters import Kafka
-from tests.bench.compare.job import HOST
+from dev.bench.compare.clusters import Kafka
+from dev.bench.compare.job import HOST
 from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import LOG, KafkaCluster, fresh

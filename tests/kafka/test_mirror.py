@@ -13,8 +13,8 @@ import pytest
 from confluent_kafka import admin
 
 import quorumlog
-from tests.bench.compare.clusters import running
-from tests.bench.compare.install import PEERS
+from dev.bench.compare.clusters import running
+from dev.bench.compare.install import PEERS
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.kafka.mirrors import Mirror
@@ -29,7 +29,7 @@ EAGER = {"cleanup_policy": "compact", "segment_ms": 1, "min_cleanable_dirty_rati
 @pytest.fixture(scope="module")
 def source(tmp_path_factory):
     if not (PEERS / ".installed-kafka").exists():
-        (pytest.fail if os.environ.get("REQUIRE_KAFKA") else pytest.skip)("python -m tests.bench.compare.install kafka")
+        (pytest.fail if os.environ.get("REQUIRE_KAFKA") else pytest.skip)("python -m dev.bench.compare.install kafka")
     with running(OneKafka, PEERS, tmp_path_factory.mktemp("kafka")) as server:
         yield (kafka := RealKafka(server))
         del kafka.admin

@@ -141,7 +141,7 @@ def test_the_compiled_codec_passes_the_tests_of_its_source(tmp_path: Path) -> No
 
         assert kafka_records.__file__.endswith(".so")
         tests = "kafka/test_batches", "node/test_segments", "proto/test_rows"
-        fuzzed = "tests/fuzz/test_corpus.py::test_no_kept_input_breaks_its_decoder[kafka_batch]"
+        fuzzed = "tests/dev/test_fuzz_corpus.py::test_no_kept_input_breaks_its_decoder[kafka_batch]"
         sys.exit(pytest.main(["-q", "--assert=plain", fuzzed, *(f"tests/{name}.py" for name in tests)]))
     """
     run("env", f"PYTHONPATH={tmp_path / 'site'}", sys.executable, "-c", dedent(program), folder=ROOT)

@@ -7,6 +7,7 @@ import textwrap
 
 import pytest
 
+from dev.docs.markdown import FENCE, ROOT
 from quorumlog import NotAuthorized, aio
 from quorumlog.archive.location import open_store
 from quorumlog.cli.main import main
@@ -16,7 +17,6 @@ from quorumlog.tools.archiver.backlog import FileLimits
 from quorumlog.tools.archiver.copier import Totals
 from quorumlog.tools.archiver.run import ArchiveRun, Options
 from quorumlog.tools.archiver.source import Source
-from tests.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import WAIT, until
 from tests.kafka.cluster import fresh
 from tests.security.site import PASSWORD, acl_of

@@ -14,9 +14,9 @@ import pika
 import pytest
 
 import quorumlog
+from dev.docs.markdown import FENCE, ROOT
 from quorumlog.cli.main import main
 from tests.console.web import Http
-from tests.docs.markdown import FENCE, ROOT
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until

@@ -9,10 +9,10 @@ import sys
 import pytest
 
 import quorumlog
+from dev.docs.markdown import ROOT
 from quorumlog.cli.main import main
 from quorumlog.testing.cluster import DevCluster
 from tests.docs.examples import examples_in, run_page
-from tests.docs.markdown import ROOT
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 

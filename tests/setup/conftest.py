@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from dev.docs.markdown import ROOT
 from quorumlog.cli.main import main
 from quorumlog.node.setup import plan
 from quorumlog.node.setup.host import software
 from quorumlog.node.setup.host.releases import Releases
-from tests.docs.markdown import ROOT
 from tests.harness.ports import CLAIMS, free_ports
 from tests.setup.machines import FolderMachine, borrow_packages, create_environment, use_no_index
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
+from dev.docs.markdown import ROOT
 from quorumlog.cli.main import main as cli
 from quorumlog.node.setup.bundles import software_in
 from quorumlog.node.setup.host import settings
@@ -22,7 +23,6 @@ from quorumlog.node.setup.host.main import main
 from quorumlog.node.setup.host.nodes import Node, read_record
 from quorumlog.node.setup.host.readiness import turn_of
 from quorumlog.node.setup.plan import PORTS
-from tests.docs.markdown import ROOT
 from tests.harness.unreadable import fail_stat
 from tests.node.tls.pki import YEAR, Pki, trust
 

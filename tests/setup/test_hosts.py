@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import quorumlog
+from dev.docs.markdown import ROOT
 from quorumlog.node.metadata.features import OLDEST_SERVED
 from quorumlog.node.setup.host.environments import version
 from quorumlog.node.setup.host.nodes import nodes_of
@@ -18,7 +19,6 @@ from quorumlog.node.setup.plan import PORTS
 from tests.compat.nodes import unpack
 from tests.compat.release import PREVIOUS, RELEASES, in_history
 from tests.compat.sample_data import RECORDS
-from tests.docs.markdown import ROOT
 from tests.harness.waiting import WAIT
 from tests.setup.console import console_status
 from tests.setup.steps import administrator, assert_record_is_kept, copy_releases, write_record

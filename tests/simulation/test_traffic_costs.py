@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.bench.costs import TRAFFIC, costs
+from dev.bench.costs import TRAFFIC, costs
 
 pytestmark = pytest.mark.slow
 

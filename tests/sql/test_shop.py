@@ -7,7 +7,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from tests.docs.markdown import FENCE, ROOT
+from dev.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import until
 
 SHOP = ROOT / "examples/shop"

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import files
+from dev.docs.markdown import files
 from tests.tidy.sources import FOLDERS, PROJECT, ROOT
 
 TRACKED = [Path(name) for name in files("*", untracked=False)]

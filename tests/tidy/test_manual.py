@@ -2,7 +2,7 @@
 
 import re
 
-from tests.docs.markdown import FENCE, ROOT, files
+from dev.docs.markdown import FENCE, ROOT, files
 
 PAGES = files("*.md")
 # `quorumlog[node] @ git+...` names its source, so it works.
@@ -40,7 +40,9 @@ def test_the_index_and_the_navigation_list_every_page_in_one_order():
 
 
 def test_source_files_that_pages_name_exist():
-    path = re.compile(r"`((?:chaos|cli|client|common|console|dev|integrations|node|proto|raft|tests|tools)/[\w/]+(?:\.\w+|/))`")
+    path = re.compile(
+        r"`((?:chaos|cli|client|common|console|dev|integrations|node|proto|raft|tests|tools)/[\w/]+(?:\.\w+|/))`"
+    )
     named = [(name, found) for name in PAGES for found in path.findall(prose(ROOT / name))]
     assert [(name, found) for name, found in named if not (ROOT / found).exists()] == []
 
@@ -52,7 +54,7 @@ def test_pages_that_the_code_names_exist():
 
 
 def test_nothing_installs_the_package_by_its_bare_name():
-    names = files("*.md", "*.py", "deploy", ":!tests/*.py")
+    names = files("*.md", "*.py", "deploy", ":!dev/*.py", ":!tests/*.py")
     found = [name for name in names if BARE_INSTALL.search((ROOT / name).read_text())]
     assert found == [], "the package is not on PyPI: write pip install '.[extra]'"
 

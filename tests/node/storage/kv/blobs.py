@@ -6,11 +6,11 @@ from contextlib import suppress
 
 import pytest
 
+from dev.bench.storage import MB
 from quorumlog.node.storage.kv.interface import DiskSpace
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 from quorumlog.node.storage.log.reads import find_damage
-from tests.bench.storage import MB
 
 linux = pytest.mark.skipif(not os.path.exists("/proc/self/io"), reason="reads /proc")
 

@@ -5,6 +5,7 @@ from contextlib import closing, suppress
 
 import pytest
 
+from dev.bench.storage import FOREVER, MB, Logs, written_bytes
 from quorumlog.node.errors import StorageBusy, StorageCorrupt
 from quorumlog.node.storage.datadir.database import DatabaseFolder
 from quorumlog.node.storage.datadir.files import DataFolder
@@ -14,7 +15,6 @@ from quorumlog.node.storage.kv.keys import all_groups_range, group_range, log_ke
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.log.raft_log import delete_group
 from quorumlog.node.storage.log.reads import find_damage
-from tests.bench.storage import FOREVER, MB, Logs, written_bytes
 from tests.node.storage.kv.blobs import (
     assert_intact,
     collect,

@@ -6,11 +6,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from dev.bench.storage import MB, Logs, written_bytes
 from quorumlog.node.storage.kv.erase_schedule import EraseSchedule
 from quorumlog.node.storage.kv.interface import Family, Timing
 from quorumlog.node.storage.kv.keys import group_range, log_key
 from quorumlog.node.storage.log.raft_log import delete_group
-from tests.bench.storage import MB, Logs, written_bytes
 from tests.harness.waiting import until
 from tests.node.storage.kv.blobs import assert_intact, linux, nearly_full, open_storage, space_over_live
 

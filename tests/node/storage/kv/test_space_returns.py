@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from dev.bench.storage import MB, Logs, written_bytes
 from quorumlog.node.storage.kv.blob_files import read_blobs
 from quorumlog.node.storage.kv.bulk_deletions import MARK_NAME
 from quorumlog.node.storage.kv.dead_ranges import KeyRange, TableFile, join_ranges
@@ -18,7 +19,6 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.kv.rocks_options import blob_file_bytes
 from quorumlog.node.storage.log.raft_log import delete_group
 from quorumlog.node.storage.log.trim_history import TrimHistory
-from tests.bench.storage import MB, Logs, written_bytes
 from tests.node.storage.kv.blobs import (
     assert_intact,
     collect,

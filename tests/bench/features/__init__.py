@@ -1,5 +1,0 @@
-"""What every feature costs through every interface, on default settings: `python -m tests.bench.features`.
-
-docs/contributors/benchmarks.md describes the method. `row` says what a row is, and the modules of `rows` list them.
-A row works with `messages` on a `site`, whose `meter` counts CPU time. `targets` has the figures with a limit.
-"""
