@@ -1,16 +1,7 @@
-from collections.abc import Iterator
-
 import pytest
 
 from quorumlog.aio.client import facade
 from quorumlog.core.producer.core import ProducerSettings
-from tests.client.fake_cluster import FakeCluster
-
-
-@pytest.fixture
-def cluster() -> Iterator[FakeCluster]:
-    with FakeCluster() as running:
-        yield running
 
 
 @pytest.fixture

@@ -24,17 +24,17 @@ from tests.client.reading import fill
 HALF_A_PAIR = "caf\udce9"  # what os.fsdecode makes of a name that is no UTF-8
 
 
-def test_a_header_name_that_cannot_be_encoded_is_refused_at_once(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+def test_a_header_name_that_cannot_be_encoded_is_refused_at_once(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
         producer.send("orders", b"v", headers={"café": b"1"}).result(10)
         with pytest.raises(quorumlog.InvalidRequest, match=r"header name 'caf\\udce9' is not valid Unicode"):
             producer.send("orders", b"v", headers={HALF_A_PAIR: b"1"})
 
 
-def test_a_topic_name_that_cannot_be_encoded_is_refused_in_a_plan(cluster: FakeCluster) -> None:
+def test_a_topic_name_that_cannot_be_encoded_is_refused_in_a_plan(fake: FakeCluster) -> None:
     with (
-        quorumlog.connect(cluster.bootstrap) as client,
+        quorumlog.connect(fake.bootstrap) as client,
         pytest.raises(quorumlog.InvalidRequest, match=r"topic='caf\\udce9' is not valid Unicode"),
     ):
         client.cluster.reassign({quorumlog.TopicPartition(HALF_A_PAIR, 0): [1]})
@@ -44,9 +44,9 @@ NO_OFFSETS = [(2**63, "at most 9223372036854775807"), (-1, "at least 0"), (10.0,
 
 
 @pytest.mark.parametrize(("offset", "fix"), NO_OFFSETS)
-def test_an_offset_that_is_none_is_refused_wherever_it_is_given(cluster: FakeCluster, offset: int, fix: str) -> None:
-    fill(cluster, "orders", 1, 5)
-    with quorumlog.connect(cluster.bootstrap) as client:
+def test_an_offset_that_is_none_is_refused_wherever_it_is_given(fake: FakeCluster, offset: int, fix: str) -> None:
+    fill(fake, "orders", 1, 5)
+    with quorumlog.connect(fake.bootstrap) as client:
         for place in (offset, Offset(offset), Offset(0, offset)):
             with pytest.raises(quorumlog.InvalidRequest, match=rf"offset of orders\[0\]=.*{fix}"):
                 client.consumer(partitions={"orders": {0: place}})
@@ -60,8 +60,8 @@ def test_an_offset_that_is_none_is_refused_wherever_it_is_given(cluster: FakeClu
             assert [record.offset for record in consumer.poll(timeout=10.0)] == [4]
 
 
-def test_numbers_that_do_not_fit_the_wire_are_refused_with_the_fix(cluster: FakeCluster) -> None:
-    with quorumlog.connect(cluster.bootstrap) as client:
+def test_numbers_that_do_not_fit_the_wire_are_refused_with_the_fix(fake: FakeCluster) -> None:
+    with quorumlog.connect(fake.bootstrap) as client:
         with pytest.raises(quorumlog.InvalidRequest, match=r"partition of orders=0\.5 is of type float"):
             client.consumer(partitions={"orders": [0.5]})  # type: ignore[list-item] # what is tested
         with pytest.raises(quorumlog.InvalidRequest, match=r"not a mapping.*\{\"orders\": \[0, 1\]\}"):
@@ -76,9 +76,9 @@ def test_numbers_that_do_not_fit_the_wire_are_refused_with_the_fix(cluster: Fake
             client.consumer("orders", stop=-1)
 
 
-def test_an_int_is_no_position_where_it_may_mean_an_offset_or_a_time(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 10)
-    with quorumlog.connect(cluster.bootstrap) as client:
+def test_an_int_is_no_position_where_it_may_mean_an_offset_or_a_time(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 10)
+    with quorumlog.connect(fake.bootstrap) as client:
         with pytest.raises(quorumlog.InvalidRequest, match=r"start=5 is not a time.*offsets as partitions={"):
             client.consumer("orders", start=5)
         with pytest.raises(quorumlog.InvalidRequest, match=r"at=5 is not a time.*a datetime or a float\)"):
@@ -109,9 +109,9 @@ MISTAKES: dict[str, tuple[Callable[[Any], object], str]] = {
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_likely_mistake_is_named_at_once_with_the_fix(cluster: FakeCluster, mistake: str) -> None:
+def test_a_likely_mistake_is_named_at_once_with_the_fix(fake: FakeCluster, mistake: str) -> None:
     make, said = MISTAKES[mistake]
-    with quorumlog.connect(cluster.bootstrap) as client, pytest.raises(quorumlog.InvalidRequest, match=said):
+    with quorumlog.connect(fake.bootstrap) as client, pytest.raises(quorumlog.InvalidRequest, match=said):
         make(client)
 
 
@@ -122,10 +122,10 @@ def append(core: ProducerCore, topic: str, headers: Headers = ()) -> quorumlog.S
     return future
 
 
-def test_a_batch_that_cannot_be_encoded_fails_alone(cluster: FakeCluster) -> None:
-    cluster.create("bad", 1)
-    cluster.create("good", 1)
-    with quorumlog.connect(cluster.bootstrap) as client:
+def test_a_batch_that_cannot_be_encoded_fails_alone(fake: FakeCluster) -> None:
+    fake.create("bad", 1)
+    fake.create("good", 1)
+    with quorumlog.connect(fake.bootstrap) as client:
         producer = client.producer()
         for topic in ("bad", "good"):
             producer.send(topic, b"first", partition=0).result(10)
@@ -148,9 +148,9 @@ def test_a_batch_that_cannot_be_encoded_fails_alone(cluster: FakeCluster) -> Non
             producer.close()
 
 
-def test_what_was_given_up_before_the_stream_was_connected_is_not_sent(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    leader = cluster.addresses[0]
+def test_what_was_given_up_before_the_stream_was_connected_is_not_sent(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    leader = fake.addresses[0]
 
     async def scenario() -> None:
         pool, connected = Pool("test"), asyncio.Event()
@@ -182,21 +182,21 @@ def test_what_was_given_up_before_the_stream_was_connected_is_not_sent(cluster: 
         assert given_up.done()
         await asyncio.sleep(0)
         innocent = append(core, "other")
-        cluster.create("other", 1)
+        fake.create("other", 1)
         ((address, attempts),) = core.poll(monotonic(), lambda sender: leader)
         stream.send(attempts)
         connected.set()
         assert (await innocent).offset == 0
-        assert (address, cluster.values("orders"), unsendable) == (leader, [], [])
+        assert (address, fake.values("orders"), unsendable) == (leader, [], [])
         await stream.close()
         await pool.close()
 
     asyncio.run(scenario())
 
 
-def test_a_fetch_that_cannot_be_made_is_told_to_the_reader(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 5)
-    with quorumlog.connect(cluster.bootstrap) as client, client.consumer("orders") as consumer:
+def test_a_fetch_that_cannot_be_made_is_told_to_the_reader(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 5)
+    with quorumlog.connect(fake.bootstrap) as client, client.consumer("orders") as consumer:
         assert len(consumer.poll(timeout=10.0)) > 0
         (cursor,) = consumer._consumer._core.cursors.values()
 
@@ -216,10 +216,10 @@ def broken(wait: Wait) -> None:
     raise ZeroDivisionError("in the callback")
 
 
-def test_a_failed_leader_lookup_fails_the_send(cluster: FakeCluster) -> None:
-    (partition,) = cluster.create("orders", 1)
+def test_a_failed_leader_lookup_fails_the_send(fake: FakeCluster) -> None:
+    (partition,) = fake.create("orders", 1)
     partition.leader = ""
-    with quorumlog.connect(cluster.bootstrap, on_waiting=broken) as client:
+    with quorumlog.connect(fake.bootstrap, on_waiting=broken) as client:
         producer = client.producer()
         future = producer.send("orders", b"v")
         with pytest.raises(quorumlog.DeliveryFailed, match="the leader lookup ended with ZeroDivisionError"):
@@ -228,11 +228,11 @@ def test_a_failed_leader_lookup_fails_the_send(cluster: FakeCluster) -> None:
             producer.close()
 
 
-def test_a_failed_leader_lookup_fails_the_poll(cluster: FakeCluster) -> None:
-    (partition,) = cluster.create("orders", 1)
+def test_a_failed_leader_lookup_fails_the_poll(fake: FakeCluster) -> None:
+    (partition,) = fake.create("orders", 1)
     partition.leader = ""
     with (
-        quorumlog.connect(cluster.bootstrap, on_waiting=broken) as client,
+        quorumlog.connect(fake.bootstrap, on_waiting=broken) as client,
         client.consumer("orders") as consumer,
         pytest.raises(quorumlog.Fatal, match="the leader lookup ended with ZeroDivisionError"),
     ):

@@ -207,12 +207,12 @@ def test_a_node_is_whole_since_its_last_damage_was_mended_and_that_is_certain_on
 
 
 @pytest.mark.parametrize("api", ["send_many", "send"])
-def test_records_that_are_not_delivered_end_a_measurement_with_their_error(cluster: FakeCluster, api: str) -> None:
-    cluster.create("orders", 1)
-    cluster.refuse = lambda part: make_error(pb.INVALID_REQUEST, "no") if part.batch.base_sequence else None
+def test_records_that_are_not_delivered_end_a_measurement_with_their_error(fake: FakeCluster, api: str) -> None:
+    fake.create("orders", 1)
+    fake.refuse = lambda part: make_error(pb.INVALID_REQUEST, "no") if part.batch.base_sequence else None
 
     async def measure() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             await produce(client, "orders", replace(SETTINGS, api=api, seconds=0.1), Progress())
 
     with pytest.raises(quorumlog.DeliveryFailed):

@@ -11,12 +11,12 @@ from tests.client.fake_cluster import FakeCluster
 
 
 @pytest.fixture
-def held(cluster: FakeCluster) -> FakeCluster:
+def held(fake: FakeCluster) -> FakeCluster:
     """A cluster with a topic of two partitions; nothing is acknowledged but what the second node leads."""
-    cluster.create("orders", 2)
-    cluster.hold_acks = asyncio.Event()
-    cluster.hold_node = cluster.addresses[0]
-    return cluster
+    fake.create("orders", 2)
+    fake.hold_acks = asyncio.Event()
+    fake.hold_node = fake.addresses[0]
+    return fake
 
 
 async def waiting(work: asyncio.Task[object]) -> None:
@@ -47,9 +47,9 @@ def test_room_that_was_made_before_the_wait_for_it_began_is_seen(held: FakeClust
 
 
 @pytest.mark.slow
-def test_many_records_pass_a_small_buffer(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    with quorumlog.connect(cluster.bootstrap) as client:
+def test_many_records_pass_a_small_buffer(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    with quorumlog.connect(fake.bootstrap) as client:
         with client.producer(buffer_memory=40_000, batch_size=40_000, linger=0) as producer:
             for _ in range(300):
                 producer.send_many("orders", [b"x" * 30_000])
@@ -73,12 +73,12 @@ def test_what_is_given_up_makes_room(held: FakeCluster) -> None:
     asyncio.run(scenario())
 
 
-def test_closing_ends_the_wait_for_room(cluster: FakeCluster) -> None:
-    (partition,) = cluster.create("orders", 1)
+def test_closing_ends_the_wait_for_room(fake: FakeCluster) -> None:
+    (partition,) = fake.create("orders", 1)
     partition.leader = ""
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             producer = client.producer(buffer_memory=1000, batch_size=1000)
             await producer.send("orders", b"x" * 900)
             late = asyncio.create_task(producer.send("orders", b"y" * 900))
@@ -109,12 +109,12 @@ def test_a_send_waits_no_longer_than_it_is_told_for_a_look_up_another_one_began(
 
 
 @pytest.mark.parametrize("before", [[], ["payments"]], ids=["first topic", "further topic"])
-def test_sends_without_time_for_a_look_up_succeed_once_it_is_answered(cluster: FakeCluster, before: list[str]) -> None:
+def test_sends_without_time_for_a_look_up_succeed_once_it_is_answered(fake: FakeCluster, before: list[str]) -> None:
     for topic in ("orders", "payments"):
-        cluster.create(topic, 1)
+        fake.create(topic, 1)
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client, client.producer() as producer:
+        async with quorumlog.aio.connect(fake.bootstrap) as client, client.producer() as producer:
             for topic in before:
                 await producer.send(topic, b"v")
             with pytest.raises(quorumlog.TimedOut, match="topic orders was not looked up within 0 s"):
@@ -126,10 +126,10 @@ def test_sends_without_time_for_a_look_up_succeed_once_it_is_answered(cluster: F
 
 
 def test_sends_without_time_for_a_look_up_hear_why_the_last_one_failed(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client, client.producer() as producer:
+        async with quorumlog.aio.connect(fake.bootstrap) as client, client.producer() as producer:
 
             async def fails(error: type[quorumlog.QuorumlogError]) -> None:
                 with pytest.raises(error):
@@ -141,7 +141,7 @@ def test_sends_without_time_for_a_look_up_hear_why_the_last_one_failed(
             with monkeypatch.context() as later:
                 later.setattr("quorumlog.aio.producing.routes.FAILURE_SECONDS", 0.0)
                 await fails(quorumlog.TimedOut)
-            cluster.create("orders", 1)
+            fake.create("orders", 1)
             await fails(quorumlog.QuorumlogError)
             assert (await (await producer.send("orders", b"v", timeout=0))).offset == 0
 

@@ -41,8 +41,8 @@ def burst(core, clock_ms):
     return burst
 
 
-def test_mixed_records_of_several_threads_are_where_their_futures_say(cluster):
-    cluster.create("t", 3)
+def test_mixed_records_of_several_threads_are_where_their_futures_say(fake):
+    fake.create("t", 3)
 
     def send(seed):
         rng, sent = random.Random(seed), []
@@ -53,7 +53,7 @@ def test_mixed_records_of_several_threads_are_where_their_futures_say(cluster):
             sent.append((future, partition or (key and partition_for_key(key, 3)), (key, value, headers)))
         return sent
 
-    with quorumlog.connect(cluster.bootstrap) as client:
+    with quorumlog.connect(fake.bootstrap) as client:
         with client.producer(batch_size=2000) as producer, ThreadPoolExecutor(3) as threads:
             sent = [one for part in threads.map(send, range(3)) for one in part]
         stored = {(r.partition, r.offset): (r.key, r.value, r.headers) for r in client.consumer("t", stop="latest")}
@@ -63,11 +63,11 @@ def test_mixed_records_of_several_threads_are_where_their_futures_say(cluster):
     assert not stored
 
 
-def test_timestamps_follow_the_clock_and_mistakes_are_raised(cluster, clock_ms):
-    cluster.create("t", 2)
+def test_timestamps_follow_the_clock_and_mistakes_are_raised(fake, clock_ms):
+    fake.create("t", 2)
 
     async def main():
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             sent = []
             async with client.producer() as producer:
                 for step in (0, 0, 0, 1, 0, -1, 0):
@@ -85,10 +85,10 @@ def test_timestamps_follow_the_clock_and_mistakes_are_raised(cluster, clock_ms):
     asyncio.run(main())
 
 
-def test_records_with_key_headers_and_compression_take_it(cluster, monkeypatch):
-    cluster.create("t", 1)
+def test_records_with_key_headers_and_compression_take_it(fake, monkeypatch):
+    fake.create("t", 1)
     rows = [(b"%d" % n, (("id", b"%d" % n), ("flag", [None, b"", b"x" * 200][n % 3]))) for n in range(200)]
-    with quorumlog.connect(cluster.bootstrap) as client:
+    with quorumlog.connect(fake.bootstrap) as client:
         with client.producer(compression="gzip", linger=60) as producer:
             producer.send("t", b"v", key=b"first")
             core = producer._latest._core

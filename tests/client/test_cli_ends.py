@@ -79,39 +79,39 @@ sys.exit(main())
 """
 
 
-def test_ctrl_c_ends_a_wait_for_input_that_it_did_not_interrupt(cluster: FakeCluster) -> None:
+def test_ctrl_c_ends_a_wait_for_input_that_it_did_not_interrupt(fake: FakeCluster) -> None:
     """As one that comes in the microseconds before the read begins."""
-    command = [sys.executable, "-c", CTRL_C_THAT_WAKES_NOBODY, "produce", "t", "-b", cluster.bootstrap]
+    command = [sys.executable, "-c", CTRL_C_THAT_WAKES_NOBODY, "produce", "t", "-b", fake.bootstrap]
     with subprocess.Popen(command, stdin=subprocess.PIPE) as program:
         assert program.wait(SECONDS) == 130
 
 
-def test_a_pause_in_an_input_that_does_not_block_is_not_its_end(cluster: FakeCluster) -> None:
+def test_a_pause_in_an_input_that_does_not_block_is_not_its_end(fake: FakeCluster) -> None:
     """Any program that has had the same pipe or terminal may have left it so."""
-    cluster.create("t", 1)
+    fake.create("t", 1)
     reading, writing = os.pipe2(os.O_NONBLOCK)
     os.write(writing, b"one\ntw")
     with (
         open(reading, "rb") as stdin,
-        subprocess.Popen([*PROGRAM, "produce", "t", "-b", cluster.bootstrap], stdin=stdin) as program,
+        subprocess.Popen([*PROGRAM, "produce", "t", "-b", fake.bootstrap], stdin=stdin) as program,
         open(writing, "wb") as rest,
-        quorumlog.connect(cluster.bootstrap) as client,
+        quorumlog.connect(fake.bootstrap) as client,
         client.consumer("t") as consumer,
     ):
         assert consumer.poll(timeout=SECONDS)
         rest.write(b"o\nthree\n")
-    assert (program.returncode, cluster.values("t")) == (0, [b"one", b"two", b"three"])
+    assert (program.returncode, fake.values("t")) == (0, [b"one", b"two", b"three"])
 
 
-def test_an_output_that_does_not_block_is_waited_for_when_it_is_full(cluster: FakeCluster) -> None:
-    cluster.create("t", 1)
+def test_an_output_that_does_not_block_is_waited_for_when_it_is_full(fake: FakeCluster) -> None:
+    fake.create("t", 1)
     more_than_a_pipe_holds = b"x" * 900_000
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
         producer.send("t", more_than_a_pipe_holds)
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     with (
-        subprocess.Popen([*PROGRAM, "consume", "t", "-n", "1", "-b", cluster.bootstrap], stdout=writing) as program,
+        subprocess.Popen([*PROGRAM, "consume", "t", "-n", "1", "-b", fake.bootstrap], stdout=writing) as program,
         open(reading, "rb", buffering=0) as stdout,
     ):
         os.close(writing)

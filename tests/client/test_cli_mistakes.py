@@ -11,7 +11,7 @@ from quorumlog.util.ignored import log_ignored
 
 
 @pytest.fixture
-def run(cluster, tmp_path, monkeypatch, capsys):
+def run(fake, tmp_path, monkeypatch, capsys):
     def run(command):
         try:
             code = main(command.split())
@@ -19,9 +19,9 @@ def run(cluster, tmp_path, monkeypatch, capsys):
             code = ended.code
         return code, *capsys.readouterr()
 
-    cluster.create("t", 1)
+    fake.create("t", 1)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", cluster.bootstrap)
+    monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", fake.bootstrap)
     return run
 
 
@@ -45,11 +45,11 @@ def test_a_url_is_not_taken_for_a_local_path(run, tmp_path):
         ("Ann,Oslo\n", 0),
     ],
 )
-def test_csv_without_a_header_is_reported_and_can_be_sent_whole(run, cluster, tmp_path, text, expected):
+def test_csv_without_a_header_is_reported_and_can_be_sent_whole(run, fake, tmp_path, text, expected):
     (tmp_path / "a.csv").write_text(text)
     code, _, errors = run("produce t a.csv")
     assert (code, "columns" in errors) == (expected, True)
-    cluster.create("whole", 1)
+    fake.create("whole", 1)
     assert run("produce whole a.csv --columns x,y")[0] == 0
     rows = run("consume whole --until end")[1].splitlines()
     assert [list(json.loads(row)) for row in rows] == [["x", "y"]] * text.count("\n")
@@ -73,10 +73,10 @@ def test_an_option_without_effect_gets_a_warning(run, options, warnings):
     assert (code, errors.count("ignored")) == (0, warnings)
 
 
-def test_the_client_logs_an_ignored_argument_once(cluster, caplog):
+def test_the_client_logs_an_ignored_argument_once(fake, caplog):
     log_ignored.cache_clear()
-    cluster.create("t", 1)
-    with quorumlog.connect(cluster.bootstrap) as client:
+    fake.create("t", 1)
+    with quorumlog.connect(fake.bootstrap) as client:
         for _ in range(2):
             client.consumer("t", on_assign=print)
     assert caplog.text.count("on_assign") == 1

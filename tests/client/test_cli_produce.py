@@ -63,10 +63,10 @@ class InterruptedAtTheEnd(io.BytesIO):
 
 
 def test_an_interrupted_producer_says_what_it_has_not_delivered(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (partition,) = cluster.create("orders", 1)
+    (partition,) = fake.create("orders", 1)
     partition.leader = ""
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=InterruptedAtTheEnd(b"one\ntwo\n")))
-    assert main(["produce", "orders", "-b", cluster.bootstrap]) == 130
+    assert main(["produce", "orders", "-b", fake.bootstrap]) == 130
     assert "2 record(s) for orders[0] were not delivered" in capsys.readouterr().err

@@ -72,18 +72,18 @@ def test_half_a_record_is_reported_and_never_sent(monkeypatch, writer_dies, kind
         assert (list(records), warnings) == ([], reported)
 
 
-def test_produce_delivers_its_buffer_and_its_pipe(cluster):
-    cluster.create("t", 1)
+def test_produce_delivers_its_buffer_and_its_pipe(fake):
+    fake.create("t", 1)
     lines = [b"%d" % number for number in range(5000)]
-    cluster.hold_acks = held = asyncio.Event()
-    with subprocess.Popen([*PROGRAM, "produce", "t", "-b", cluster.bootstrap], stdin=subprocess.PIPE) as program:
+    fake.hold_acks = held = asyncio.Event()
+    with subprocess.Popen([*PROGRAM, "produce", "t", "-b", fake.bootstrap], stdin=subprocess.PIPE) as program:
         os.write(program.stdin.fileno(), b"first\n")
-        until(lambda: cluster.values("t"))
+        until(lambda: fake.values("t"))
         os.write(program.stdin.fileno(), b"\n".join(lines) + b"\n")
         program.terminate()
-        cluster.loop.call_soon_threadsafe(held.set)
+        fake.loop.call_soon_threadsafe(held.set)
         assert program.wait(SECONDS) == 143
-    assert cluster.values("t") == [b"first", *lines]
+    assert fake.values("t") == [b"first", *lines]
 
 
 SIGTERM_AFTER_A_POLL = """
@@ -110,15 +110,15 @@ def consume(cluster, *options):
 
 
 @pytest.mark.slow
-def test_consume_writes_and_commits_what_it_has_read(cluster, tmp_path):
+def test_consume_writes_and_commits_what_it_has_read(fake, tmp_path):
     parquet = pytest.importorskip("pyarrow.parquet")
-    fill(cluster, "t", 1, 10)
+    fill(fake, "t", 1, 10)
     path = tmp_path / "t.parquet"
-    assert consume(cluster, "-g", "g", "--format", "%o") == [b"0", b"1", b"2"]
-    consume(cluster, "-g", "g", "--parquet", path)
-    assert cluster.groups["g"].committed["t", 0][0] == 6
+    assert consume(fake, "-g", "g", "--format", "%o") == [b"0", b"1", b"2"]
+    consume(fake, "-g", "g", "--parquet", path)
+    assert fake.groups["g"].committed["t", 0][0] == 6
     assert parquet.read_table(path)["offset"].to_pylist() == [3, 4, 5]
     path.write_bytes(b"old")
-    consume(cluster, "--parquet", path)  # half an export replaces no file
+    consume(fake, "--parquet", path)  # half an export replaces no file
     assert path.read_bytes() == b"old"
     assert list(tmp_path.iterdir()) == [path]

@@ -40,11 +40,11 @@ def running() -> set[str]:
     return {name for name in names if name.partition(".")[0] in PARTS}
 
 
-def test_a_member_whose_close_was_cancelled_does_not_stay_in_the_group(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 50)
+def test_a_member_whose_close_was_cancelled_does_not_stay_in_the_group(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 50)
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             consumer = client.consumer("orders", group="g")
             taken = 0
             while taken < 50:
@@ -54,7 +54,7 @@ def test_a_member_whose_close_was_cancelled_does_not_stay_in_the_group(cluster: 
             assert taken == 50
             await cancelled(asyncio.create_task(consumer.close()))
             assert running() == set(), "nothing is left that answers pings or fetches"
-            await asyncio.to_thread(until, lambda: not cluster.groups["g"].members)
+            await asyncio.to_thread(until, lambda: not fake.groups["g"].members)
             await consumer.close()
             async with client.consumer("orders", group="g") as next_member:
                 assert await next_member.poll(timeout=10.0) != []
@@ -62,11 +62,11 @@ def test_a_member_whose_close_was_cancelled_does_not_stay_in_the_group(cluster: 
     asyncio.run(scenario())
 
 
-def test_a_close_goes_on_where_one_was_cancelled_before_the_topic_was_looked_up(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
+def test_a_close_goes_on_where_one_was_cancelled_before_the_topic_was_looked_up(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             consumer = client.consumer("orders")
             opening = asyncio.create_task(consumer.open())
             await asyncio.sleep(0)
@@ -82,12 +82,12 @@ def test_a_close_goes_on_where_one_was_cancelled_before_the_topic_was_looked_up(
     asyncio.run(scenario())
 
 
-def test_a_producer_whose_close_was_cancelled_tells_the_next_what_was_given_up(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    cluster.hold_acks = asyncio.Event()
+def test_a_producer_whose_close_was_cancelled_tells_the_next_what_was_given_up(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    fake.hold_acks = asyncio.Event()
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             producer = client.producer()
             await producer.send("orders", b"v")
             await cancelled(asyncio.create_task(producer.close()))
@@ -98,12 +98,12 @@ def test_a_producer_whose_close_was_cancelled_tells_the_next_what_was_given_up(c
     asyncio.run(scenario())
 
 
-def test_a_client_whose_close_was_cancelled_is_closed_by_the_next(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 5)
-    cluster.hold_acks = asyncio.Event()
+def test_a_client_whose_close_was_cancelled_is_closed_by_the_next(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 5)
+    fake.hold_acks = asyncio.Event()
 
     async def scenario() -> None:
-        client = await quorumlog.aio.connect(cluster.bootstrap)
+        client = await quorumlog.aio.connect(fake.bootstrap)
         producer, consumer = client.producer(), client.consumer("orders", group="g")
         assert await consumer.poll(timeout=10.0) != []
         await producer.send("orders", b"v")
@@ -116,9 +116,9 @@ def test_a_client_whose_close_was_cancelled_is_closed_by_the_next(cluster: FakeC
 
 
 def test_a_block_that_is_cancelled_at_any_step_of_its_end_leaves_nothing_open(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fill(cluster, "orders", 1, 5)
+    fill(fake, "orders", 1, 5)
     channels: list[grpc.aio.Channel] = []
     open_channel = grpc.aio.insecure_channel
 
@@ -127,7 +127,7 @@ def test_a_block_that_is_cancelled_at_any_step_of_its_end_leaves_nothing_open(
         return channels[-1]
 
     async def block(ends: asyncio.Event, groups: list[str]) -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             for group in groups:
                 assert await client.consumer("orders", group=group).poll(timeout=10.0) != []
             ends.set()
@@ -158,14 +158,14 @@ def test_a_block_that_is_cancelled_at_any_step_of_its_end_leaves_nothing_open(
 
 
 def test_a_connect_that_has_failed_and_is_cancelled_while_it_closes_leaves_nothing_open(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     channels: list[grpc.aio.Channel] = []
     connect = Cluster.connect
 
     async def fails_as_it_is_cancelled(self: Cluster, timeout: float | None) -> None:
         await connect(self, timeout)
-        channels.append((await self.pool.get(cluster.addresses[0], 10.0)).channel)
+        channels.append((await self.pool.get(fake.addresses[0], 10.0)).channel)
         task = asyncio.current_task()
         assert task is not None
         task.cancel()  # which is met at the first wait of the close
@@ -173,19 +173,19 @@ def test_a_connect_that_has_failed_and_is_cancelled_while_it_closes_leaves_nothi
 
     async def scenario() -> None:
         with pytest.raises(asyncio.CancelledError):
-            await quorumlog.aio.connect(cluster.bootstrap)
+            await quorumlog.aio.connect(fake.bootstrap)
         assert [channel.get_state() for channel in channels] == [grpc.ChannelConnectivity.SHUTDOWN]
 
     monkeypatch.setattr(Cluster, "connect", fails_as_it_is_cancelled)
     asyncio.run(scenario())
 
 
-def test_a_block_that_is_cancelled_at_its_end_says_what_is_lost_by_that(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    cluster.hold_acks = asyncio.Event()
+def test_a_block_that_is_cancelled_at_its_end_says_what_is_lost_by_that(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    fake.hold_acks = asyncio.Event()
 
     async def block() -> None:
-        async with asyncio.timeout(None) as scope, quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with asyncio.timeout(None) as scope, quorumlog.aio.connect(fake.bootstrap) as client:
             await client.producer().send("orders", b"v")
             scope.reschedule(0.0)
 
@@ -194,13 +194,13 @@ def test_a_block_that_is_cancelled_at_its_end_says_what_is_lost_by_that(cluster:
     assert "closed before the records were acknowledged" in "".join(traceback.format_exception(caught.value))
 
 
-def test_time_is_up_in_the_usual_way_for_a_task_that_tidies_up_after_its_cancellation(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    cluster.create("empty", 1)
-    cluster.hold_acks = asyncio.Event()
+def test_time_is_up_in_the_usual_way_for_a_task_that_tidies_up_after_its_cancellation(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    fake.create("empty", 1)
+    fake.hold_acks = asyncio.Event()
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client, client.producer() as producer:
+        async with quorumlog.aio.connect(fake.bootstrap) as client, client.producer() as producer:
             consumer = client.consumer("empty")
             await producer.send("orders", b"v")
             await consumer.open()
@@ -220,15 +220,15 @@ def test_time_is_up_in_the_usual_way_for_a_task_that_tidies_up_after_its_cancell
 
 @pytest.mark.parametrize(("call", "outcome"), [("offsets", Outcome.NONE), ("list", Outcome.UNKNOWN)])
 def test_a_call_that_is_under_way_when_its_client_closes_says_so(
-    cluster: FakeCluster, call: str, outcome: Outcome
+    fake: FakeCluster, call: str, outcome: Outcome
 ) -> None:
-    cluster.create("orders", 1)
-    cluster.hold_topics = asyncio.Event()
+    fake.create("orders", 1)
+    fake.hold_topics = asyncio.Event()
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             calling = asyncio.ensure_future(client.offsets("orders") if call == "offsets" else client.topics.list())
-            await asyncio.to_thread(until, lambda: cluster.questions > 0)
+            await asyncio.to_thread(until, lambda: fake.questions > 0)
         await asyncio.wait([calling])
         assert not calling.cancelled(), "a task group would pass over that without a word"
         with pytest.raises(quorumlog.Closed, match=r"the client is closed.*connect again") as caught:
@@ -238,11 +238,11 @@ def test_a_call_that_is_under_way_when_its_client_closes_says_so(
     asyncio.run(scenario())
 
 
-def test_a_closed_client_does_not_connect_again(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
+def test_a_closed_client_does_not_connect_again(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             pass
         with pytest.raises(quorumlog.Closed, match="connect again"):
             await client.topics.list()
@@ -254,12 +254,12 @@ def test_a_closed_client_does_not_connect_again(cluster: FakeCluster) -> None:
     asyncio.run(scenario())
 
 
-def test_a_client_that_closes_says_first_what_its_producers_have_lost(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 5)
-    cluster.hold_acks = asyncio.Event()
+def test_a_client_that_closes_says_first_what_its_producers_have_lost(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 5)
+    fake.hold_acks = asyncio.Event()
 
     async def scenario() -> None:
-        client = await quorumlog.aio.connect(cluster.bootstrap)
+        client = await quorumlog.aio.connect(fake.bootstrap)
         consumer = client.consumer("orders", group="g", on_revoke=Mock(side_effect=OSError("in the callback")))
         assert await consumer.poll(timeout=10.0) != []
         for _ in range(2):
@@ -273,13 +273,13 @@ def test_a_client_that_closes_says_first_what_its_producers_have_lost(cluster: F
 
 @pytest.mark.usefixtures("unlimited_lookups")
 def test_a_client_whose_close_was_cancelled_tells_the_next_what_was_lost_before(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster.create("orders", 1)
-    cluster.hold_acks = asyncio.Event()
+    fake.create("orders", 1)
+    fake.hold_acks = asyncio.Event()
 
     async def scenario() -> None:
-        client = await quorumlog.aio.connect(cluster.bootstrap)
+        client = await quorumlog.aio.connect(fake.bootstrap)
         await client.producer(delivery_timeout=0.1).send("orders", b"v")
         with monkeypatch.context() as cancelled_at:
             cancelled_at.setattr(client.producer(), "close", Mock(side_effect=asyncio.CancelledError))
@@ -291,23 +291,23 @@ def test_a_client_whose_close_was_cancelled_tells_the_next_what_was_lost_before(
     asyncio.run(scenario())
 
 
-def test_a_callback_sends_its_last_results_while_the_client_closes(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 5)
-    cluster.create("totals", 1)
+def test_a_callback_sends_its_last_results_while_the_client_closes(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 5)
+    fake.create("totals", 1)
 
     def send_last(_: set[TopicPartition]) -> None:
         producer.send("totals", b"5")
 
-    with quorumlog.connect(cluster.bootstrap) as client:
+    with quorumlog.connect(fake.bootstrap) as client:
         producer = client.producer()
         next(client.consumer("orders", group="g", on_revoke=send_last))
-    assert cluster.values("totals") == [b"5"]
+    assert fake.values("totals") == [b"5"]
 
 
 @pytest.mark.slow
-def test_a_callback_that_hangs_leaves_time_for_records_while_the_client_closes(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 5)
-    cluster.create("totals", 1)
+def test_a_callback_that_hangs_leaves_time_for_records_while_the_client_closes(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 5)
+    fake.create("totals", 1)
 
     async def scenario() -> None:
         async def hang(_: set[TopicPartition]) -> None:
@@ -316,20 +316,20 @@ def test_a_callback_that_hangs_leaves_time_for_records_while_the_client_closes(c
             finally:
                 await producer.send("totals", b"5")
 
-        client = await quorumlog.aio.connect(cluster.bootstrap)
+        client = await quorumlog.aio.connect(fake.bootstrap)
         consumer, producer = client.consumer("orders", group="g", on_revoke=hang), client.producer()
         assert await consumer.poll(timeout=10.0) != []
         await client.close(timeout=4)
 
     asyncio.run(scenario())
-    assert cluster.values("totals") == [b"5"]
+    assert fake.values("totals") == [b"5"]
 
 
-def test_a_callback_can_close_its_consumer(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 5)
+def test_a_callback_can_close_its_consumer(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 5)
 
     async def scenario() -> None:
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             closed = asyncio.Event()
             revoked: list[set[TopicPartition]] = []
 
@@ -349,9 +349,9 @@ def test_a_callback_can_close_its_consumer(cluster: FakeCluster) -> None:
 
 
 def test_a_client_closes_what_several_threads_have_made_at_once(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with quorumlog.connect(cluster.bootstrap) as client:
+    with quorumlog.connect(fake.bootstrap) as client:
         made = [client.consumer("orders")]
         others = [lambda: client.consumer("orders")]
 
@@ -366,10 +366,10 @@ def test_a_client_closes_what_several_threads_have_made_at_once(
     assert [consumer._consumer.closed for consumer in made] == [True] * 3
 
 
-def test_a_close_in_a_callback_is_refused_and_closes_nothing(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
+def test_a_close_in_a_callback_is_refused_and_closes_nothing(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
     refusal: Future[BaseException] = Future()
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
 
         def close(_: quorumlog.SendFuture) -> None:
             try:
@@ -377,9 +377,9 @@ def test_a_close_in_a_callback_is_refused_and_closes_nothing(cluster: FakeCluste
             except quorumlog.InvalidRequest as error:
                 refusal.set_result(error)
 
-        cluster.hold_acks = asyncio.Event()  # the callback of a send that is done is called here, and may close
+        fake.hold_acks = asyncio.Event()  # the callback of a send that is done is called here, and may close
         producer.send("orders", b"a").add_done_callback(close)
-        cluster.loop.call_soon_threadsafe(cluster.hold_acks.set)
+        fake.loop.call_soon_threadsafe(fake.hold_acks.set)
         assert "do it in another thread" in str(refusal.result(20))
         futures = [producer.send("orders", b"b") for _ in range(10)]
         producer.flush(timeout=20)
@@ -392,43 +392,43 @@ def run(program: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment, timeout=60, check=False, capture_output=True, text=True)
 
 
-def test_a_program_that_ends_without_a_close_delivers_what_it_has_sent(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
+def test_a_program_that_ends_without_a_close_delivers_what_it_has_sent(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
     ended = run(f"""
         import quorumlog
 
         def main():
-            producer = quorumlog.connect({cluster.bootstrap!r}).producer()
+            producer = quorumlog.connect({fake.bootstrap!r}).producer()
             for number in range(1000):
                 producer.send("orders", b"%d" % number)
 
         main()
     """)
     assert (ended.returncode, ended.stderr) == (0, "")
-    assert cluster.values("orders") == [b"%d" % number for number in range(1000)]
+    assert fake.values("orders") == [b"%d" % number for number in range(1000)]
 
 
 @pytest.mark.slow
-def test_a_program_that_ends_without_a_close_says_what_it_has_lost(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    cluster.hold_acks = asyncio.Event()
+def test_a_program_that_ends_without_a_close_says_what_it_has_lost(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    fake.hold_acks = asyncio.Event()
     ended = run(f"""
         import quorumlog, quorumlog.sync
         quorumlog.sync.EXIT_SECONDS = 0.1
-        client = quorumlog.connect({cluster.bootstrap!r})
+        client = quorumlog.connect({fake.bootstrap!r})
         client.producer().send("orders", b"v")
     """)
     assert "ended without closing its client: 1 record(s) for orders[0] were not delivered" in ended.stderr
 
 
 @pytest.mark.slow
-def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
+def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
     ended = run(f"""
         import threading, quorumlog, quorumlog.sync
         quorumlog.sync.EXIT_SECONDS = 0.1
         held = threading.Event()
-        client = quorumlog.connect({cluster.bootstrap!r})
+        client = quorumlog.connect({fake.bootstrap!r})
         producer = client.producer()
 
         def hold(_):
@@ -442,25 +442,25 @@ def test_a_callback_that_never_returns_does_not_keep_a_program_from_ending(clust
     assert "ended without closing its client: a callback blocks the client's background thread" in ended.stderr
 
 
-def test_a_program_that_ends_without_a_close_tells_what_its_consumers_give_back(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 10)
+def test_a_program_that_ends_without_a_close_tells_what_its_consumers_give_back(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 10)
     ended = run(f"""
         import quorumlog
-        client = quorumlog.connect({cluster.bootstrap!r})
+        client = quorumlog.connect({fake.bootstrap!r})
         consumer = client.consumer("orders", group="g", on_revoke=lambda partitions: print(*partitions))
         next(consumer)
     """)
     assert (ended.stdout, ended.stderr) == ("orders[0]\n", "")
 
 
-def test_a_thread_that_consumes_on_after_the_main_one_has_ended_is_called_back(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 10)
+def test_a_thread_that_consumes_on_after_the_main_one_has_ended_is_called_back(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 10)
     ended = run(f"""
         import threading, quorumlog
 
         def consume():
             threading.main_thread().join()
-            with quorumlog.connect({cluster.bootstrap!r}) as client:
+            with quorumlog.connect({fake.bootstrap!r}) as client:
                 with client.consumer("orders", group="g", on_assign=lambda partitions: print(*partitions)) as consumer:
                     next(consumer)
 
@@ -469,11 +469,11 @@ def test_a_thread_that_consumes_on_after_the_main_one_has_ended_is_called_back(c
     assert (ended.stdout, ended.stderr) == ("orders[0]\n", "")
 
 
-def test_a_consumer_whose_callback_never_returns_does_not_keep_a_program_from_ending(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 10)
+def test_a_consumer_whose_callback_never_returns_does_not_keep_a_program_from_ending(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 10)
     ended = run(f"""
         import threading, quorumlog
-        with quorumlog.connect({cluster.bootstrap!r}) as client:
+        with quorumlog.connect({fake.bootstrap!r}) as client:
             consumer = client.consumer("orders", group="g", on_revoke=lambda partitions: threading.Event().wait())
             next(consumer)
             consumer.close(timeout=0.1)
@@ -482,8 +482,8 @@ def test_a_consumer_whose_callback_never_returns_does_not_keep_a_program_from_en
 
 
 @pytest.mark.slow
-def test_a_program_whose_signal_handler_closes_the_client_ends_as_that_says(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 1)
+def test_a_program_whose_signal_handler_closes_the_client_ends_as_that_says(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 1)
     ended = run(f"""
         import signal, sys, quorumlog
 
@@ -492,7 +492,7 @@ def test_a_program_whose_signal_handler_closes_the_client_ends_as_that_says(clus
             sys.exit(0)
 
         signal.signal(signal.SIGTERM, end)
-        client = quorumlog.connect({cluster.bootstrap!r})
+        client = quorumlog.connect({fake.bootstrap!r})
         with client.producer() as producer, client.consumer("orders") as consumer:
             for record in consumer:
                 signal.raise_signal(signal.SIGTERM)
@@ -500,9 +500,9 @@ def test_a_program_whose_signal_handler_closes_the_client_ends_as_that_says(clus
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_an_exit_in_a_callback_does_not_end_its_client(cluster: FakeCluster) -> None:
-    fill(cluster, "orders", 1, 10)
-    with quorumlog.connect(cluster.bootstrap) as client:
+def test_an_exit_in_a_callback_does_not_end_its_client(fake: FakeCluster) -> None:
+    fill(fake, "orders", 1, 10)
+    with quorumlog.connect(fake.bootstrap) as client:
         consumer = client.consumer("orders", group="g", on_revoke=lambda partitions: sys.exit("no more"))
         next(consumer)
         with pytest.raises(quorumlog.Fatal, match="SystemExit: no more"):
@@ -511,10 +511,10 @@ def test_an_exit_in_a_callback_does_not_end_its_client(cluster: FakeCluster) -> 
 
 
 def test_a_forked_child_that_ends_leaves_its_parents_client_alone(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    cluster.create("orders", 1)
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+    fake.create("orders", 1)
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
         with monkeypatch.context() as child:
             child.setattr(PROCESS, "generation", PROCESS.generation + 1)
             leave_all()

@@ -37,9 +37,9 @@ class User(pydantic.BaseModel):
 
 
 @pytest.fixture
-def client(cluster):
-    cluster.create("t", 1)
-    with quorumlog.connect(cluster.bootstrap) as client:
+def client(fake):
+    fake.create("t", 1)
+    with quorumlog.connect(fake.bootstrap) as client:
         yield client
 
 
@@ -64,9 +64,9 @@ def test_text_is_sent_as_utf8(client):
         (pb.Leader, pb.Leader(node_id=3)),
     ],
 )
-def test_values_and_keys_come_back_as_they_were_sent(cluster, client, codec, value):
+def test_values_and_keys_come_back_as_they_were_sent(fake, client, codec, value):
     async def send():
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             await client.producer(value_codec=codec).send("t", value)
 
     with client.producer(value_codec=codec, key_codec=codec) as producer:
@@ -87,7 +87,7 @@ def test_mistakes_with_codecs_name_the_cause():
         codec_for(Order).decode(b'{"number": 1, "added_later": 0, "parts": [{"number": "2"}]}')
 
 
-def test_a_record_that_does_not_decode_stops_the_consumer_until_it_is_skipped(cluster, client, caplog):
+def test_a_record_that_does_not_decode_stops_the_consumer_until_it_is_skipped(fake, client, caplog):
     client.producer().send_many("t", ["0", "{", "2", "{"]).result(20)
     options = {"stop": "latest", "value_codec": quorumlog.JSON}
     with client.consumer("t", group="g", **options) as consumer:
@@ -96,12 +96,12 @@ def test_a_record_that_does_not_decode_stops_the_consumer_until_it_is_skipped(cl
             with pytest.raises(quorumlog.DecodeFailed, match=r"seek\('t', 0, 2\)"):
                 list(consumer)
         consumer.commit()
-        assert cluster.groups["g"].committed["t", 0][0] == 1
+        assert fake.groups["g"].committed["t", 0][0] == 1
         consumer.seek("t", 0, 2)
         assert next(consumer).value == 2
 
     assert list(client.consumer("t", group="skips", on_decode_error="skip", **options).values()) == [[0, 2]]
-    assert cluster.groups["skips"].committed["t", 0][0] == 4
+    assert fake.groups["skips"].committed["t", 0][0] == 4
     assert caplog.text.count("skipped a record") == 2
     bad = []
     assert [record.value for record in client.consumer("t", on_decode_error=bad.append, **options)] == [0, 2]

@@ -112,26 +112,26 @@ def test_a_port_of_another_grpc_service_is_named_with_the_fix() -> None:
         server.stop(None).wait()
 
 
-def test_one_good_address_is_enough(cluster: FakeCluster) -> None:
-    with quorumlog.connect(f"127.0.0.1:{free_ports(1)[0]},{cluster.addresses[0]}", timeout=10) as client:
+def test_one_good_address_is_enough(fake: FakeCluster) -> None:
+    with quorumlog.connect(f"127.0.0.1:{free_ports(1)[0]},{fake.addresses[0]}", timeout=10) as client:
         assert client.topics.list() == []
 
 
-def test_a_node_that_lags_behind_is_passed_over(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    cluster.behind = cluster.addresses[0]
-    with quorumlog.connect(cluster.bootstrap, timeout=10) as client:
+def test_a_node_that_lags_behind_is_passed_over(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    fake.behind = fake.addresses[0]
+    with quorumlog.connect(fake.bootstrap, timeout=10) as client:
         assert client.producer().send("orders", b"a").result(10).offset == 0
 
 
-def test_the_environment_names_the_cluster(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", cluster.bootstrap)
+def test_the_environment_names_the_cluster(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("QUORUMLOG_BOOTSTRAP", fake.bootstrap)
     with quorumlog.connect() as client:
         assert client.topics.list() == []
 
 
-def test_topics_are_created_described_and_deleted(cluster: FakeCluster) -> None:
-    with quorumlog.connect(cluster.bootstrap) as client:
+def test_topics_are_created_described_and_deleted(fake: FakeCluster) -> None:
+    with quorumlog.connect(fake.bootstrap) as client:
         created = client.topics.create("orders", partitions=3, configs={"max.message.bytes": 4096})
         assert (len(created.partitions), created.configs) == (3, {"max.message.bytes": "4096"})
         with pytest.raises(quorumlog.TopicExists, match="'orders'") as caught:
@@ -150,76 +150,76 @@ def test_topics_are_created_described_and_deleted(cluster: FakeCluster) -> None:
             client.topics.create("orders", partitions=0)
 
 
-def test_what_was_done_before_its_answer_was_lost_is_no_failure(cluster: FakeCluster) -> None:
-    with quorumlog.connect(cluster.bootstrap) as client:
-        cluster.lost_answers = 1
+def test_what_was_done_before_its_answer_was_lost_is_no_failure(fake: FakeCluster) -> None:
+    with quorumlog.connect(fake.bootstrap) as client:
+        fake.lost_answers = 1
         client.topics.create("orders")
         client.groups.reset("billing", "orders", to="earliest")
-        cluster.lost_answers = 1
+        fake.lost_answers = 1
         client.groups.delete("billing")
-        cluster.lost_answers = 1
+        fake.lost_answers = 1
         client.topics.delete("orders")
-    assert (cluster.lost_answers, cluster.topics, cluster.groups) == (0, {}, {})
+    assert (fake.lost_answers, fake.topics, fake.groups) == (0, {}, {})
 
 
-def test_a_deletion_whose_answer_was_lost_spares_what_was_made_under_the_name_since(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
+def test_a_deletion_whose_answer_was_lost_spares_what_was_made_under_the_name_since(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
 
     def create_again(_: Wait) -> None:
-        cluster.create("orders", 1, b"again")
+        fake.create("orders", 1, b"again")
 
-    with quorumlog.connect(cluster.bootstrap, on_waiting=create_again) as client:
-        cluster.lost_answers = 1
+    with quorumlog.connect(fake.bootstrap, on_waiting=create_again) as client:
+        fake.lost_answers = 1
         client.topics.delete("orders")
-    assert list(cluster.topics) == ["orders"]
+    assert list(fake.topics) == ["orders"]
 
 
-def test_an_alteration_whose_answer_was_lost_spares_what_was_made_under_the_name_since(cluster: FakeCluster) -> None:
-    (first,) = cluster.create("orders", 1)
-    cluster.lost_answers = 1
+def test_an_alteration_whose_answer_was_lost_spares_what_was_made_under_the_name_since(fake: FakeCluster) -> None:
+    (first,) = fake.create("orders", 1)
+    fake.lost_answers = 1
 
     def make_again(wait: Wait) -> None:
-        if cluster.altered:
-            cluster.create("orders", 1, b"again")
+        if fake.altered:
+            fake.create("orders", 1, b"again")
 
-    with quorumlog.connect(cluster.bootstrap, on_waiting=make_again) as client:
+    with quorumlog.connect(fake.bootstrap, on_waiting=make_again) as client:
         with pytest.raises(quorumlog.UnknownTopic) as caught:
             client.topics.alter("orders", set={"retention.ms": "1000"})
         assert caught.value.outcome is quorumlog.Outcome.UNKNOWN
-    assert cluster.altered == [first.topic_id]
+    assert fake.altered == [first.topic_id]
 
 
-def test_a_topic_that_was_made_again_before_its_change_is_changed(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
+def test_a_topic_that_was_made_again_before_its_change_is_changed(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
     again = b"again"
 
     def elect(_: Wait) -> None:
-        cluster.create("orders", 1, again)
-        cluster.refuse_changes = None
+        fake.create("orders", 1, again)
+        fake.refuse_changes = None
 
-    with quorumlog.connect(cluster.bootstrap, on_waiting=elect) as client:
-        cluster.refuse_changes = make_error(pb.NOT_LEADER, "another node leads")
+    with quorumlog.connect(fake.bootstrap, on_waiting=elect) as client:
+        fake.refuse_changes = make_error(pb.NOT_LEADER, "another node leads")
         client.topics.alter("orders", set={"retention.ms": "1000"})
-        assert [topic_id.rstrip(b"0") for topic_id in cluster.altered] == [b"again"]
+        assert [topic_id.rstrip(b"0") for topic_id in fake.altered] == [b"again"]
         again = b"and again"
-        cluster.refuse_changes = make_error(pb.NOT_LEADER, "another node leads")
+        fake.refuse_changes = make_error(pb.NOT_LEADER, "another node leads")
         client.topics.delete("orders", if_exists=True)
-    assert cluster.topics == {}
+    assert fake.topics == {}
 
 
-def test_a_topic_that_was_there_is_not_called_created_after_a_redirect(cluster: FakeCluster) -> None:
-    cluster.create("orders", 1)
-    cluster.refuse_changes = make_error(pb.NOT_LEADER, "another node leads")
+def test_a_topic_that_was_there_is_not_called_created_after_a_redirect(fake: FakeCluster) -> None:
+    fake.create("orders", 1)
+    fake.refuse_changes = make_error(pb.NOT_LEADER, "another node leads")
 
     def elect(_: Wait) -> None:
-        cluster.refuse_changes = None
+        fake.refuse_changes = None
 
-    with quorumlog.connect(cluster.bootstrap, on_waiting=elect) as client, pytest.raises(quorumlog.TopicExists):
+    with quorumlog.connect(fake.bootstrap, on_waiting=elect) as client, pytest.raises(quorumlog.TopicExists):
         client.topics.create("orders")
 
 
-def test_a_closed_client_says_so(cluster: FakeCluster) -> None:
-    client = quorumlog.connect(cluster.bootstrap)
+def test_a_closed_client_says_so(fake: FakeCluster) -> None:
+    client = quorumlog.connect(fake.bootstrap)
     client.close()
     client.close()
     with pytest.raises(quorumlog.Closed, match="connect again"):
@@ -246,14 +246,14 @@ WAITS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("wait", WAITS)
-def test_ctrl_c_ends_every_wait(cluster: FakeCluster, wait: str) -> None:
-    cluster.create("empty", 1)
-    cluster.create("full", 1)
-    cluster.hold_acks = asyncio.Event()
+def test_ctrl_c_ends_every_wait(fake: FakeCluster, wait: str) -> None:
+    fake.create("empty", 1)
+    fake.create("full", 1)
+    fake.hold_acks = asyncio.Event()
     program = textwrap.dedent(f"""
         import os, quorumlog
         nobody = "127.0.0.1:{free_ports(1)[0]}"
-        client = quorumlog.connect({cluster.bootstrap!r})
+        client = quorumlog.connect({fake.bootstrap!r})
         producer = client.producer(buffer_memory=100_000)
         try:
             print("waiting", flush=True)
@@ -279,13 +279,13 @@ def test_ctrl_c_ends_every_wait(cluster: FakeCluster, wait: str) -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_a_wait_that_it_did_not_interrupt(cluster: FakeCluster) -> None:
+def test_ctrl_c_ends_a_wait_that_it_did_not_interrupt(fake: FakeCluster) -> None:
     """As one that comes in the microseconds before the thread sleeps: it is noted, and wakes nobody."""
-    cluster.create("full", 1)
-    cluster.hold_acks = asyncio.Event()
+    fake.create("full", 1)
+    fake.hold_acks = asyncio.Event()
     program = textwrap.dedent(f"""
         import _thread, os, quorumlog, threading
-        producer = quorumlog.connect({cluster.bootstrap!r}).producer()
+        producer = quorumlog.connect({fake.bootstrap!r}).producer()
         producer.send("full", b"v")
         try:
             threading.Timer(0.3, _thread.interrupt_main).start()
@@ -297,12 +297,12 @@ def test_ctrl_c_ends_a_wait_that_it_did_not_interrupt(cluster: FakeCluster) -> N
 
 
 @pytest.mark.slow
-def test_leaving_the_contexts_by_ctrl_c_takes_no_minute(cluster: FakeCluster) -> None:
-    cluster.create("full", 1)
-    cluster.hold_acks = asyncio.Event()
+def test_leaving_the_contexts_by_ctrl_c_takes_no_minute(fake: FakeCluster) -> None:
+    fake.create("full", 1)
+    fake.hold_acks = asyncio.Event()
     program = textwrap.dedent(f"""
         import quorumlog
-        with quorumlog.connect({cluster.bootstrap!r}) as client, client.producer() as producer:
+        with quorumlog.connect({fake.bootstrap!r}) as client, client.producer() as producer:
             producer.send("full", b"v")
             print("waiting", flush=True)
             producer.flush()
@@ -332,29 +332,29 @@ def test_every_public_name_is_there() -> None:
         quorumlog.nonsense  # noqa: B018 - looking it up is what is tested
 
 
-def test_a_lazy_client_starts_before_its_cluster(cluster):
-    cluster.create("orders", 2)
-    cluster.stop()
+def test_a_lazy_client_starts_before_its_cluster(fake):
+    fake.create("orders", 2)
+    fake.stop()
     waiting = threading.Event()
     with (
-        quorumlog.connect(cluster.addresses[0], lazy=True, on_waiting=lambda _: waiting.set()) as client,
+        quorumlog.connect(fake.addresses[0], lazy=True, on_waiting=lambda _: waiting.set()) as client,
         client.producer() as producer,
         client.consumer("orders", group="g") as consumer,
         ThreadPoolExecutor() as threads,
     ):
         sent = threads.submit(producer.send, "orders", "early", partition=1)
         assert waiting.wait(30)
-        cluster.restart()
+        fake.restart()
         sent.result().result()
         assert next(consumer).value == b"early"
 
 
-def test_a_lazy_client_connects_only_at_first_use(cluster, monkeypatch):
-    cluster.create("orders", 1)
+def test_a_lazy_client_connects_only_at_first_use(fake, monkeypatch):
+    fake.create("orders", 1)
     monkeypatch.setattr("quorumlog.aio.cluster.KEEP_UP_SECONDS", 0.01)
 
     async def use():
-        async with quorumlog.aio.connect(cluster.bootstrap, lazy=True) as client, client.producer():
+        async with quorumlog.aio.connect(fake.bootstrap, lazy=True) as client, client.producer():
             await asyncio.sleep(0.1)
             assert not client._cluster.pool.used
             assert await client.offsets("orders") == {0: 0}

@@ -16,9 +16,9 @@ P = TopicPartition("orders", 0)
 
 
 @pytest.fixture
-def client(cluster):
-    cluster.create("orders", 1)
-    with quorumlog.connect(cluster.bootstrap) as client:
+def client(fake):
+    fake.create("orders", 1)
+    with quorumlog.connect(fake.bootstrap) as client:
         client.producer().send_many("orders", list("01234")).result(20)
         yield client
 
@@ -70,21 +70,21 @@ def test_a_loop_that_ends_without_an_exception_repeats_nothing(client):
 
 
 @pytest.mark.parametrize("way", ["batches", "values"])
-def test_a_failed_list_is_not_committed_afterwards_and_comes_again(cluster, client, way):
+def test_a_failed_list_is_not_committed_afterwards_and_comes_again(fake, client, way):
     consumer = client.consumer("orders", group="g", commit="manual", stop="latest")
     lists = getattr(consumer, way)()
     with contextlib.suppress(OSError):
         for _ in lists:
             raise OSError
     consumer.commit()
-    assert committed(cluster) == 0
+    assert committed(fake) == 0
     assert [len(items) for items in lists] == [5]
 
 
-def test_asyncio_tells_an_exception_from_a_break_and_can_stop(cluster, client):
+def test_asyncio_tells_an_exception_from_a_break_and_can_stop(fake, client):
     async def read():
         seen = []
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             consumer = client.consumer("orders", group="g")
             async for record in consumer:
                 seen.append(record.offset)
@@ -99,11 +99,11 @@ def test_asyncio_tells_an_exception_from_a_break_and_can_stop(cluster, client):
         return seen
 
     assert asyncio.run(read()) == [0, 1, 1]
-    assert committed(cluster) == 2
+    assert committed(fake) == 2
 
 
 @pytest.mark.parametrize("mode", ["after", "manual"])
-def test_a_chosen_position_is_committed_and_survives_the_close(cluster, client, mode):
+def test_a_chosen_position_is_committed_and_survives_the_close(fake, client, mode):
     ways = {
         "record": lambda c, records: c.commit(records[2]),
         "records": lambda c, records: c.commit(reversed(records[:3])),
@@ -114,7 +114,7 @@ def test_a_chosen_position_is_committed_and_survives_the_close(cluster, client, 
     for group, commit in ways.items():
         with client.consumer("orders", group=group, commit=mode) as consumer:
             commit(consumer, consumer.poll(timeout=20))
-        assert committed(cluster, group) == 3, group
+        assert committed(fake, group) == 3, group
 
 
 def test_committing_a_failed_record_skips_it(client):
@@ -127,7 +127,7 @@ def test_committing_a_failed_record_skips_it(client):
     assert [record.offset for record in consumer] == [1, 2, 3, 4]
 
 
-def test_a_commit_that_cannot_be_right_is_refused(cluster, client):
+def test_a_commit_that_cannot_be_right_is_refused(fake, client):
     consumer = client.consumer("orders", group="g")
     next(consumer)
     with pytest.raises(quorumlog.InvalidRequest, match="ends at 5"):
@@ -136,11 +136,11 @@ def test_a_commit_that_cannot_be_right_is_refused(cluster, client):
         consumer.commit(3)
     with pytest.raises(quorumlog.Fenced, match=r"other\[0\]: not assigned"):
         consumer.commit({("other", 0): 1})
-    assert committed(cluster) == 0
+    assert committed(fake) == 0
 
 
 @pytest.mark.parametrize("method", ["stop", "close"])
-def test_a_signal_handler_lets_the_current_record_finish(cluster, client, method):
+def test_a_signal_handler_lets_the_current_record_finish(fake, client, method):
     consumer = client.consumer("orders", group="g")
     previous = signal.signal(signal.SIGUSR1, lambda *_: getattr(consumer, method)())
     try:
@@ -149,17 +149,17 @@ def test_a_signal_handler_lets_the_current_record_finish(cluster, client, method
                 signal.raise_signal(signal.SIGUSR1)
     finally:
         signal.signal(signal.SIGUSR1, previous)
-    assert (record.offset, committed(cluster)) == (1, 2)
+    assert (record.offset, committed(fake)) == (1, 2)
     with pytest.raises(quorumlog.Closed):
         consumer.poll()
 
 
-def test_a_poll_loop_that_is_stopped_commits_its_last_list(cluster, client):
+def test_a_poll_loop_that_is_stopped_commits_its_last_list(fake, client):
     with client.consumer("orders", group="g") as consumer:
         while not consumer.stopped:
             if consumer.poll(max_records=2):
                 consumer.stop()
-    assert committed(cluster) == 2
+    assert committed(fake) == 2
 
 
 @pytest.mark.parametrize("topic", ["orders", "missing"])
@@ -169,8 +169,8 @@ def test_another_thread_stops_a_consumer_that_waits(client, topic):
     assert list(consumer) == []
 
 
-def test_paused_partitions_deliver_nothing_and_lose_nothing(cluster, client):
-    fill(cluster, "clicks", 2, 10)
+def test_paused_partitions_deliver_nothing_and_lose_nothing(fake, client):
+    fill(fake, "clicks", 2, 10)
     consumer = client.consumer("clicks", group="g", stop="latest")
     consumer.pause()
     assert consumer.poll(timeout=0.2) == []
@@ -203,7 +203,7 @@ def test_close_in_a_signal_handler_ends_an_idle_poll_loop(client):
 
 
 @pytest.mark.parametrize("failure", [OSError, StopIteration, KeyboardInterrupt])
-def test_run_commits_a_record_only_after_its_handler_has_returned(cluster, client, failure):
+def test_run_commits_a_record_only_after_its_handler_has_returned(fake, client, failure):
     def handle(record):
         seen.append(record.offset)
         if len(seen) == 3:
@@ -218,12 +218,12 @@ def test_run_commits_a_record_only_after_its_handler_has_returned(cluster, clien
     with pytest.raises(failure):
         consumer.run(handle)
     consumer.commit()
-    assert committed(cluster) == 2
+    assert committed(fake) == 2
     consumer.run(handle)
-    assert (seen, committed(cluster)) == ([0, 1, 2, 2, 3], 4)
+    assert (seen, committed(fake)) == ([0, 1, 2, 2, 3], 4)
 
 
-def test_asyncio_run_repeats_the_record_of_a_cancelled_handler(cluster, client):
+def test_asyncio_run_repeats_the_record_of_a_cancelled_handler(fake, client):
     async def handle(record):
         if record.offset == 2:
             asyncio.current_task().cancel()
@@ -231,7 +231,7 @@ def test_asyncio_run_repeats_the_record_of_a_cancelled_handler(cluster, client):
         seen.append(record)
 
     async def main():
-        async with await quorumlog.aio.connect(cluster.bootstrap) as connected:
+        async with await quorumlog.aio.connect(fake.bootstrap) as connected:
             consumer = connected.consumer("orders", group="g", stop="latest")
             await asyncio.wait([asyncio.create_task(consumer.run(handle))])
             assert len(seen) == 2
@@ -239,4 +239,4 @@ def test_asyncio_run_repeats_the_record_of_a_cancelled_handler(cluster, client):
 
     seen = []
     asyncio.run(main())
-    assert ([record.offset for record in seen], committed(cluster)) == ([0, 1, 2, 3, 4], 5)
+    assert ([record.offset for record in seen], committed(fake)) == ([0, 1, 2, 3, 4], 5)

@@ -18,17 +18,17 @@ from tests.harness.waiting import until
 
 
 @pytest.fixture
-def client(cluster):
+def client(fake):
     """A client that starts while the cluster is down."""
-    cluster.create("logs", 1)
-    cluster.stop()
-    with quorumlog.connect(cluster.bootstrap, lazy=True) as lazy:
+    fake.create("logs", 1)
+    fake.stop()
+    with quorumlog.connect(fake.bootstrap, lazy=True) as lazy:
         yield lazy
 
 
-def test_early_records_arrive_in_order_where_their_futures_say(cluster, client):
+def test_early_records_arrive_in_order_where_their_futures_say(fake, client):
     partitions, producer, rng = (
-        cluster.create("wide", 3),
+        fake.create("wide", 3),
         client.producer(detached=True, batch_size=500),
         random.Random(1),
     )
@@ -36,7 +36,7 @@ def test_early_records_arrive_in_order_where_their_futures_say(cluster, client):
     bulk = producer.send_many("wide", [b""] * 40, keys=keys * 10)
     for number in range(600):
         if number == 200:
-            cluster.restart()
+            fake.restart()
         if number == 400:
             bulk.result()
         value, key = b"%03d" % number, rng.choice([None, *keys])
@@ -55,7 +55,7 @@ def test_early_records_arrive_in_order_where_their_futures_say(cluster, client):
     until(lambda: dropped() is None)
 
 
-def test_a_late_error_costs_one_record_and_reaches_its_future_and_the_log(cluster, client, caplog, monkeypatch):
+def test_a_late_error_costs_one_record_and_reaches_its_future_and_the_log(fake, client, caplog, monkeypatch):
     monkeypatch.setattr(failure_log, "GRACE_SECONDS", 0.01)
     producer = client.producer(detached=True)
     producer.send("logs", "before")
@@ -65,11 +65,11 @@ def test_a_late_error_costs_one_record_and_reaches_its_future_and_the_log(cluste
         "RECORD_TOO_LARGE": producer.send("logs", bytes(2 << 20)),
     }
     last = producer.send("logs", "after")
-    cluster.restart()
+    fake.restart()
     assert [future.exception().code for future in futures.values()] == list(futures)
     assert last.result().offset == 1
     until(lambda: sum(line.args[0].count for line in caplog.records if line.funcName == "log_failed_send") == 3)
-    cluster.create("missing", 1)
+    fake.create("missing", 1)
     assert producer.send("missing", "x").result().offset == 0
     with pytest.raises(quorumlog.DeliveryFailed):
         producer.close()
@@ -86,16 +86,16 @@ def test_early_records_expire_and_make_room(client):
 
 
 @pytest.mark.parametrize("steps", [0, 1, 3])
-def test_the_end_of_the_loop_delivers_early_records(cluster, steps):
+def test_the_end_of_the_loop_delivers_early_records(fake, steps):
     async def main():
-        client = await quorumlog.aio.connect(cluster.bootstrap, lazy=True)
+        client = await quorumlog.aio.connect(fake.bootstrap, lazy=True)
         await client.producer(detached=True).send("logs", "last")
         for _ in range(steps):
             await asyncio.sleep(0)
 
-    cluster.create("logs", 1)
+    fake.create("logs", 1)
     asyncio.run(main())
-    assert cluster.values("logs") == [b"last"]
+    assert fake.values("logs") == [b"last"]
 
 
 @pytest.mark.parametrize("options", [{}, {"wait_for_topics": True, "detached": True}])
@@ -106,24 +106,24 @@ def test_a_first_send_ends_with_the_delivery_timeout(client, options):
             send("logs", value, timeout=1000)
 
 
-def test_the_handler_buffers_then_counts_and_outlasts_a_new_configuration(cluster, client, capsys):
-    handler = quorumlog.LogHandler("logs", cluster.bootstrap, buffer_memory=10 * 20, flush_timeout=60)
+def test_the_handler_buffers_then_counts_and_outlasts_a_new_configuration(fake, client, capsys):
+    handler = quorumlog.LogHandler("logs", fake.bootstrap, buffer_memory=10 * 20, flush_timeout=60)
     handler.setFormatter(logging.Formatter())
     for number in range(25):
         handler.handle(logging.makeLogRecord({"msg": f"{number:04}", "levelno": logging.INFO}))
-    cluster.restart()
+    fake.restart()
     logging.shutdown([weakref.ref(handler)])  # as dictConfig does
     handler.handle(logging.makeLogRecord({"msg": "\udc80", "levelno": logging.INFO}))
     handler.close()
-    assert cluster.values("logs") == [*(b"%04d" % number for number in range(10)), rb"\udc80"]
+    assert fake.values("logs") == [*(b"%04d" % number for number in range(10)), rb"\udc80"]
     assert handler.dropped == 15
     assert "15" in capsys.readouterr().err
 
 
-def test_the_handlers_own_event_loop_causes_no_errors_of_older_grpcio(cluster, caplog):
-    cluster.create("logs", 1)
-    handler = quorumlog.LogHandler("logs", cluster.bootstrap, flush_timeout=60)
-    with quorumlog.connect(cluster.bootstrap) as other, other.producer(linger=0) as producer:
+def test_the_handlers_own_event_loop_causes_no_errors_of_older_grpcio(fake, caplog):
+    fake.create("logs", 1)
+    handler = quorumlog.LogHandler("logs", fake.bootstrap, flush_timeout=60)
+    with quorumlog.connect(fake.bootstrap) as other, other.producer(linger=0) as producer:
         caplog.clear()
         for _ in range(30):
             handler.emit(logging.makeLogRecord({"msg": "line"}))
@@ -151,15 +151,15 @@ logging.info("last")
 
 
 @pytest.mark.slow
-def test_the_handler_flushes_at_exit_or_says_what_it_lost(cluster):
+def test_the_handler_flushes_at_exit_or_says_what_it_lost(fake):
     def run(seconds):
-        command = [sys.executable, "-c", PROGRAM, cluster.bootstrap, seconds]
+        command = [sys.executable, "-c", PROGRAM, fake.bootstrap, seconds]
         return subprocess.run(command, check=True, capture_output=True, text=True, timeout=100).stderr
 
-    cluster.create("logs", 1)
+    fake.create("logs", 1)
     assert "dropped" not in run("60")
-    assert messages(cluster) == ["child", "parent", "last"]
-    cluster.stop()
+    assert messages(fake) == ["child", "parent", "last"]
+    fake.stop()
     assert re.findall(r"dropped (\d)", run("0.05")) == ["1", "1", "2"]
 
 
@@ -198,13 +198,13 @@ uvicorn.run(Starlette(lifespan=lifespan), port=0, log_config=None)
     ],
     ids=["atexit", "uvicorn"],
 )
-def test_the_last_lines_are_shipped_or_reported(cluster, ending, lines):
+def test_the_last_lines_are_shipped_or_reported(fake, ending, lines):
     def run(seconds):
         command = [
             sys.executable,
             "-c",
             LATE_LINES + ending,
-            cluster.bootstrap.replace("127.0.0.1", "localhost"),
+            fake.bootstrap.replace("127.0.0.1", "localhost"),
             seconds,
         ]
         done = subprocess.run(command, check=False, capture_output=True, text=True, timeout=100)
@@ -213,8 +213,8 @@ def test_the_last_lines_are_shipped_or_reported(cluster, ending, lines):
 
     if ending:
         pytest.importorskip("uvicorn", minversion="0.29")  # older ones do not end by the signal
-    cluster.create("logs", 1)
+    fake.create("logs", 1)
     assert run("60") == ""
-    assert messages(cluster) == lines
-    cluster.stop()
+    assert messages(fake) == lines
+    fake.stop()
     assert re.findall(r"dropped (\d)", run("0.05"))[-1] == str(len(lines))

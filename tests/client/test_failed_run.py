@@ -11,10 +11,10 @@ from tests.harness.waiting import until, until_async
 
 
 @pytest.fixture
-def client(cluster, monkeypatch):
+def client(fake, monkeypatch):
     monkeypatch.setattr(membership, "COMMIT_SECONDS", 0.02)
-    cluster.create("orders", 2)
-    with quorumlog.connect(cluster.bootstrap) as client:
+    fake.create("orders", 2)
+    with quorumlog.connect(fake.bootstrap) as client:
         with client.producer() as producer:
             for partition in 0, 1:
                 producer.send_many("orders", [f"{partition}{letter}" for letter in "abc"], partition=partition)
@@ -40,9 +40,9 @@ def failing_at(value, handled):
 ALL_VALUES = [b"0a", b"0b", b"0c", b"1a", b"1b", b"1c"]
 
 
-def test_another_member_takes_over_from_a_task_that_nobody_awaits(cluster, client, caplog):
+def test_another_member_takes_over_from_a_task_that_nobody_awaits(fake, client, caplog):
     async def main():
-        async with quorumlog.aio.connect(cluster.bootstrap) as other:
+        async with quorumlog.aio.connect(fake.bootstrap) as other:
             first = other.consumer("orders", group="g", release_timeout=0.1)
             failing = asyncio.create_task(first.run(failing_at(b"0b", handled)))
             await until_async(lambda: errors(caplog))
@@ -58,7 +58,7 @@ def test_another_member_takes_over_from_a_task_that_nobody_awaits(cluster, clien
 
 
 @pytest.mark.parametrize("commit", ["after", "manual"])
-def test_the_next_read_rejoins(cluster, client, commit):
+def test_the_next_read_rejoins(fake, client, commit):
     handled = []
     lost = []
     options = {"group": "g", "stop": "latest", "commit": commit, "release_timeout": 0.1}
@@ -66,15 +66,15 @@ def test_the_next_read_rejoins(cluster, client, commit):
         for value in b"0b", b"0c":
             with pytest.raises(ConnectionError):
                 consumer.run(failing_at(value, handled))
-            until(lambda: not cluster.groups["g"].members)
+            until(lambda: not fake.groups["g"].members)
         consumer.run(failing_at(None, handled))
     assert sorted(handled) == ALL_VALUES
     assert len(lost) == (4 if commit == "after" else 0)  # two partitions, lost twice
 
 
-def test_a_consumer_that_is_read_again_or_cancelled_stays_however_slow_it_is(cluster, client, caplog):
+def test_a_consumer_that_is_read_again_or_cancelled_stays_however_slow_it_is(fake, client, caplog):
     async def main():
-        async with quorumlog.aio.connect(cluster.bootstrap) as other:
+        async with quorumlog.aio.connect(fake.bootstrap) as other:
             consumer = other.consumer("orders", group="g", release_timeout=0.1)
             with pytest.raises(ConnectionError):
                 await consumer.run(failing_at(b"0b", []))

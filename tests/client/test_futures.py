@@ -62,13 +62,13 @@ def test_a_failure_that_is_asked_for_again_and_again_has_the_traceback_of_the_la
     assert lengths == [2, 3, 2]
 
 
-def test_flush_returns_after_a_callback_that_raised(cluster: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
-    cluster.create("orders", 1)
-    cluster.hold_acks = asyncio.Event()
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+def test_flush_returns_after_a_callback_that_raised(fake: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
+    fake.create("orders", 1)
+    fake.hold_acks = asyncio.Event()
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
         future = producer.send("orders", b"v")
         future.add_done_callback(broken)
-        cluster.loop.call_soon_threadsafe(cluster.hold_acks.set)
+        fake.loop.call_soon_threadsafe(fake.hold_acks.set)
         producer.flush(timeout=20)
         assert future.result(20).offset == 0
     assert "ZeroDivisionError: in the callback" in caplog.text

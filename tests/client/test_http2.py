@@ -206,12 +206,12 @@ def test_a_call_does_not_wait_for_the_servers_settings():
     assert len(heard) == 1
 
 
-def test_the_client_survives_a_restart_of_the_nodes(cluster, monkeypatch):
+def test_the_client_survives_a_restart_of_the_nodes(fake, monkeypatch):
     monkeypatch.setattr("quorumlog.aio.rpc.channels.grpcio_can_run", lambda: False)
-    cluster.create("t", 1)
-    with quorumlog.connect(cluster.bootstrap) as client:
+    fake.create("t", 1)
+    with quorumlog.connect(fake.bootstrap) as client:
         producer, consumer = client.producer(), client.consumer("t")
         for value in (b"before", b"after"):
             producer.send("t", value).result(20)
             assert next(consumer).value == value
-            cluster.restart()
+            fake.restart()

@@ -37,14 +37,14 @@ def stored(cluster):
 
 
 @pytest.fixture
-def handler(cluster):
-    cluster.create("logs", 1)
-    made = quorumlog.LogHandler("logs", cluster.bootstrap, flush_timeout=60)
+def handler(fake):
+    fake.create("logs", 1)
+    made = quorumlog.LogHandler("logs", fake.bootstrap, flush_timeout=60)
     yield made
     made.close()
 
 
-def test_a_line_is_json_with_the_exception_and_the_extra_fields(cluster, handler):
+def test_a_line_is_json_with_the_exception_and_the_extra_fields(fake, handler):
     log = logging.Logger("shop.pay")  # noqa: LOG001 - outside the tree that other tests share
     log.addHandler(handler)
     try:
@@ -52,7 +52,7 @@ def test_a_line_is_json_with_the_exception_and_the_extra_fields(cluster, handler
     except KeyError:
         log.exception("order %d: café", 7, extra={"user": {"id": 3}}, stack_info=True)
     handler.flush()
-    [record] = stored(cluster)
+    [record] = stored(fake)
     line = parsed(record.value)
     assert datetime.fromisoformat(line["time"]).utcoffset() is not None
     assert datetime.fromisoformat(line.pop("time")).timestamp() == pytest.approx(record.timestamp, abs=0.002, rel=0)
@@ -160,7 +160,7 @@ def test_fields_of_the_program_replace_no_others():
         ({"format": "%(levelname)s:%(name)s:%(message)s"}, "WARNING:root:hello"),
     ],
 )
-def test_basic_config_replaces_json_only_with_a_format(cluster, handler, monkeypatch, options, expected):
+def test_basic_config_replaces_json_only_with_a_format(fake, handler, monkeypatch, options, expected):
     root = logging.RootLogger(logging.WARNING)
     with monkeypatch.context() as patch:
         patch.setattr(logging, "root", root)
@@ -168,11 +168,11 @@ def test_basic_config_replaces_json_only_with_a_format(cluster, handler, monkeyp
         logging.basicConfig(handlers=[handler, console], **options)
     root.warning("hello")
     handler.flush()
-    assert cluster.values("logs")[0].decode().startswith(expected)
+    assert fake.values("logs")[0].decode().startswith(expected)
     assert "{" not in console.stream.getvalue()
 
 
-def test_a_formatter_holds_behind_a_queue(cluster, handler):
+def test_a_formatter_holds_behind_a_queue(fake, handler):
     lines = queue.Queue()
     listener = logging.handlers.QueueListener(lines, handler)
     for formatter in None, logging.Formatter(logging.BASIC_FORMAT):
@@ -183,22 +183,22 @@ def test_a_formatter_holds_behind_a_queue(cluster, handler):
         )
         listener.stop()
     handler.flush()
-    default, own = cluster.values("logs")
+    default, own = fake.values("logs")
     assert parsed(default)["user"] == 3
     assert own.endswith(b":shop:m")
 
 
 @pytest.mark.parametrize("name", ["shop", lambda record: record.name])
-def test_dict_config_gives_a_key_headers_a_tag_and_a_formatter(cluster, name):
-    cluster.create("logs", 1)
-    options = {"class": "quorumlog.LogHandler", "topic": "logs", "bootstrap": cluster.bootstrap, "flush_timeout": 60}
+def test_dict_config_gives_a_key_headers_a_tag_and_a_formatter(fake, name):
+    fake.create("logs", 1)
+    options = {"class": "quorumlog.LogHandler", "topic": "logs", "bootstrap": fake.bootstrap, "flush_timeout": 60}
     options |= {"key": name, "headers": {"app": "cfg://app"}, "tag": name, "formatter": "plain"}
     config = {"app": "till", "formatters": {"plain": logging.Formatter()}, "handlers": {"topic": options}}
     configurator = logging.config.DictConfigurator(config)  # `dictConfig` would close pytest's handlers
     handler = configurator.configure_handler(configurator.config["handlers"]["topic"])
     handler.handle(logging.makeLogRecord({"msg": "m", "levelno": logging.INFO, "name": "shop"}))
     handler.close()
-    [record] = stored(cluster)
+    [record] = stored(fake)
     assert (record.key, record.value, record.headers) == (b"shop", b"m", (("app", b"till"), (TAG, b"shop")))
 
 
@@ -208,22 +208,22 @@ def test_a_bad_argument_is_refused_at_once(options):
         quorumlog.LogHandler("logs", "127.0.0.1:1", **options)
 
 
-def test_added_partitions_do_not_move_a_process(cluster):
+def test_added_partitions_do_not_move_a_process(fake):
     def log(key):
         handler.handle(logging.makeLogRecord({"msg": "x" * 20_000, "levelno": logging.INFO, "key": key}))
         handler.flush()
 
-    cluster.create("logs", 2)
-    handler = quorumlog.LogHandler("logs", cluster.bootstrap, key=lambda record: record.key, flush_timeout=60)
+    fake.create("logs", 2)
+    handler = quorumlog.LogHandler("logs", fake.bootstrap, key=lambda record: record.key, flush_timeout=60)
     log(None)
-    known = cluster.topics["logs"]
-    cluster.create("logs", 64)[:2] = known
+    known = fake.topics["logs"]
+    fake.create("logs", 64)[:2] = known
     inner = handler._producer()._producer
     handler._client._session.call(inner._cluster.refresh(["logs"], 60))
     for key in [None] * 10 + list("abcdef"):
         log(key)
     handler.close()
-    records = stored(cluster)
+    records = stored(fake)
     assert len({record.partition for record in records if record.key is None}) == 1
     assert max(record.partition for record in records) >= 2
 
@@ -245,11 +245,11 @@ os.wait()
 
 
 @pytest.mark.slow
-def test_each_process_has_its_lines_in_one_partition_in_order(cluster):
-    cluster.create("logs", 16)
-    subprocess.run([sys.executable, "-c", FORKING, cluster.bootstrap], check=True, timeout=100)
+def test_each_process_has_its_lines_in_one_partition_in_order(fake):
+    fake.create("logs", 16)
+    subprocess.run([sys.executable, "-c", FORKING, fake.bootstrap], check=True, timeout=100)
     numbers = defaultdict(list)
-    for record in stored(cluster):
+    for record in stored(fake):
         line = parsed(record.value)
         numbers[line["pid"], record.partition].append(line["number"])
     assert list(numbers.values()) == [list(range(600))] * 2

@@ -20,8 +20,8 @@ def streams_of(producer):
 
 
 @pytest.mark.parametrize("windows_are_full", [False, True])
-def test_a_small_request_overtakes_none_that_waits_to_be_written(cluster, monkeypatch, windows_are_full):
-    cluster.create("orders", 1)
+def test_a_small_request_overtakes_none_that_waits_to_be_written(fake, monkeypatch, windows_are_full):
+    fake.create("orders", 1)
     sizes = [1, DIRECT_BYTES_MAX + 1, 2, 3]
     try_write = Call.try_write
 
@@ -31,7 +31,7 @@ def test_a_small_request_overtakes_none_that_waits_to_be_written(cluster, monkey
         return False
 
     async def main():
-        async with aio.connect(cluster.bootstrap) as client, client.producer(linger=0) as producer:
+        async with aio.connect(fake.bootstrap) as client, client.producer(linger=0) as producer:
             await (await producer.send("orders", b""))
             if windows_are_full:
                 monkeypatch.setattr(Call, "try_write", refuse_once)
@@ -40,8 +40,8 @@ def test_a_small_request_overtakes_none_that_waits_to_be_written(cluster, monkey
                 producer._dispatcher._pump()  # one request each, before the writing task can run
 
     asyncio.run(main())
-    assert [len(value) for value in cluster.values("orders")] == [0, *sizes]
-    assert cluster.requests == [[1]] * 5, "a request out of order would have been refused, and sent again"
+    assert [len(value) for value in fake.values("orders")] == [0, *sizes]
+    assert fake.requests == [[1]] * 5, "a request out of order would have been refused, and sent again"
 
 
 def raise_error(_):
@@ -57,11 +57,11 @@ def block(_):
 
 
 @pytest.mark.parametrize("callback", [raise_error, raise_cancelled, block])
-def test_a_callback_that_raises_or_blocks_leaves_the_stream_and_other_callbacks_alone(cluster, callback):
-    cluster.create("orders", 4)
+def test_a_callback_that_raises_or_blocks_leaves_the_stream_and_other_callbacks_alone(fake, callback):
+    fake.create("orders", 4)
 
     async def main():
-        async with aio.connect(cluster.bootstrap) as client, client.producer() as producer:
+        async with aio.connect(fake.bootstrap) as client, client.producer() as producer:
             await (await producer.send("orders", b"first", partition=0))
             streams = streams_of(producer)
             futures = [await producer.send("orders", b"v", partition=partition) for partition in (0, 0, 2)]
@@ -77,33 +77,33 @@ def test_a_callback_that_raises_or_blocks_leaves_the_stream_and_other_callbacks_
     asyncio.run(main())
 
 
-def test_a_failure_to_write_at_once_ends_only_the_stream_and_the_record_is_sent_again(cluster, monkeypatch, caplog):
-    cluster.create("orders", 1)
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+def test_a_failure_to_write_at_once_ends_only_the_stream_and_the_record_is_sent_again(fake, monkeypatch, caplog):
+    fake.create("orders", 1)
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
         producer.send("orders", b"first").result(20)
         monkeypatch.setattr(Call, "try_write", lambda *_: 1 / 0)
         assert producer.send("orders", b"second").result(20).offset == 1
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_handlers_that_are_answered_together_send_their_next_records_together(cluster):
-    cluster.create("orders", 8)
+def test_handlers_that_are_answered_together_send_their_next_records_together(fake):
+    fake.create("orders", 8)
 
     async def handle(producer, partition):
         for _ in range(5):
             await (await producer.send("orders", b"v", partition=partition))
 
     async def main():
-        async with aio.connect(cluster.bootstrap) as client, client.producer(linger=60) as producer:
+        async with aio.connect(fake.bootstrap) as client, client.producer(linger=60) as producer:
             await (await producer.send("orders", b"first", partition=0))
             # These partitions have the same leader.
             await asyncio.gather(*(handle(producer, partition) for partition in (0, 2, 4, 6)))
 
     asyncio.run(main())
-    assert cluster.requests[1:] == [[1, 1, 1, 1]] * 5
+    assert fake.requests[1:] == [[1, 1, 1, 1]] * 5
 
 
 @pytest.mark.parametrize(("options", "waits"), [({}, True), ({"linger": 0.005}, False), ({"linger": "5ms"}, False)])
-def test_only_a_producer_without_a_linger_of_its_own_waits_for_answers(cluster, options, waits):
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer(**options) as producer:
+def test_only_a_producer_without_a_linger_of_its_own_waits_for_answers(fake, options, waits):
+    with quorumlog.connect(fake.bootstrap) as client, client.producer(**options) as producer:
         assert producer._producer._settings.waits_for_answers is waits

@@ -18,14 +18,14 @@ async def call(method, **arguments):
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_collected_rows_are_not_committed_and_leave_with_their_partition(cluster, blocking):
-    cluster.create("orders", 2)
+def test_collected_rows_are_not_committed_and_leave_with_their_partition(fake, blocking):
+    fake.create("orders", 2)
 
     def committed():
-        return {partition: offset for (_, partition), (offset, _) in cluster.groups["g"].committed.items()}
+        return {partition: offset for (_, partition), (offset, _) in fake.groups["g"].committed.items()}
 
     async def check(client):
-        async with quorumlog.aio.connect(cluster.bootstrap) as other:
+        async with quorumlog.aio.connect(fake.bootstrap) as other:
 
             async def send(partition, count):
                 await asyncio.to_thread(lambda: sender.send_many("orders", ["x"] * count, partition=partition).result())
@@ -50,5 +50,5 @@ def test_collected_rows_are_not_committed_and_leave_with_their_partition(cluster
             await call(first.commit)
             assert committed() == {kept: 9, 1 - kept: 2}
 
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as sender:
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as sender:
         asyncio.run(check(client))

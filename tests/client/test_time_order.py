@@ -62,21 +62,21 @@ def test_greater_disorder_is_counted_and_costs_no_record_and_no_memory(times):
     assert most_held < 2 * 3 * LOOKAHEAD_RECORDS
 
 
-def test_the_command_merges_topics_and_counts_matches(cluster, capfd):
-    cluster.create("a", 4)
-    cluster.create("b", 1)
+def test_the_command_merges_topics_and_counts_matches(fake, capfd):
+    fake.create("a", 4)
+    fake.create("b", 1)
     places = [("a", 0), ("a", 1), ("a", 2), ("b", 0)]
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+    with quorumlog.connect(fake.bootstrap) as client, client.producer() as producer:
         for number in [*range(1, 40), 0]:
             topic, partition = places[number % 4]
             producer.send(topic, str(number), partition=partition, timestamp=1_700_000_000 + number)
 
     def consume(*options):
-        assert main(["consume", "-b", cluster.bootstrap, "--time-order", *options]) == 0
+        assert main(["consume", "-b", fake.bootstrap, "--time-order", *options]) == 0
         return [int(line) for line in capfd.readouterr().out.split()]
 
     assert consume("a", "b") == list(range(40))
     assert consume("a", "b", "--text", "2", "-n", "4") == [2, 12, 20, 21]
     assert consume("a", "-p", "2", "-p", "1", "-p", "2", "-o", "-2") == [33, 34, 37, 38]
     assert consume("a", "b", "--text", "2", "--last", "2") == [29, 32]
-    assert main(["consume", "a", "-b", cluster.bootstrap, "--time-order", "-g", "readers"]) == 2
+    assert main(["consume", "a", "-b", fake.bootstrap, "--time-order", "-g", "readers"]) == 2

@@ -16,18 +16,18 @@ from tests.client import fake_cluster
 
 
 @pytest.mark.parametrize("version", ["0.6.0", "0.1.0", ""])
-def test_a_node_before_0_7_is_refused(cluster, monkeypatch, version):
+def test_a_node_before_0_7_is_refused(fake, monkeypatch, version):
     monkeypatch.setattr(fake_cluster, "VERSION", version)
     with pytest.raises(Fatal, match=r"0\.7 or later") as refused:
-        quorumlog.connect(cluster.bootstrap)
+        quorumlog.connect(fake.bootstrap)
     assert refused.value.code == "UNSUPPORTED_VERSION"
 
 
 @pytest.mark.parametrize("version", ["0.7.0", "0.10.0.dev1", "1.0"])
-def test_a_later_node_is_accepted(cluster, monkeypatch, version):
+def test_a_later_node_is_accepted(fake, monkeypatch, version):
     monkeypatch.setattr(fake_cluster, "VERSION", version)
-    cluster.create("logs", 1)
-    with quorumlog.connect(cluster.bootstrap) as client:
+    fake.create("logs", 1)
+    with quorumlog.connect(fake.bootstrap) as client:
         assert client.topics.describe("logs").name == "logs"
 
 

@@ -174,10 +174,10 @@ def test_a_program_waits_for_its_cluster_as_long_as_it_likes_and_is_told_why(clo
 
 
 def test_a_change_without_a_leader_of_the_metadata_says_so_and_who_is_missing(
-    cluster: FakeCluster, closed_address: str, capsys: pytest.CaptureFixture[str]
+    fake: FakeCluster, closed_address: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    cluster.refuse_changes = make_error(pb.NO_LEADER, "__cluster has no leader")
-    bootstrap = f"{closed_address},{cluster.addresses[0]}"
+    fake.refuse_changes = make_error(pb.NO_LEADER, "__cluster has no leader")
+    bootstrap = f"{closed_address},{fake.addresses[0]}"
     assert program.main(["topic", "create", "orders", "-b", bootstrap, "--timeout", "3"]) == 1
     *waiting, error, hint = capsys.readouterr().err.splitlines()
     words = f"__cluster has no leader; cannot connect to {closed_address}: Connection refused"
@@ -199,50 +199,50 @@ def test_a_node_that_keeps_silent_is_named_while_it_does(capsys: pytest.CaptureF
     ids=["send", "consume"],
 )
 def test_a_program_that_raises_what_it_is_told_ends_a_call_without_a_time_limit(
-    cluster: FakeCluster, wait: Callable[[quorumlog.Client], object]
+    fake: FakeCluster, wait: Callable[[quorumlog.Client], object]
 ) -> None:
     def give_up(wait: Wait) -> None:
         raise wait.cause
 
-    with quorumlog.connect(cluster.bootstrap, on_waiting=give_up) as client:
-        cluster.stop()
+    with quorumlog.connect(fake.bootstrap, on_waiting=give_up) as client:
+        fake.stop()
         with pytest.raises(ConnectionFailed):
             wait(client)
 
 
 @pytest.mark.parametrize("group", [None, "billing"])
 def test_what_goes_on_in_the_background_outlives_a_program_that_raises_what_it_is_told(
-    cluster: FakeCluster, group: str | None
+    fake: FakeCluster, group: str | None
 ) -> None:
-    cluster.create("orders", 1)
+    fake.create("orders", 1)
     raised = threading.Event()
 
     def give_up(wait: Wait) -> None:
         raised.set()
         raise wait.cause
 
-    with quorumlog.connect(cluster.bootstrap, on_waiting=give_up) as client:
+    with quorumlog.connect(fake.bootstrap, on_waiting=give_up) as client:
         producer, consumer = client.producer(), client.consumer("orders", group=group, start="earliest")
         producer.send("orders", b"before").result(10)
         assert next(consumer).value == b"before"
-        cluster.stop()
+        fake.stop()
         future = producer.send("orders", b"meanwhile")
         assert raised.wait(10)
-        cluster.restart()
+        fake.restart()
         assert future.result(20).offset == 1
         assert [record.value for record in consumer.poll(timeout=20)] == [b"meanwhile"]
 
 
-def test_a_partition_that_nobody_leads_is_named_by_whoever_waits_for_it(cluster: FakeCluster) -> None:
-    (partition,) = cluster.create("orders", 1)
+def test_a_partition_that_nobody_leads_is_named_by_whoever_waits_for_it(fake: FakeCluster) -> None:
+    (partition,) = fake.create("orders", 1)
     partition.leader = ""
     told: list[str] = []
 
     def listen(wait: Wait) -> None:
         told.append(wait.cause.message)
-        partition.leader = cluster.addresses[0]
+        partition.leader = fake.addresses[0]
 
-    with quorumlog.connect(cluster.bootstrap, on_waiting=listen) as client:
+    with quorumlog.connect(fake.bootstrap, on_waiting=listen) as client:
         with client.producer() as producer:
             assert producer.send("orders", b"v").result(20).offset == 0
         assert "no leader for orders[0]" in told
@@ -254,21 +254,21 @@ def test_a_partition_that_nobody_leads_is_named_by_whoever_waits_for_it(cluster:
 
 
 @pytest.mark.parametrize("trouble", ["none", "a late answer", "a broken stream"])
-def test_a_node_that_answers_is_not_called_down_in_an_election(cluster: FakeCluster, trouble: str) -> None:
-    _, partition = cluster.create("orders", 2)
+def test_a_node_that_answers_is_not_called_down_in_an_election(fake: FakeCluster, trouble: str) -> None:
+    _, partition = fake.create("orders", 2)
     hints: set[str] = set()
 
     def listen(wait: Wait) -> None:
         if "no leader for" in wait.cause.message:
             hints.add(wait.cause.hint)
-            partition.leader = cluster.addresses[1]
+            partition.leader = fake.addresses[1]
 
     if trouble == "a late answer":
-        cluster.hold_acks = asyncio.Event()
-        cluster.loop.call_soon_threadsafe(cluster.loop.call_later, 2 * STALLED_SECONDS, cluster.hold_acks.set)
+        fake.hold_acks = asyncio.Event()
+        fake.loop.call_soon_threadsafe(fake.loop.call_later, 2 * STALLED_SECONDS, fake.hold_acks.set)
     if trouble == "a broken stream":
-        cluster.lost_answers = 1
-    with quorumlog.connect(cluster.bootstrap, on_waiting=listen) as client:
+        fake.lost_answers = 1
+    with quorumlog.connect(fake.bootstrap, on_waiting=listen) as client:
         with client.producer() as producer:
             producer.send("orders", b"v", partition=1).result(20)
         partition.leader = ""

@@ -11,13 +11,13 @@ from quorumlog.core.consumer.fetcher import FetchCore
 WIDTH = 400
 
 
-def test_a_consumer_does_not_visit_all_partitions_for_each_one_that_it_hands_out(cluster, monkeypatch):
+def test_a_consumer_does_not_visit_all_partitions_for_each_one_that_it_hands_out(fake, monkeypatch):
     passes, fetches = [], FetchCore.fetches
     monkeypatch.setattr(FetchCore, "fetches", lambda core, now: passes.append(now) or fetches(core, now))
-    cluster.create("t", WIDTH)
+    fake.create("t", WIDTH)
 
     async def main():
-        async with quorumlog.aio.connect(cluster.bootstrap) as client:
+        async with quorumlog.aio.connect(fake.bootstrap) as client:
             async with client.producer() as producer:
                 for partition in range(WIDTH):
                     await producer.send("t", b"v", partition=partition)
@@ -28,7 +28,7 @@ def test_a_consumer_does_not_visit_all_partitions_for_each_one_that_it_hands_out
     assert len(passes) < WIDTH * 0.75
 
 
-def test_offsets_that_are_retried_singly_do_not_flood_a_node(cluster, monkeypatch):
+def test_offsets_that_are_retried_singly_do_not_flood_a_node(fake, monkeypatch):
     asking, counts, ask = set(), [], Cluster.ask_partition_leader
 
     async def counted(self, topic, partition, *more):
@@ -40,7 +40,7 @@ def test_offsets_that_are_retried_singly_do_not_flood_a_node(cluster, monkeypatc
 
     monkeypatch.setattr(Cluster, "ask_partition_leader", counted)
     monkeypatch.setattr(offsets, "_in_batches", AsyncMock(return_value={}))
-    cluster.create("t", 100)
-    with quorumlog.connect(cluster.bootstrap) as client:
+    fake.create("t", 100)
+    with quorumlog.connect(fake.bootstrap) as client:
         assert client.offsets("t") == dict.fromkeys(range(100), 0)
     assert max(counts) <= 64

@@ -2,14 +2,7 @@
 
 import pytest
 
-import quorumlog
 from tests.console.web import Http, chromium, console_address
-
-
-@pytest.fixture(scope="module")
-def client(cluster):
-    with quorumlog.connect(cluster.bootstrap) as client:
-        yield client
 
 
 @pytest.fixture

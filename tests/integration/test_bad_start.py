@@ -149,16 +149,16 @@ def test_data_folder_in_use(member: NodeProcess, tmp_path: Path) -> None:
         member.clean_up()
 
 
-def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: Cluster) -> None:
-    cluster.create_topic("wiped")
-    wiped, down = cluster.node(3), cluster.node(2)
+def test_wiped_folder_of_a_known_node_that_no_majority_admits(own_cluster: Cluster) -> None:
+    own_cluster.create_topic("wiped")
+    wiped, down = own_cluster.node(3), own_cluster.node(2)
     before = wiped.status()
     assert before is not None
     assert wiped.stop() == 0
     down.kill()
 
     def stands_still() -> bool:
-        replica = cluster.node(1).replica("__cluster", 0)
+        replica = own_cluster.node(1).replica("__cluster", 0)
         return replica is not None and not replica.leader_node_id
 
     until(stands_still, "nobody leads the metadata group")
@@ -173,7 +173,7 @@ def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: Cluster) 
         return [one for one in found if one.subject == "node 3"]
 
     # The wiped node says it of itself as the others say it of it: in the same words, which doctor shows once.
-    (told,) = until(lambda: problems(cluster.node(1)), "node 1 says what is wrong")
+    (told,) = until(lambda: problems(own_cluster.node(1)), "node 1 says what is wrong")
     (own,) = until(lambda: problems(wiped), "the wiped node says what is wrong")
     assert own == told
     status = wiped.status()
@@ -198,7 +198,7 @@ def test_wiped_folder_of_a_known_node_that_no_majority_admits(cluster: Cluster) 
     kept.rename(wiped.data)
     wiped.start()
     down.start()
-    cluster.until_ready()
+    own_cluster.until_ready()
     after = wiped.status()
     assert after is not None
     assert after.incarnation == before.incarnation

@@ -126,8 +126,8 @@ def test_a_lone_node_commits_the_acks_that_come_while_it_stops(make_cluster):
         assert stream.take(1)[0].offset == 2
 
 
-def test_orders_are_stored_once_and_handled_in_the_order_of_their_key_while_a_node_is_killed(cluster):
-    channels = [grpc.insecure_channel(node.client_address) for node in cluster.processes]
+def test_orders_are_stored_once_and_handled_in_the_order_of_their_key_while_a_node_is_killed(own_cluster):
+    channels = [grpc.insecure_channel(node.client_address) for node in own_cluster.processes]
     stubs = itertools.cycle(map(MessagingServiceStub, channels))
     handled = []  # the orders' numbers, with any redeliveries
     done = threading.Event()
@@ -154,7 +154,7 @@ def test_orders_are_stored_once_and_handled_in_the_order_of_their_key_while_a_no
         finally:
             requests.put(None)
 
-    cluster.create_topic("orders", partitions=6)
+    own_cluster.create_topic("orders", partitions=6)
     members = [threading.Thread(target=until_available, args=[consume]) for _ in range(2)]
     try:
         for member in members:
@@ -162,7 +162,7 @@ def test_orders_are_stored_once_and_handled_in_the_order_of_their_key_while_a_no
         for number in range(100):
             if number == 50:
                 until(lambda: handled)
-                cluster.processes[0].kill()
+                own_cluster.processes[0].kill()
             message = mp.Message(key=b"customer-%d" % (number % 10), value=b"%d" % number)
             request = mp.PublishRequest(topic="orders", messages=[message], request_id=f"order-{number}")
             until_available(lambda stub, request=request: stub.Publish(request, timeout=WAIT))
@@ -173,7 +173,7 @@ def test_orders_are_stored_once_and_handled_in_the_order_of_their_key_while_a_no
             channel.close()
         for member in members:
             member.join()
-    with cluster.connect() as client:
+    with own_cluster.connect() as client:
         assert sum(client.offsets("orders").values()) == 100
     first_deliveries = dict.fromkeys(handled)
     by_customer = sorted(first_deliveries, key=lambda number: number % 10)

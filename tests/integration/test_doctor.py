@@ -21,15 +21,15 @@ def doctor(node: NodeProcess, code: int) -> list[str]:
     return quorumlog("doctor", node=node, code=code)
 
 
-def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: Cluster) -> None:
-    cluster.create_topic("events", PARTITIONS)
-    groups = len(cluster.node(1).status().replicas)  # type: ignore[union-attr]
-    cluster.until_ready()
-    assert doctor(cluster.node(1), 0) == [
+def test_healthy_then_a_dead_node_then_a_dead_majority(own_cluster: Cluster) -> None:
+    own_cluster.create_topic("events", PARTITIONS)
+    groups = len(own_cluster.node(1).status().replicas)  # type: ignore[union-attr]
+    own_cluster.until_ready()
+    assert doctor(own_cluster.node(1), 0) == [
         f"healthy: the 3 nodes of the cluster and their {3 * groups} replicas have no problems; feature level {NEWEST}"
     ]
 
-    survivor, second, third = cluster.processes
+    survivor, second, third = own_cluster.processes
     third.kill()
 
     def heals() -> bool:
@@ -86,8 +86,8 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(cluster: Cluster) -> None
     assert overview[-2:] == [problem, fix]
 
 
-def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(cluster: Cluster) -> None:
-    survivor, down, wiped = cluster.processes
+def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(own_cluster: Cluster) -> None:
+    survivor, down, wiped = own_cluster.processes
     wiped.kill()
     down.kill()
     shutil.rmtree(wiped.data)

@@ -168,9 +168,9 @@ def test_full_disk_ends_one_node_and_loses_nothing(cramped: Cluster, small_disk:
 
 @either_role
 @pytest.mark.sweep(quick=1)
-def test_writes_that_fail_end_one_node_and_lose_nothing(cluster: Cluster, leads: bool) -> None:
+def test_writes_that_fail_end_one_node_and_lose_nothing(own_cluster: Cluster, leads: bool) -> None:
     """As above wherever it runs: files of node 1 may grow no further, which its database meets like a full disk."""
-    node = cluster.node(1)
+    node = own_cluster.node(1)
 
     def forbid_growth() -> None:
         files = [path for path in node.data.rglob("*") if path.is_file()]
@@ -179,7 +179,7 @@ def test_writes_that_fail_end_one_node_and_lose_nothing(cluster: Cluster, leads:
         resource.prlimit(node.pid, resource.RLIMIT_FSIZE, (limit, hard))
 
     # The limit is that of the process, and ends with it.
-    fail_writes(cluster, leads, forbid_growth, "File too large", lambda: None, data=node.data)
+    fail_writes(own_cluster, leads, forbid_growth, "File too large", lambda: None, data=node.data)
 
 
 def fail_writes(

@@ -122,13 +122,13 @@ def test_a_job_that_follows_a_killed_member_reads_all_partitions_before_it_stops
         assert sorted(record.partition for record in job if record.value == b"1") == list(range(PARTITIONS))
 
 
-def test_committed_offsets_survive_the_coordinator(cluster: Cluster) -> None:
+def test_committed_offsets_survive_the_coordinator(own_cluster: Cluster) -> None:
     topic = group = "coordinator-dies"
-    cluster.create_topic(topic, PARTITIONS)
-    produce(cluster, topic, range(SOME))
+    own_cluster.create_topic(topic, PARTITIONS)
+    produce(own_cluster, topic, range(SOME))
 
     async def consume(count: int) -> list[tuple[int, int]]:
-        async with aio.connect(cluster.bootstrap) as client, client.consumer(topic, group=group) as consumer:
+        async with aio.connect(own_cluster.bootstrap) as client, client.consumer(topic, group=group) as consumer:
             seen = []
             async for record in consumer:
                 seen.append((record.partition, record.offset))
@@ -138,13 +138,13 @@ def test_committed_offsets_survive_the_coordinator(cluster: Cluster) -> None:
             return seen
 
     first = asyncio.run(consume(100))
-    coordinator = cluster.coordinator(group)
+    coordinator = own_cluster.coordinator(group)
     coordinator.kill()
     second = asyncio.run(consume(PARTITIONS * SOME - 100))
     whole = {(partition, offset) for partition in range(PARTITIONS) for offset in range(SOME)}
     assert len(first) + len(second) == len(whole)
     assert set(first) | set(second) == whole, "nothing twice, nothing skipped, though another node coordinates now"
-    assert cluster.coordinator(group) is not coordinator
+    assert own_cluster.coordinator(group) is not coordinator
 
 
 @pytest.mark.main_path

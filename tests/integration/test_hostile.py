@@ -36,13 +36,13 @@ pytestmark = [
 
 
 @contextmanager
-def consuming(cluster: Cluster) -> Iterator[dict[int, bytes | None]]:
+def consuming(own_cluster: Cluster) -> Iterator[dict[int, bytes | None]]:
     """What a member of a group has read, by offset."""
     read: dict[int, bytes | None] = {}
     stopping = threading.Event()
 
     def run() -> None:
-        with quorumlog.connect(cluster.bootstrap) as client, client.consumer("legal", group="legal") as consumer:
+        with quorumlog.connect(own_cluster.bootstrap) as client, client.consumer("legal", group="legal") as consumer:
             while not stopping.is_set():
                 read.update((record.offset, record.value) for record in consumer.poll(timeout=0.1))
 

@@ -72,11 +72,11 @@ def test_all_nodes_killed_at_once_and_started_again(shared: Cluster) -> None:
         assert status.state == "member", "a killed process alone never leads to REPAIR"
 
 
-def test_a_producer_that_cannot_begin_without_a_majority_says_so(cluster: Cluster) -> None:
-    cluster.create_topic("t")
-    for node in cluster.processes:
+def test_a_producer_that_cannot_begin_without_a_majority_says_so(own_cluster: Cluster) -> None:
+    own_cluster.create_topic("t")
+    for node in own_cluster.processes:
         node.kill()
-    alone = cluster.node(1)
+    alone = own_cluster.node(1)
     alone.start()  # it has no producer ids left to hand out
     alone.until_waiting()
     with (

@@ -59,12 +59,12 @@ def wipe(node: NodeProcess) -> None:
     shutil.rmtree(node.data)
 
 
-def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(cluster: Cluster) -> None:
-    cluster.create_topic(TOPIC, PARTITIONS)
-    until_settled(cluster)
-    victim = cluster.node(3)
+def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(own_cluster: Cluster) -> None:
+    own_cluster.create_topic(TOPIC, PARTITIONS)
+    until_settled(own_cluster)
+    victim = own_cluster.node(3)
     incarnations = set()
-    with Stream(cluster, TOPIC, PARTITIONS) as stream:
+    with Stream(own_cluster, TOPIC, PARTITIONS) as stream:
         for _ in range(2):
             before = victim.status()
             assert before is not None
@@ -75,15 +75,17 @@ def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(cluster
             stream.until_more(SOME)
             victim.start()
             until_member(victim)
-            until_settled(cluster)
+            until_settled(own_cluster)
             stream.until_more(SOME)
-            voters = until(lambda: votes(cluster, 3), "node 3 votes in the metadata group again", seconds=MOVE_SECONDS)
+            voters = until(
+                lambda: votes(own_cluster, 3), "node 3 votes in the metadata group again", seconds=MOVE_SECONDS
+            )
             assert voters == [1, 2, 3]
     after = victim.status()
     assert after is not None
     assert len(incarnations | {after.incarnation}) == 3
-    assert placed(cluster) == [[1, 2, 3]] * PARTITIONS
-    check_everywhere(cluster, TOPIC, PARTITIONS, stream.acks)
+    assert placed(own_cluster) == [[1, 2, 3]] * PARTITIONS
+    check_everywhere(own_cluster, TOPIC, PARTITIONS, stream.acks)
 
 
 def votes(cluster: Cluster, node_id: int) -> list[int] | None:
@@ -93,8 +95,8 @@ def votes(cluster: Cluster, node_id: int) -> list[int] | None:
     )
 
 
-def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(cluster: Cluster) -> None:
-    victim = cluster.node(2)
+def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(own_cluster: Cluster) -> None:
+    victim = own_cluster.node(2)
     victim.kill()
     aside = victim.data.with_name("former")
     victim.data.rename(aside)
@@ -115,10 +117,10 @@ def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(clust
 
 
 @pytest.mark.timeout(300)
-def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(cluster: Cluster) -> None:
-    cluster.create_topic(TOPIC, PARTITIONS)
-    until_settled(cluster)
-    victim = cluster.node(3)
+def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(own_cluster: Cluster) -> None:
+    own_cluster.create_topic(TOPIC, PARTITIONS)
+    until_settled(own_cluster)
+    victim = own_cluster.node(3)
     victim.kill()
     wipe(victim)
     unseen = NodeProcess(3, victim.data.with_name("unseen"))
@@ -131,10 +133,10 @@ def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitte
     def heal() -> None:
         victim.start()
         until_member(victim)
-        until_settled(cluster)
-        until(lambda: votes(cluster, 3), "node 3 votes in the metadata group again", seconds=MOVE_SECONDS)
+        until_settled(own_cluster)
+        until(lambda: votes(own_cluster, 3), "node 3 votes in the metadata group again", seconds=MOVE_SECONDS)
 
-    with Stream(cluster, TOPIC, PARTITIONS) as stream:
+    with Stream(own_cluster, TOPIC, PARTITIONS) as stream:
         shutil.copytree(unseen.data, victim.data)
         heal()
         stream.until_more(SOME)
@@ -145,57 +147,59 @@ def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitte
         victim.wait()
         assert "an older copy of its data folder" in victim.output()
         heal()
-    check_everywhere(cluster, TOPIC, PARTITIONS, stream.acks)
+    check_everywhere(own_cluster, TOPIC, PARTITIONS, stream.acks)
 
 
 @pytest.mark.timeout(300)
-def test_a_node_is_added_takes_its_share_and_another_one_goes(cluster: Cluster, tmp_path: Path) -> None:
-    cluster.create_topic(TOPIC, PARTITIONS)
-    until_settled(cluster)
-    with Stream(cluster, TOPIC, PARTITIONS) as stream:
+def test_a_node_is_added_takes_its_share_and_another_one_goes(own_cluster: Cluster, tmp_path: Path) -> None:
+    own_cluster.create_topic(TOPIC, PARTITIONS)
+    until_settled(own_cluster)
+    with Stream(own_cluster, TOPIC, PARTITIONS) as stream:
         stream.until_more(SOME)
-        fourth = spare(cluster, tmp_path, 4)
-        added = ask(cluster, lambda admin: admin.AddNode(pb.AddNodeRequest(address=fourth.peer_address), timeout=10.0))
+        fourth = spare(own_cluster, tmp_path, 4)
+        added = ask(
+            own_cluster, lambda admin: admin.AddNode(pb.AddNodeRequest(address=fourth.peer_address), timeout=10.0)
+        )
         assert added.node.node_id == 4
         # At once: the new node has not been heard of as a member yet, and what moves waits for it.
-        drained = ask(cluster, lambda admin: admin.DrainNode(pb.DrainNodeRequest(node_id=1), timeout=10.0))
+        drained = ask(own_cluster, lambda admin: admin.DrainNode(pb.DrainNodeRequest(node_id=1), timeout=10.0))
         assert len(drained.changes) == PARTITIONS + 16
-        until_settled(cluster)
-        assert placed(cluster) == [[2, 3, 4]] * PARTITIONS
-        until(lambda: votes(cluster, 4), "node 4 votes in the metadata group", seconds=MOVE_SECONDS)
-        until(lambda: removed(cluster, 1), "node 1 is not in use any more", seconds=MOVE_SECONDS)
+        until_settled(own_cluster)
+        assert placed(own_cluster) == [[2, 3, 4]] * PARTITIONS
+        until(lambda: votes(own_cluster, 4), "node 4 votes in the metadata group", seconds=MOVE_SECONDS)
+        until(lambda: removed(own_cluster, 1), "node 1 is not in use any more", seconds=MOVE_SECONDS)
         stream.until_more(SOME)
-    former = cluster.node(1)
+    former = own_cluster.node(1)
     until(lambda: (former.status() or pb.StatusResponse()).state == "removed", "node 1 says that it was removed")
-    everybody = Program(cluster.bootstrap)  # which begins with node 1
+    everybody = Program(own_cluster.bootstrap)  # which begins with node 1
     assert [node["node_id"] for node in everybody.json("cluster", "status")["nodes"]] == [2, 3, 4]
     refused = Program(former.client_address).run("cluster", "status", code=1).stderr
     assert "node 1 is not a member any more" in refused
     assert "connect to another node of the cluster" in refused
     former.stop()
-    cluster.processes.remove(former)
-    check_everywhere(cluster, TOPIC, PARTITIONS, stream.acks)
-    status = cluster.processes[0].status()
+    own_cluster.processes.remove(former)
+    check_everywhere(own_cluster, TOPIC, PARTITIONS, stream.acks)
+    status = own_cluster.processes[0].status()
     assert status is not None
     assert sorted(node.node_id for node in status.nodes) == [2, 3, 4]
 
 
 def test_a_cluster_whose_nodes_all_have_new_addresses_comes_together_when_told_where_they_are(
-    cluster: Cluster,
+    own_cluster: Cluster,
 ) -> None:
-    cluster.create_topic(TOPIC)
-    for node in cluster.processes:
+    own_cluster.create_topic(TOPIC)
+    for node in own_cluster.processes:
         node.stop()
-    for node in cluster.processes:
+    for node in own_cluster.processes:
         client, peer = free_ports(2)
         node.client_address, node.peer_address = f"127.0.0.1:{client}", f"127.0.0.1:{peer}"
         node.configure()
         node.start()
         node.until_waiting()
-    program = Program(cluster.node(1).client_address)
-    for node in cluster.processes[1:]:
+    program = Program(own_cluster.node(1).client_address)
+    for node in own_cluster.processes[1:]:
         assert "is a member" in program.lines("cluster", "add", node.peer_address)[0]
-    cluster.until_ready()
+    own_cluster.until_ready()
 
 
 def removed(cluster: Cluster, node_id: int) -> bool:
@@ -224,14 +228,19 @@ def test_everything_is_evened_out_over_an_added_node(make_cluster: MakeCluster, 
     assert sorted(replicas) == [[1], [1], [2], [2]]
 
 
-def test_a_node_that_is_no_node_or_another_clusters_is_not_added(cluster: Cluster, make_cluster: MakeCluster) -> None:
+def test_a_node_that_is_no_node_or_another_clusters_is_not_added(
+    own_cluster: Cluster, make_cluster: MakeCluster
+) -> None:
     other = make_cluster(nodes=1).up()
     for address, said in (
         (other.processes[0].peer_address, "belongs to cluster"),
         (f"127.0.0.1:{free_ports(1)[0]}", "nothing listens"),
     ):
         with pytest.raises(grpc.RpcError, match=said):
-            ask(cluster, lambda admin, address=address: admin.AddNode(pb.AddNodeRequest(address=address), timeout=20.0))  # type: ignore[misc]
+            ask(
+                own_cluster,
+                lambda admin, address=address: admin.AddNode(pb.AddNodeRequest(address=address), timeout=20.0),
+            )  # type: ignore[misc]
 
 
 def test_two_replicas_are_warned_of_with_a_command_that_adds_the_third(make_cluster: MakeCluster) -> None:
@@ -316,11 +325,11 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
 
 
 def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_replicas_come(
-    cluster: Cluster,
+    own_cluster: Cluster,
 ) -> None:
-    cluster.create_topic(TOPIC, 1)
-    until_settled(cluster)
-    program = Program(cluster.bootstrap)
+    own_cluster.create_topic(TOPIC, 1)
+    until_settled(own_cluster)
+    program = Program(own_cluster.bootstrap)
     refused = program.run("cluster", "drain", 2, code=1).stderr
     assert "partition 0 of topic 'orders'" in refused
     assert f"quorumlog cluster reassign {TOPIC} 0 --to 1,3" in refused or "--to 3,1" in refused
@@ -328,23 +337,25 @@ def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_rep
     program.run("cluster", "drain", 2)
     assert program.lines("cluster", "drain", 2, "--end") == ["node 2 is eligible for replicas again"]
     program.run("cluster", "reassign", TOPIC, 0, "--to", "1,2,3")
-    assert placed(cluster) == [[1, 2, 3]]
+    assert placed(own_cluster) == [[1, 2, 3]]
     program.run("cluster", "transfer", TOPIC, 0, "--to", 2, "--dry-run")
     assert "has no replica" in program.run("cluster", "transfer", TOPIC, 0, "--to", 9, "--dry-run", code=1).stderr
 
 
-def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(cluster: Cluster, tmp_path: Path) -> None:
-    cluster.create_topic(TOPIC)
-    until_settled(cluster)
-    behind, program = cluster.node(3), Program(cluster.node(1).client_address)
+def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
+    own_cluster: Cluster, tmp_path: Path
+) -> None:
+    own_cluster.create_topic(TOPIC)
+    until_settled(own_cluster)
+    behind, program = own_cluster.node(3), Program(own_cluster.node(1).client_address)
     behind.stop()
-    forgotten = spare(cluster, tmp_path, 4)
+    forgotten = spare(own_cluster, tmp_path, 4)
     program.run("cluster", "add", forgotten.peer_address)
     program.run("cluster", "reassign", TOPIC, "0", "--to", "4")
     with quorumlog.connect(forgotten.client_address) as client, client.producer() as producer:
         producer.send(TOPIC, b"only here").result()
     for node_id in (1, 2, 4):
-        cluster.node(node_id).stop()
+        own_cluster.node(node_id).stop()
 
     def recover_from(node: NodeProcess) -> None:
         node.start()
@@ -366,20 +377,20 @@ def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(clust
     assert program.lines("consume", TOPIC, "-o", "start", "-n", "1") == ["only here"]
 
 
-def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: Cluster) -> None:
-    cluster.create_topic(TOPIC, PARTITIONS)
-    cluster.create_topic("Single", 2, replicas=1)  # by name it comes before __cluster
-    until_settled(cluster)
-    survivor = cluster.node(1)
+def test_all_that_has_lost_its_majority_is_recovered_by_one_command(own_cluster: Cluster) -> None:
+    own_cluster.create_topic(TOPIC, PARTITIONS)
+    own_cluster.create_topic("Single", 2, replicas=1)  # by name it comes before __cluster
+    until_settled(own_cluster)
+    survivor = own_cluster.node(1)
     program, recover = Program(survivor.client_address), ("cluster", "recover", "--all")
     program.run("cluster", "reassign", "Single", 0, "--to", 1)
     program.run("cluster", "reassign", "Single", 1, "--to", 2)
     assert program.lines(*recover, "--accept-loss")[0].startswith("nothing to recover")
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+    with quorumlog.connect(own_cluster.bootstrap) as client, client.producer() as producer:
         producer.send(TOPIC, b"before", partition=0)
     until(lambda: (survivor.replica(TOPIC, 0) or pb.ReplicaStatus()).high_watermark == 1, "node 1 has it")
     for node_id in (2, 3):
-        cluster.node(node_id).kill()
+        own_cluster.node(node_id).kill()
 
     def led() -> list[str]:
         status = survivor.status()
@@ -404,20 +415,20 @@ def test_all_that_has_lost_its_majority_is_recovered_by_one_command(cluster: Clu
 
 
 def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its_identity(
-    cluster: Cluster,
+    own_cluster: Cluster,
 ) -> None:
-    cluster.create_topic(TOPIC, replicas=1)
-    until_settled(cluster)
+    own_cluster.create_topic(TOPIC, replicas=1)
+    until_settled(own_cluster)
     values = [b"%d " % number + b"x" * 10_000 for number in range(1000)]  # more than one slice
-    with quorumlog.connect(cluster.bootstrap) as client, client.producer() as producer:
+    with quorumlog.connect(own_cluster.bootstrap) as client, client.producer() as producer:
         producer.send_many(TOPIC, values=values)
-    node = cluster.leader_process(TOPIC)
+    node = own_cluster.leader_process(TOPIC)
     node.kill()
     (node.data / "identity").unlink()
     node.start()
     until_member(node)
 
-    program, recover = Program(cluster.bootstrap), ("cluster", "recover", TOPIC, 0)
+    program, recover = Program(own_cluster.bootstrap), ("cluster", "recover", TOPIC, 0)
     assert "--quarantine checks a node's quarantined data" in program.run(*recover, code=2).stderr
     assert "name the node: --from NODE_ID" in program.run(*recover, "--quarantine", code=2).stderr
     assert "node 9 is not a member" in program.run(*recover, "--from", 9, "--quarantine", code=2).stderr
@@ -425,9 +436,9 @@ def test_the_only_replica_is_taken_out_of_the_quarantine_of_a_node_that_lost_its
     assert told[0].startswith(f"{TOPIC}[0] would be recovered from quarantine/0001-wiped of node {node.node_id}")
     named = ("--from", node.node_id, "--quarantine", "quarantine/0001-wiped")
     assert program.json(*recover, *named, "--accept-loss")["recovered"]
-    until_settled(cluster)
+    until_settled(own_cluster)
     assert not (node.data / "retrieving").exists()
 
     node.kill()
     node.start()
-    assert [record.value for record in cluster.leader_process(TOPIC).read(TOPIC, 0, len(values))] == values
+    assert [record.value for record in own_cluster.leader_process(TOPIC).read(TOPIC, 0, len(values))] == values

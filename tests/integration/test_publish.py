@@ -34,11 +34,11 @@ def test_messages_get_the_trace_context_of_their_call(shared):
             assert stream.take(1)[0].message.headers == {"traceparent": traceparent.encode()}
 
 
-def test_any_node_stores_a_request_once_or_says_whether_to_repeat_it(cluster):
-    first, second, third = cluster.processes
-    with cluster.connect() as client:
+def test_any_node_stores_a_request_once_or_says_whether_to_repeat_it(own_cluster):
+    first, second, third = own_cluster.processes
+    with own_cluster.connect() as client:
         client.topics.create("t", partitions=3)
-        assert [publish(node) for node in cluster.processes] == [Code.OK] * 3
+        assert [publish(node) for node in own_cluster.processes] == [Code.OK] * 3
         assert publish(first, topic="absent") == Code.NOT_FOUND
         # A message that is too large, and too many messages.
         assert publish(first, messages=[Message(), Message(value=bytes(2 << 20))]) == Code.INVALID_ARGUMENT

@@ -18,12 +18,6 @@ def cluster():
 
 
 @pytest.fixture(scope="module")
-def client(cluster):
-    with cluster.connect() as connected:
-        yield connected
-
-
-@pytest.fixture(scope="module")
 def postgres():
     with Postgres() as server:
         yield server
