@@ -24,8 +24,8 @@ LOCKED := $(call stamp,$(NEEDED_LOCK))
 INSTALLED := .venv/.installed-$(TREE_HASH)
 
 # Tests of real processes mostly wait and have time limits, so they run together, apart from CPU-bound tests.
-PROCESSES := tests/amqp tests/celery tests/compat tests/console tests/definitions tests/django tests/docs \
-	tests/integration tests/kafka tests/packaging tests/queues tests/security tests/setup tests/sql
+PROCESSES := tests/node/listeners/amqp tests/integrations/celery tests/compat tests/console tests/tools/definitions tests/integrations/django tests/docs \
+	tests/node/listeners/kafka tests/packaging tests/client/queues tests/node/security tests/node/setup tests/client/sql
 # Tests under virtual time cannot tell how busy the machine is: they run on the CPU time that the others leave idle.
 SIMULATED := tests/outages $(patsubst %,tests/chaos/test_%.py,detection outrun search stories) tests/simulation tests/raft
 
@@ -129,12 +129,13 @@ test-in-real-time: setup
 CLIENT_TESTS := $(patsubst %,tests/proto/test_%.py,batch columns errors items rows) \
 	$(patsubst %,tests/client/test_%.py,asking codecs consuming detached encoding producing) \
 	tests/packaging/test_versions.py::test_the_client_works_with_a_real_node
-EXTRAS_TESTS := $(patsubst %,tests/client/test_%.py,arrow cron mirror_wire schema_writers top) tests/proto/test_compression.py \
-	tests/security/test_tokens.py tests/console/test_schemas.py::test_each_format_is_read_everywhere \
-	tests/client/test_schema_tools.py::test_confluents_deserializers_read_what_the_codec_writes \
-	$(patsubst %,tests/registry/formats/test_%.py,avro json_schema protobuf) \
+EXTRAS_TESTS := $(patsubst %,tests/client/test_%.py,arrow cron schema_writers) tests/proto/test_compression.py \
+	tests/cli/test_top.py tests/tools/mirror/test_wire.py \
+	tests/node/security/test_tokens.py tests/console/test_schemas.py::test_each_format_is_read_everywhere \
+	tests/cli/test_schema_tools.py::test_confluents_deserializers_read_what_the_codec_writes \
+	$(patsubst %,tests/tools/registry/formats/test_%.py,avro json_schema protobuf) \
 	tests/packaging/test_versions.py::test_every_module_finds_the_names_that_it_imports \
-	$(addprefix tests/integration/test_telemetry.py::test_,records_calls_and_errors_are_counted \
+	$(addprefix tests/node/telemetry/test_telemetry.py::test_,records_calls_and_errors_are_counted \
 		a_failure_is_logged_with_the_trace_that_plain_rows_have_named)
 
 test-oldest: setup ## the demo, and short tests of the client and the extras at the lowest versions that they allow
@@ -155,12 +156,12 @@ PROVIDER := .tools/oidc-provider
 .PHONY: oidc-provider
 oidc-provider: ## install the identity provider for the slow tests of single sign-on; needs Node.js 26
 	mkdir -p $(PROVIDER)
-	cp tests/security/provider/package*.json $(PROVIDER)
+	cp tests/node/security/provider/package*.json $(PROVIDER)
 	cd $(PROVIDER) && npm ci --ignore-scripts --no-audit --no-fund
 
 test-newest: setup $(NEWEST)/.installed ## short tests of the client on Python 3.15; needs micromamba
 	.ci/test-python $(CURDIR)/$(NEWEST)/bin/python .ci/newest.lock $(CLIENT_TESTS) \
-		$(patsubst %,tests/client/test_%.py,cli_arguments lifetime portal)
+		$(patsubst %,tests/client/test_%.py,lifetime portal) tests/cli/test_arguments.py
 
 lint-ci: $(ACTIONLINT)/.installed $(BUF)/.installed ## check the GitHub workflows and messaging.proto; needs micromamba
 	$(ACTIONLINT)/bin/actionlint .github/workflows/*.yml
@@ -206,7 +207,7 @@ fuzz fuzz-quick: setup
 	PYTHONHASHSEED=0 $(FUZZ_ENV) $(BIN)/python -m dev.fuzz $(FUZZ) $(if $(SEED),--seed $(SEED)) $(TARGETS)
 
 hostile: setup ## a node with 512 MiB, alone and as one of three, under each attack and under all at once; ten minutes
-	QUORUMLOG_HOSTILE_LONG=1 $(BIN)/pytest -s -o faulthandler_timeout=0 tests/integration/test_hostile.py
+	QUORUMLOG_HOSTILE_LONG=1 $(BIN)/pytest -s -o faulthandler_timeout=0 tests/node/net/test_hostile.py
 
 # A run that is invalid (exit code 4) proves nothing, as when the machine was busy: another one is made, with the next seed.
 # `mixed` runs apart: the topics that `metadata` deletes would slow its backups down.

@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 from quorumlog.archive.chain import Chain
 from quorumlog.archive.location import open_store
 from quorumlog.archive.names import ChainId
-from tests.archive.files import write_chain
 from tests.harness.cluster import Cluster
+from tests.tools.archiver.files import write_chain
 
 
 def log_lines(count):

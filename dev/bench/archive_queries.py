@@ -18,7 +18,7 @@ from quorumlog.archive.chain import Chain
 from quorumlog.archive.location import open_store
 from quorumlog.tools.archiver.iceberg.pointer import read_pointer, table_folder
 from quorumlog.tools.archiver.iceberg.table import Table
-from tests.archive.files import CHAIN, next_file
+from tests.tools.archiver.files import CHAIN, next_file
 
 END = datetime(2026, 12, 20, 0, 30, tzinfo=UTC)
 HOUR = END.replace(minute=0) - timedelta(hours=36)

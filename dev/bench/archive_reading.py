@@ -20,9 +20,9 @@ from quorumlog.archive.chain import Chain
 from quorumlog.archive.history import History
 from quorumlog.archive.links import Stage
 from quorumlog.archive.location import open_store
-from tests.archive.files import CHAIN, next_file
 from tests.harness.cluster import Cluster
-from tests.integration.s3 import BUCKET, log_in, seaweedfs
+from tests.harness.s3 import BUCKET, log_in, seaweedfs
+from tests.tools.archiver.files import CHAIN, next_file
 
 FILE_RECORDS = 100
 

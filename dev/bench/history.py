@@ -2,7 +2,7 @@
 
 Two topics of 12 partitions have the same records: one in the cluster, and one only in the archive. Each figure is a
 ratio, at two sizes a factor of ten apart. The nodes restart before each replay, so it finds nothing in their caches.
-Linux only; it needs SeaweedFS, as tests/integration/s3.py does.
+Linux only; it needs SeaweedFS, as tests/harness/s3.py does.
 """
 
 import argparse
@@ -25,8 +25,8 @@ import pytest
 from dev.bench.archive import archive, log_lines
 from quorumlog.archive.location import open_store
 from tests.harness.cluster import Cluster
+from tests.harness.s3 import BUCKET, log_in, seaweedfs
 from tests.harness.waiting import until
-from tests.integration.s3 import BUCKET, log_in, seaweedfs
 
 PARTITIONS = 12
 REQUEST_SECONDS = 0.05

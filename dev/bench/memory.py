@@ -22,9 +22,9 @@ from unittest.mock import patch
 import quorumlog
 from dev.bench.memory_loads import Site, records, visitors
 from tests.harness.cluster import Cluster
+from tests.harness.collector import Collector, get
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
-from tests.integration.collector import Collector, get
 
 LOADS = {"records": records, "visitors": visitors}
 ROWS = 20

@@ -20,7 +20,7 @@ from quorumlog.proto import messaging_pb2 as mp
 from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT
-from tests.mqtt.clients import Device
+from tests.node.mqtt.clients import Device
 
 PASSWORD = "a long password"
 VISITORS_AT_ONCE = 4

@@ -16,7 +16,7 @@ from dev.bench.compare.processes import end, spawn
 from dev.bench.compare.procfs import cpu_seconds, rss_megabytes
 from quorumlog.proto.client_pb2 import StatusRequest
 from quorumlog.proto.client_pb2_grpc import AdminStub
-from tests.kafka.real import OneKafka, RealKafka
+from tests.node.listeners.kafka.real import OneKafka, RealKafka
 
 PROGRAM = [sys.executable, "-m", "quorumlog"]
 

@@ -9,7 +9,7 @@ import time
 from dev.bench.mqtt import Broker
 from quorumlog.cli.main import main
 from quorumlog.testing import LocalCluster
-from tests.mqtt.clients import Device
+from tests.node.mqtt.clients import Device
 
 CHECKPOINT_WAIT_SECONDS = 10
 """Longer than the time between two checkpoints of the retained messages."""

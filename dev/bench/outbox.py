@@ -10,8 +10,8 @@ from functools import partial
 
 from quorumlog.sql import Outbox, create_tables, relay
 from quorumlog.testing import LocalCluster
-from tests.sql.helpers import open_url, relaying
-from tests.sql.postgres import Postgres
+from tests.client.sql.helpers import open_url, relaying
+from tests.client.sql.postgres import Postgres
 
 IDLE_SECONDS = 4
 LATENCY_SAMPLES = 20

@@ -14,7 +14,7 @@ from confluent_kafka import Producer
 
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
-from tests.kafka.wire import Wire
+from tests.node.listeners.kafka.wire import Wire
 
 PARTITIONS = 6
 RECORD_BYTES = 50_000

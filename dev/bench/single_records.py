@@ -15,7 +15,7 @@ import confluent_kafka as ck
 
 import quorumlog.aio
 from quorumlog.proto import client_pb2 as pb
-from tests.kafka.cluster import KafkaCluster
+from tests.node.listeners.kafka.cluster import KafkaCluster
 
 VALUE_BYTES = 100
 BATCH_RECORDS = 500

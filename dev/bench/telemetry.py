@@ -26,9 +26,9 @@ from quorumlog.cli.bench.produce import produce
 from quorumlog.cli.output import Progress
 from quorumlog.node.config.fields import FIELDS
 from tests.harness.cluster import Cluster
+from tests.harness.collector import Collector, get
 from tests.harness.node import FAST
 from tests.harness.ports import free_ports
-from tests.integration.collector import Collector, get
 
 DEFAULTS: dict[str, object] = {name: FIELDS[name].default for name in FAST}
 ROUND_SECONDS = 15.0

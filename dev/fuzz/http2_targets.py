@@ -21,7 +21,7 @@ from quorumlog.node.net.throttle import CostThrottle
 from quorumlog.proto import hpack
 from quorumlog.proto import http2 as h2
 from quorumlog.proto.peer_pb2 import FoundRequest
-from tests.integration.http2 import frame
+from tests.harness.http2 import frame
 
 SETTINGS = frame(h2.SETTINGS, 0, 0)
 BEYOND_THE_WINDOW = FoundRequest(founding=bytes(70_000))

@@ -4,7 +4,7 @@ import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import encode_columns, header_for, seal
 from quorumlog.records import TopicPartition
-from tests.client.fake_cluster import FakeCluster
+from tests.harness.fake_cluster import FakeCluster
 
 TP = TopicPartition("orders", 0)
 ID = b"i" * 16

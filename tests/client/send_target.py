@@ -6,7 +6,7 @@ import contextlib
 import quorumlog
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from tests.client.fake_cluster import FakeCluster
+from tests.harness.fake_cluster import FakeCluster
 
 
 class SendTarget(FakeCluster):

@@ -18,8 +18,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Offset
 from quorumlog.util.clock import monotonic
 from quorumlog.waiting import Wait
-from tests.client.fake_cluster import FakeCluster
 from tests.client.reading import fill
+from tests.harness.fake_cluster import FakeCluster
 
 HALF_A_PAIR = "caf\udce9"  # what os.fsdecode makes of a name that is no UTF-8
 

@@ -7,7 +7,7 @@ import pytest
 
 import quorumlog
 from quorumlog.aio.cluster import Deadline
-from tests.client.fake_cluster import FakeCluster
+from tests.harness.fake_cluster import FakeCluster
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from quorumlog.errors import Outcome
 from quorumlog.records import TopicPartition
 from quorumlog.sync.session import leave_all
 from quorumlog.util.process import PROCESS
-from tests.client.fake_cluster import FakeCluster
 from tests.client.reading import fill
+from tests.harness.fake_cluster import FakeCluster
 from tests.harness.waiting import until
 
 PARTS = {"Consumer", "Dispatcher", "Fetcher", "Membership", "ProduceStream", "Producer"}

@@ -19,7 +19,7 @@ from quorumlog.aio.rpc.channels import diagnose
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.waiting import Wait
-from tests.client.fake_cluster import FakeCluster
+from tests.harness.fake_cluster import FakeCluster
 from tests.harness.ports import free_ports
 
 

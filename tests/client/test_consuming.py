@@ -21,9 +21,9 @@ from quorumlog.errors import Fatal, QuorumlogError
 from quorumlog.proto.batch import RecordColumns, open_batch
 from quorumlog.records import Offset, Record, TopicPartition
 from quorumlog.waiting import Wait
-from tests.client.fake_cluster import FakeCluster, FakeNode
 from tests.client.reading import fill
 from tests.client.signals import signal_at
+from tests.harness.fake_cluster import FakeCluster, FakeNode
 from tests.harness.waiting import until
 
 

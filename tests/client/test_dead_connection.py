@@ -11,7 +11,7 @@ from quorumlog.aio.producing import dispatch
 from quorumlog.aio.rpc import channels
 from quorumlog.node.net.binding import stop_listening
 from quorumlog.proto import client_pb2_grpc as pb_grpc
-from tests.client.fake_cluster import FakeCluster, FakeNode
+from tests.harness.fake_cluster import FakeCluster, FakeNode
 
 
 class Behind(FakeCluster):

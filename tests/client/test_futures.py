@@ -15,8 +15,8 @@ import pytest
 import quorumlog
 from quorumlog.errors import TimedOut, UnknownTopic
 from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
-from tests.client.fake_cluster import FakeCluster
 from tests.client.signals import signal_at
+from tests.harness.fake_cluster import FakeCluster
 
 
 def finished(batch: BatchCompletion) -> BatchCompletion:

@@ -21,7 +21,7 @@ from quorumlog.errors import ConnectionFailed, DeliveryFailed, Fenced, NoLeader,
 from quorumlog.futures import SendFuture
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from tests.client.model_log import REMEMBERED_BATCHES, ModelPartition
+from tests.harness.model_log import REMEMBERED_BATCHES, ModelPartition
 
 
 def make() -> ProducerCore:

@@ -21,7 +21,7 @@ from quorumlog.errors import DeliveryFailed, Outcome, Retriable, from_wire
 from quorumlog.futures import SendFuture
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
-from tests.client.model_log import ModelPartition
+from tests.harness.model_log import ModelPartition
 
 # Sequences that five batches in flight cannot span.
 FAR = 60

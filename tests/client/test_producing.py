@@ -22,8 +22,8 @@ from quorumlog.core.producer.core import ProducerCore
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.sync.portal import Portal
-from tests.client.fake_cluster import FakeCluster
 from tests.client.signals import signal_at
+from tests.harness.fake_cluster import FakeCluster
 
 
 def test_a_record_is_acknowledged_with_its_place(fake: FakeCluster) -> None:

@@ -12,7 +12,7 @@ from quorumlog.proto.internal_pb2 import ClusterSnapshot
 from quorumlog.proto.mirror_pb2 import DescribeMirrorResponse
 from quorumlog.tools.backup.plan import check_target
 from quorumlog.tools.mirror.target import Target
-from tests.client import fake_cluster
+from tests.harness import fake_cluster
 
 
 @pytest.mark.parametrize("version", ["0.6.0", "0.1.0", ""])

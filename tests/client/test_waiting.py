@@ -17,7 +17,7 @@ from quorumlog.errors import ConnectionFailed, NoLeader, NotLeader, Outcome, Quo
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 from quorumlog.waiting import Causes, Wait
-from tests.client.fake_cluster import FakeCluster
+from tests.harness.fake_cluster import FakeCluster
 
 
 @pytest.fixture

@@ -21,6 +21,8 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from tests.client.sql.mariadb import MariaDB, client_flags
+from tests.client.sql.postgres import Postgres, programs
 from tests.compat.documented import NAMES, SURFACE_DATA, documented, manual_of
 from tests.compat.nodes import LAKE, RECORDED, at_recorded_addresses, at_the_lake, listen, start_on_recorded_data
 from tests.compat.release import RELEASES, Release
@@ -28,8 +30,6 @@ from tests.compat.sample_data import CLI_LOGIN, USER
 from tests.compat.sample_setup import write_set_up_folder
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
-from tests.sql.mariadb import MariaDB, client_flags
-from tests.sql.postgres import Postgres, programs
 
 
 def without_logs_and_owner(member):

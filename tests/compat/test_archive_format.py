@@ -10,9 +10,9 @@ from quorumlog.archive.lives import read_lives
 from quorumlog.archive.location import open_store
 from quorumlog.tools.archiver.partition import PartitionArchiver
 from quorumlog.tools.archiver.source import logs_of
-from tests.archive.model_cluster import Entry, ModelCluster, ModelLog
 from tests.compat import sample_archive as sample
 from tests.compat.nodes import unpack
+from tests.tools.archiver.model_cluster import Entry, ModelCluster, ModelLog
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 VERSIONS = ("format-1", "0.7", "0.8")

@@ -5,11 +5,11 @@ import shutil
 import pytest
 
 from quorumlog.archive.location import open_store
-from tests.archive.archivers import Archive
-from tests.archive.tables import queried_rows
 from tests.compat import sample_lake as sample
 from tests.compat.nodes import LAKE, at_the_lake, listen, start_with_login, unpack
 from tests.compat.sample_schemas import Schemas
+from tests.tools.archiver.archivers import Archive
+from tests.tools.archiver.tables import queried_rows
 
 pytestmark = pytest.mark.slow
 

@@ -28,7 +28,7 @@ from tests.compat.release import PREVIOUS, RELEASES
 from tests.compat.sample_messaging import RequestId
 from tests.compat.sample_setup import CHOICES, manifest_in, nodes_in
 from tests.harness.waiting import until
-from tests.setup.machines import use_no_index
+from tests.node.setup.machines import use_no_index
 
 SAMPLES = ("flushed", "unflushed")
 SINGLE_NODES = [version for version in reversed(RELEASES) if version not in WITH_SAMPLES]

@@ -16,14 +16,14 @@ from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
 from quorumlog.proto.names import SCHEMAS_TOPIC
-from tests.archive.archivers import Archive, read, send
 from tests.compat import sample_data
 from tests.compat.nodes import SAMPLE_LISTENERS, listen
 from tests.compat.release import PREVIOUS, Release, in_history
 from tests.compat.workload import PARTITIONS
 from tests.harness.waiting import until
-from tests.kafka.wire import Wire
-from tests.security.site import PASSWORD, acl_of
+from tests.node.listeners.kafka.wire import Wire
+from tests.node.security.site import PASSWORD, acl_of
+from tests.tools.archiver.archivers import Archive, read, send
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")]
 

@@ -17,8 +17,8 @@ from quorumlog.proto.client_pb2 import WhoAmIRequest
 from tests.console.web import Http
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
+from tests.harness.programs import Program
 from tests.harness.waiting import until
-from tests.integration.programs import Program
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster
+from tests.harness.programs import Program
 from tests.harness.waiting import until
-from tests.integration.programs import Program
-from tests.mqtt.clients import Device
+from tests.node.mqtt.clients import Device
 
 pytestmark = pytest.mark.slow
 

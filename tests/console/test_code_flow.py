@@ -12,7 +12,7 @@ import pytest
 from quorumlog.console.auth.sign_on import SignOn
 from quorumlog.console.errors import HttpError
 from tests.harness.forking import run_cli
-from tests.security.oidc import Key
+from tests.node.security.oidc import Key
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ import pytest
 
 from tests.console.web import HTML, Http, console_address
 from tests.harness.cluster import Cluster
+from tests.harness.programs import runs
 from tests.harness.waiting import until
-from tests.integration.programs import runs
 
 pytestmark = pytest.mark.slow
 

@@ -27,7 +27,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.forking import run_cli
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
-from tests.security.oidc import HOST, SECRET, TokenSite, running_provider
+from tests.node.security.oidc import HOST, SECRET, TokenSite, running_provider
 
 pytestmark = pytest.mark.slow
 PASSWORD = "a long password"

@@ -12,9 +12,9 @@ import quorumlog
 from tests.console.packing import random_packed
 from tests.console.web import HTML
 from tests.harness.cluster import Cluster
+from tests.harness.programs import Program
 from tests.harness.waiting import until
-from tests.integration.programs import Program
-from tests.mqtt.clients import Device
+from tests.node.mqtt.clients import Device
 
 pytestmark = pytest.mark.slow
 

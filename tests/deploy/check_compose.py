@@ -17,8 +17,8 @@ from tests.deploy import image
 from tests.deploy.containers import OUTSIDE, PATIENCE_SECONDS, Container, Containers, Host, Mount
 from tests.deploy.queries import ALERT_QUERIES, ALERTS, PANEL_QUERIES
 from tests.deploy.tools import DEPLOY, ROOT, run, tool
+from tests.harness.collector import Collector, get
 from tests.harness.waiting import until
-from tests.integration.collector import Collector, get
 
 NODES = "node-1", "node-2", "node-3"
 

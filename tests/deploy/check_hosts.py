@@ -30,8 +30,8 @@ from tests.deploy.hosts import PREVIOUS_COMMIT, Files, base, booted_hosts, on_ea
 from tests.deploy.tools import DEPLOY, ROOT, run, tool
 from tests.deploy.unit_files import settings
 from tests.harness.waiting import until
-from tests.setup.console import console_status
-from tests.setup.wheels import with_version
+from tests.node.setup.console import console_status
+from tests.node.setup.wheels import with_version
 
 pytestmark = [pytest.mark.usefixtures("own_network"), pytest.mark.timeout(1800)]
 BOOTSTRAP = "10.0.0.1:7070,10.0.0.2:7070,10.0.0.3:7070"

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.tools import DEPLOY, ROOT, run, tool
-from tests.integration.collector import Collector
+from tests.harness.collector import Collector
 
 TRANSCRIPT = Path(__file__).with_name("transcript.txt")
 

@@ -15,8 +15,8 @@ from typing import NamedTuple
 from quorumlog.chaos.cluster.processes import spawn
 from tests.deploy import image
 from tests.deploy.tools import ROOT, run, tool
+from tests.harness.collector import get
 from tests.harness.waiting import until
-from tests.integration.collector import get
 
 OUTSIDE = "10.78.0.254"
 """Where containers reach the check itself."""

@@ -19,9 +19,9 @@ import yaml
 import quorumlog
 from dev.docs.markdown import FENCE, ROOT
 from quorumlog.sync.log_format import JsonLineFormatter
+from tests.client.sql.postgres import Postgres
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
-from tests.sql.postgres import Postgres
 
 PAGE = (ROOT / "docs/applications/log-pipeline.md").read_text()
 QUIX = "quixstreams[postgresql]==3.28.1"

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.client.fake_cluster import FakeCluster
 from tests.harness.cluster import Cluster
+from tests.harness.fake_cluster import FakeCluster
 from tests.harness.ports import CLAIMS
 
 REPORTED_LINES = 60

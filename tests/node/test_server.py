@@ -37,7 +37,7 @@ from quorumlog.proto import client_pb2, peer_pb2
 from quorumlog.proto.client_pb2_grpc import AdminStub, LogStub
 from quorumlog.tools.diagnosis.examine import examine, judge
 from tests.harness.ports import free_ports
-from tests.kafka.wire import Wire
+from tests.node.listeners.kafka.wire import Wire
 from tests.node.starting import deciding, found, started
 
 

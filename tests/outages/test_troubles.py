@@ -1,5 +1,5 @@
 """The troubles that operators meet most, as the manual lists them: each is provoked on whole servers, and the doctor
-names it with its fix. `cluster status` prints the same (tests/integration/test_doctor.py)."""
+names it with its fix. `cluster status` prints the same (tests/tools/diagnosis/test_doctor.py)."""
 
 import asyncio
 from unittest.mock import patch

@@ -140,7 +140,7 @@ def test_the_compiled_codec_passes_the_tests_of_its_source(tmp_path: Path) -> No
         from quorumlog.proto import kafka_records
 
         assert kafka_records.__file__.endswith(".so")
-        tests = "kafka/test_batches", "node/test_segments", "proto/test_rows"
+        tests = "node/listeners/kafka/test_batches", "node/test_segments", "proto/test_rows"
         fuzzed = "tests/dev/test_fuzz_corpus.py::test_no_kept_input_breaks_its_decoder[kafka_batch]"
         sys.exit(pytest.main(["-q", "--assert=plain", fuzzed, *(f"tests/{name}.py" for name in tests)]))
     """

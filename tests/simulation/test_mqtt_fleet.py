@@ -17,7 +17,7 @@ from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.survey import survey_mqtt
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import mqtt_admin_pb2 as ma
-from tests.security.site import CREDENTIALS
+from tests.node.security.site import CREDENTIALS
 from tests.simulation.mqtt_client import PacketTypes, disconnect_body, encode_properties
 from tests.simulation.mqtt_scene import limit_retained_memory, retained_record, subscribe_all
 from tests.simulation.scenes import leader, restart

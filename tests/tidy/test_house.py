@@ -25,7 +25,7 @@ def test_no_source_folder_has_more_than_25_handwritten_modules():
 
 
 def test_no_test_module_imports_from_another():
-    reruns = Path("tests/security/test_token_matrix.py")  # runs another module's tests with other fixtures
+    reruns = Path("tests/node/security/test_token_matrix.py")  # runs another module's tests with other fixtures
     imported = re.compile(r"^ *(from|import) tests\b.*[. ]test_\w+", re.MULTILINE)
     modules = [path for path in TRACKED if path.match("test_*.py") and path != reruns]
     found = [str(path) for path in modules if imported.search((ROOT / path).read_text())]

@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.node.net.http2.client import ClientCall, _ClientConnection, open_call
-from tests.integration import http2
-from tests.integration.http2 import frame, framed
+from tests.harness import http2
+from tests.harness.http2 import frame, framed
 from tests.node.peer.sockets import peer_server, relayed
 
 METHOD = "/Test/Stream"

@@ -10,8 +10,8 @@ from quorumlog import aio
 from quorumlog.node.clock import ManualClock
 from quorumlog.node.telemetry.metrics import Metric, Sample
 from quorumlog.node.telemetry.otel_metrics import MetricsPush, PrometheusPage
+from tests.harness.collector import Collector, Scrape
 from tests.harness.ports import free_ports
-from tests.integration.collector import Collector, Scrape
 from tests.node.starting import deciding, found
 from tests.node.tls.pki import running
 

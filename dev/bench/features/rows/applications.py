@@ -10,8 +10,8 @@ from dev.bench.features.messages import messages
 from dev.bench.features.row import row
 from dev.bench.features.site import WAIT_SECONDS
 from quorumlog.sql import Outbox, create_tables, first_time, relay
-from tests.sql.helpers import open_url
-from tests.sql.postgres import Postgres
+from tests.client.sql.helpers import open_url
+from tests.client.sql.postgres import Postgres
 
 APP = """
 from celery import Celery

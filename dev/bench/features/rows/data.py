@@ -3,7 +3,7 @@
 import pytest
 
 from dev.bench.features.row import row
-from tests.integration.s3 import BUCKET, log_in, seaweedfs
+from tests.harness.s3 import BUCKET, log_in, seaweedfs
 
 
 def location(site, store):

@@ -4,7 +4,7 @@ from dev.bench.features.messages import large_messages, messages
 from dev.bench.features.row import row
 from dev.bench.features.site import WAIT_SECONDS
 from tests.harness.waiting import until
-from tests.mqtt.clients import Device
+from tests.node.mqtt.clients import Device
 
 
 def device_of(site):

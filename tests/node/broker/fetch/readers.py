@@ -11,8 +11,8 @@ from quorumlog.node.listeners.kafka.codec import FrameReader, decoder
 from quorumlog.node.listeners.kafka.connection import kafka_connections
 from quorumlog.node.net.connection import ListenerContext
 from quorumlog.proto import client_pb2 as pb
-from tests.kafka.wire import BY_NAME, request
 from tests.node.broker.lone_broker import LoneBroker
+from tests.node.listeners.kafka.wire import BY_NAME, request
 
 WIDTH = 12
 """The number of partitions of a `Node`'s topic."""

@@ -37,10 +37,10 @@ from quorumlog.proto.kafka_records import encode_record
 from quorumlog.proto.rows import batch_to_rows
 from quorumlog.raft import Entry, EntryKind
 from quorumlog.records import Offset, TopicPartition
-from tests.kafka.batches import batch_of, produce_fields
-from tests.kafka.wire import request
 from tests.node.broker.fetch.readers import KafkaClient, Node, fetch
 from tests.node.broker.lone_broker import batch
+from tests.node.listeners.kafka.batches import batch_of, produce_fields
+from tests.node.listeners.kafka.wire import request
 
 NOW_MS = 1_700_000_000_000
 CONTENTS = [None, b"", b"a", b"b" * 61, b"c" * 300]

@@ -12,10 +12,10 @@ from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.fetch import sessions as fetch_sessions
 from quorumlog.node.util.conversions import Conversions
 from quorumlog.proto import client_pb2 as pb
-from tests.kafka.batches import batch_of, produce_fields
-from tests.kafka.wire import request
 from tests.node.broker.fetch.readers import WIDTH, KafkaClient, Node, fetch, opening, values_of
 from tests.node.broker.lone_broker import batch
+from tests.node.listeners.kafka.batches import batch_of, produce_fields
+from tests.node.listeners.kafka.wire import request
 
 ALL = dict.fromkeys(range(WIDTH), 0)
 WANTED = [pb.FetchPartition(topic="t", partition=number) for number in ALL]

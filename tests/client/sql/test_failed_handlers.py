@@ -1,0 +1,327 @@
+"""Handlers that call `first_time`, and fail without a rollback of their own."""
+
+import asyncio
+import sqlite3
+import threading
+import uuid
+from contextlib import closing, nullcontext, suppress
+
+import pytest
+from sqlalchemy import Integer, text
+from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
+
+import quorumlog.aio.sql
+from quorumlog import InvalidRequest, aio, sql
+from quorumlog.aio.sql import attempts
+from quorumlog.aio.sql.drivers import database_of, resolved
+from tests.client.sql.helpers import RECORD, path_of
+from tests.client.sql.libraries import LIBRARIES
+
+on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Booking(Base):
+    __tablename__ = "ledger"
+    number = mapped_column(Integer, primary_key=True)
+
+
+@pytest.fixture
+def orders(client, db, name):
+    db.execute("create table ledger (number integer)")
+    db.commit()
+    client.queues.create(name, backoff=0)
+    with client.producer() as producer:
+        for number in "012":
+            producer.send(name, number)
+    return name
+
+
+@pytest.fixture
+def shared(url, connect):
+    with closing(sqlite3.connect(path_of(url), check_same_thread=False) if "sqlite:" in url else connect()) as one:
+        yield one
+
+
+def book(db, message):
+    if sql.first_time(db, message, name="billing"):
+        if isinstance(db, Session):
+            db.add(Booking(number=int(message.value)))
+        else:
+            db.execute(f"insert into ledger values ({int(message.value)})")
+
+
+def spoil(db):
+    """Stands for half of the work."""
+    db.add(Booking(number=99)) if isinstance(db, Session) else db.execute("insert into ledger values (99)")
+
+
+def ledger(db):
+    return sorted(number for (number,) in db.execute("select number from ledger").fetchall())
+
+
+def work(client, queue, handler, **options):
+    """Run until the handler has returned True for each order."""
+    done = set()
+
+    def handle(job):
+        if handler(job):
+            done.add(job.value)
+        if len(done) == 3:
+            worker.stop()
+
+    with client.worker(queue) as worker:
+        worker.run(handle, **options)
+
+
+def fails(job):
+    return (job.value, job.attempt) == (b"1", 1)
+
+
+@pytest.mark.parametrize(
+    ("url", "library"),
+    [
+        pytest.param(kind, one, marks=() if kind == "sqlite" else pytest.mark.slow)
+        for kind in LIBRARIES
+        for one in LIBRARIES[kind]
+        if "core" not in one
+    ],
+    indirect=["url"],
+)
+def test_each_library_is_rolled_back_after_an_exception_a_nack_and_a_cancellation(url, library, db, cluster, orders):
+    api, done, hanging = quorumlog.aio.sql if library.startswith("aio") else sql, [], asyncio.Event()
+
+    async def scenario(connection, client):
+        database = database_of(connection)
+
+        async def handle(job):
+            if explicit := await database.autocommits():
+                await database.execute("{begin}")
+            assert await resolved(api.first_time(connection, job, name="billing"))
+            await database.execute("INSERT INTO ledger VALUES (:number)", number=int(job.value))
+            if not hanging.is_set():
+                hanging.set()
+                await asyncio.Event().wait()
+            elif fails(job):
+                await database.execute("SELECT mistake")
+            elif (job.value, job.attempt) == (b"2", 1):
+                job.nack()
+            else:
+                await (database.execute("COMMIT") if explicit else resolved(connection.commit()))
+                done.append(job)
+            if len(done) == 3:
+                worker.stop()
+
+        async with client.worker(orders) as worker:
+            running = asyncio.create_task(worker.run(handle))
+            await hanging.wait()
+            running.cancel()
+            await asyncio.wait([running])
+        async with client.worker(orders) as worker:
+            await worker.run(handle)
+
+    async def main():
+        connection = await resolved(LIBRARIES[url.partition(":")[0]][library](url))
+        try:
+            async with asyncio.timeout(30), aio.connect(cluster.bootstrap) as client:
+                await scenario(connection, client)
+        finally:
+            await resolved(connection.close())
+
+    asyncio.run(main())
+    assert ledger(db) == [0, 1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["mysql"], indirect=True)
+@pytest.mark.parametrize("library", ["pymysql", "session", "aio-mysql", "aio-session"])
+def test_an_implicit_commit_neither_loses_nor_repeats_a_job(url, library, db, cluster, orders):
+    api, done = quorumlog.aio.sql if library.startswith("aio") else sql, []
+    db.execute("create table staging (number integer)")
+
+    async def main():
+        connection = await resolved(LIBRARIES["mysql"][library](url))
+        database = database_of(connection)
+
+        async def handle(job):
+            if await resolved(api.first_time(connection, job, name="billing")):
+                await database.execute("TRUNCATE staging")
+                await database.execute("INSERT INTO ledger VALUES (:number)", number=int(job.value))
+            if job.attempt == 1:
+                if job.value != b"2":  # which leaves its transaction open
+                    await resolved(connection.rollback() if job.value == b"0" else connection.commit())
+                raise TimeoutError
+            await resolved(connection.commit())
+            done.append(job)
+            if len(done) == 3:
+                worker.stop()
+
+        async with asyncio.timeout(30), aio.connect(cluster.bootstrap) as client, client.worker(orders) as worker:
+            await worker.run(handle)
+        await resolved(connection.close())
+
+    asyncio.run(main())
+    assert ledger(db) == [0, 1, 2]
+
+
+@on_sqlite
+@pytest.mark.parametrize("concurrency", [1, 3])
+def test_a_scoped_session_is_rolled_back(url, concurrency, db, client, orders):
+    session = LIBRARIES["sqlite"]["scoped"](url)
+
+    def handle(job):
+        if sql.first_time(session, job, name="billing"):
+            if fails(job):
+                raise TimeoutError
+            session.execute(text(f"insert into ledger values ({int(job.value)})"))
+        session.commit()
+        return True
+
+    work(client, orders, handle, concurrency=concurrency)
+    assert ledger(db) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("orm", [False, True])
+def test_a_program_that_commits_later_keeps_the_work_of_its_other_jobs(url, orm, db, connect, client, orders, caplog):
+    attempts._warn_of_open_transaction.cache_clear()
+
+    def handle(job):
+        book(connection, job)
+        if fails(job):
+            spoil(connection)
+            raise TimeoutError
+        return True
+
+    with closing(LIBRARIES[url.partition(":")[0]]["session"](url) if orm else connect()) as connection:
+        work(client, orders, handle)
+        connection.commit()
+    assert ledger(db) == [0, 1, 2]
+    assert sum(one.levelname == "WARNING" and "first_time" in one.message for one in caplog.records) == 1
+
+
+def test_a_block_around_the_job_commits_no_failed_attempt(shared, db, client, orders):
+    with client.worker(orders) as worker:
+        for _ in range(4):
+            with getattr(shared, "transaction", nullcontext)(), worker.get() as job:
+                book(shared, job)
+                if fails(job):
+                    spoil(shared)
+                    raise TimeoutError
+            shared.commit()
+    assert ledger(db) == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_others_wait_for_the_connection_of_a_handler_past_its_time_limit(shared, db, client, orders, monkeypatch):
+    waiting = threading.Event()
+    monkeypatch.setattr(attempts, "sleep", lambda _: waiting.set())
+
+    def handle(job):
+        book(shared, job)
+        if fails(job):
+            spoil(shared)
+            waiting.wait(30)
+            return False
+        shared.commit()
+        return True
+
+    work(client, orders, handle, time_limit=0.5)
+    assert ledger(db) == [0, 1, 2]
+
+
+@on_sqlite
+def test_a_worker_stops_and_acks_nothing_if_the_connection_stays_taken(shared, client, orders, monkeypatch):
+    monkeypatch.setattr(attempts, "WAIT_SECONDS", 0)
+    refused = threading.Event()
+
+    def handle(job):
+        with suppress(InvalidRequest):
+            book(shared, job)
+            refused.wait(30)
+        worker.stop()
+        refused.set()
+
+    with client.worker(orders) as worker, pytest.raises(InvalidRequest, match="own connection"):
+        worker.run(handle, concurrency=2)
+    assert (client.queues.describe(orders).ready, ledger(shared)) == (3, [])
+
+
+@pytest.mark.parametrize("uses_inbox", [False, True])
+def test_a_failure_after_the_commit_leaves_the_next_borrower_alone(uses_inbox, shared, db, client, orders):
+    with client.worker(orders, prefetch=2) as worker:
+        first, second = worker.get(), worker.get()
+        with second:
+            with first:
+                book(shared, first)
+                shared.commit()
+                shared.execute("insert into ledger values (5)")
+                if uses_inbox:
+                    book(shared, second)
+                raise TimeoutError
+            shared.commit()
+    assert ledger(db) == ([0, 1, 5] if uses_inbox else [0, 5])
+
+
+@on_sqlite
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_consumer_rolls_back_before_it_raises(blocking, db, cluster, client, orders):
+    errors = [TimeoutError()]
+
+    def handle(record):
+        book(db, record)
+        if errors:
+            spoil(db)
+            raise errors.pop()
+        db.commit()
+
+    async def run_async():
+        async with aio.connect(cluster.bootstrap) as other, other.consumer(orders, stop="latest") as consumer:
+            await consumer.run(handle)
+
+    def run():
+        with client.consumer(orders, stop="latest") as consumer:
+            consumer.run(handle)
+
+    for outcome in (pytest.raises(TimeoutError), nullcontext()):
+        with outcome:
+            run() if blocking else asyncio.run(run_async())
+        db.commit()
+    assert ledger(db) == [0, 1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+def test_one_statement_makes_the_entry_and_allows_the_rollback_even_if_the_format_is_newer(db, client, orders):
+    statements = []
+
+    class Counting(db.cursor_factory):
+        def execute(self, statement, *arguments, **options):
+            statements.append(statement)
+            return super().execute(statement, *arguments, **options)
+
+    db.cursor_factory = Counting
+    with client.worker(orders) as worker:
+        with worker.get() as job:
+            assert sql.first_time(db, job, name="billing")
+            assert len(statements) == 1
+            db.commit()
+        db.execute("create or replace view quorumlog_format as select 2 as version")
+        db.commit()
+        with worker.get() as job:
+            spoil(db)
+            with pytest.raises(InvalidRequest, match="version 2"):
+                book(db, job)
+            job.nack()
+    assert ledger(db) == []
+
+
+def test_a_plain_id_is_the_same_as_the_header(db):
+    for given in ("a1", "A1", "é \0" * 500, 0, uuid.uuid4()):
+        forms = given, str(given).encode(), RECORD._replace(headers=(("ql-id", str(given).encode()),))
+        assert [sql.first_time(db, one, name="billing") for one in forms] == [True, False, False]
+    for wrong in ("", None, True, {"id": 1}):
+        with pytest.raises(InvalidRequest, match="unique id"):
+            sql.first_time(db, wrong, name="billing")
