@@ -6,8 +6,8 @@ import re
 import pytest
 
 import quorumlog
-from tests.docs import blocking_docstrings, reference
-from tests.docs.markdown import FENCE, REFERENCE
+from dev.docs import blocking_docstrings, reference
+from dev.docs.markdown import FENCE, REFERENCE
 
 
 @pytest.fixture(scope="module")
