@@ -12,7 +12,8 @@ from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
 from quorumlog.common.backoff import doubled
 from quorumlog.common.findings.holds import CAUSE_NAMES, KIND_NAMES, release_command
-from quorumlog.core.consumer.positions import PARTITION_MAX, Where, text, to_start, whole_number
+from quorumlog.core.arguments import require_text, require_whole_number
+from quorumlog.core.consumer.positions import PARTITION_MAX, Where, to_start
 from quorumlog.core.existing import check_periods, compare_topic, configs_to_raise, log_raised, without_units
 from quorumlog.core.metadata import describe
 from quorumlog.core.refusals import needing
@@ -264,7 +265,7 @@ class Topics:
         """
         deadline = Deadline(limit("timeout", timeout))
         request = pb.AddPartitionsRequest(
-            total=whole_number("total", total, PARTITION_MAX), validate_only=validate_only
+            total=require_whole_number("total", total, PARTITION_MAX), validate_only=validate_only
         )
         with needing("alter"):
             topic = await self._cluster.topic(name, deadline.left())
@@ -310,7 +311,9 @@ class Topics:
         with needing("delete"):
             topic = await self._cluster.topic(name, deadline.left())
         if isinstance(before, Mapping):
-            offsets = {whole_number("partition", one): whole_number("offset", at) for one, at in before.items()}
+            offsets = {
+                require_whole_number("partition", one): require_whole_number("offset", at) for one, at in before.items()
+            }
         else:
             position = to_start("before", before, "{partition: offset}")
             listed = await list_offsets(self._cluster, topic, None, position, deadline)
@@ -380,7 +383,7 @@ def _written(configs: Mapping[str, str | int] | None) -> dict[str, str]:
 
 def _check_name(name: str) -> None:
     try:
-        check_topic_name(text("topic", name, "pass the name as a str"))
+        check_topic_name(require_text("topic", name, "pass the name as a str"))
     except NameInvalid as error:
         raise InvalidRequest(error.message, hint=error.hint, code="INVALID_NAME") from error
 

@@ -27,7 +27,7 @@ from quorumlog.aio.rpc.requests import (
     forget_task,
 )
 from quorumlog.aio.rpc.tls import ClientTls
-from quorumlog.core.consumer.positions import text
+from quorumlog.core.arguments import require_text
 from quorumlog.core.key_places import KeyPlaces
 from quorumlog.core.metadata import Topic
 from quorumlog.errors import (
@@ -252,7 +252,7 @@ class Cluster(Requests):
 
     async def ask_with_topic[A](self, call: Call[A], name: str, deadline: Deadline) -> tuple[A, Topic | None]:
         """Like `ask_anyone`, and look a topic up in the same round trip. If that gives None, `topic` tells why."""
-        text("topic", name, "pass the name as a str")
+        require_text("topic", name, "pass the name as a str")
 
         async def look_up(connection: Connection, seconds: float) -> Topic | None:
             follows = connection.address != self.cache.cluster_leader
@@ -302,7 +302,7 @@ class Cluster(Requests):
         Raises:
             UnknownTopic: the topic does not exist. The node's other errors are raised too.
         """
-        text("topic", name, "pass the name as a str")
+        require_text("topic", name, "pass the name as a str")
         deadline = Deadline(timeout)
         failures = 0
         while True:

@@ -18,8 +18,9 @@ from quorumlog.aio.queueing.redrive import Redrive, find_dead_letters
 from quorumlog.aio.queueing.scan import Match, OnProgress, Scan
 from quorumlog.aio.queueing.search import search
 from quorumlog.aio.queueing.selection import Selection
+from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
 from quorumlog.core.consumer.cursor import Start
-from quorumlog.core.consumer.positions import Where, one_of, text, to_start, whole_number
+from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.core.existing import (
     KEEPING_CONFIGS,
     TOPIC_SETTINGS,
@@ -168,13 +169,13 @@ class Queues:
                 coalesce=coalesce,
             )
         )
-        policy.max_priority = whole_number("priorities", priorities, PRIORITY_MAX)
-        policy.ordered_by_key = ordered_by is not None and bool(one_of("ordered_by", ordered_by, ("key",)))
+        policy.max_priority = require_whole_number("priorities", priorities, PRIORITY_MAX)
+        policy.ordered_by_key = ordered_by is not None and bool(require_one_of("ordered_by", ordered_by, ("key",)))
         policy.follows_retention = bool(follow_retention)
         request = pb.CreateQueueRequest(
             name=queue_name(name),
             policy=policy,
-            topic="" if topic is None else text("topic", topic, "give its name"),
+            topic="" if topic is None else require_text("topic", topic, "give its name"),
             partitions=0 if partitions is None else positive("partitions", partitions),
             replicas=0 if replicas is None else positive("replicas", replicas),
             configs=_written(configs),
@@ -373,7 +374,7 @@ class Queues:
         if rate is not None and not rate > 0:
             raise InvalidRequest(f"rate={rate!r} is not possible", hint="give messages per second, above 0")
         deadline, most = _deadline(timeout), math.inf if limit is None else positive("limit", limit)
-        topic = "" if to is None else text("to", to, "give the name of a topic")
+        topic = "" if to is None else require_text("to", to, "give the name of a topic")
         scan = Scan(match, progress, timeout, long=True)
         scan.filter.refuse_empty()
         selects = bool(scan.filter) or offsets is not None
@@ -415,7 +416,7 @@ class Queues:
             InvalidRequest: it is not a dead letter, a worker holds it, or it needs `to`.
             QuorumlogError: the target refused it, as with code `QUEUE_FULL`. It stays where it is.
         """
-        topic = "" if to is None else text("to", to, "give the name of a topic")
+        topic = "" if to is None else require_text("to", to, "give the name of a topic")
         return await take_dead_letter(
             self._cluster, name, partition, offset, _deadline(timeout), to=topic, dry_run=dry_run
         )

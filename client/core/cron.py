@@ -4,7 +4,7 @@ import re
 from datetime import timedelta, tzinfo
 from typing import NamedTuple
 
-from quorumlog.core.consumer.positions import text
+from quorumlog.core.arguments import require_text
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.durations import seconds
 
@@ -39,7 +39,7 @@ def standard_rule(rule: str) -> str:
 
     Full validation is left to the node. Raises InvalidRequest.
     """
-    parts = text("cron", rule, "give a rule such as '0 3 * * *'").split()
+    parts = require_text("cron", rule, "give a rule such as '0 3 * * *'").split()
     if parts and parts[0].lower() == "@every":
         return _every("".join(parts[1:]))
     if len(parts) not in (5, 6):
@@ -152,4 +152,4 @@ def zone_name(zone: str | tzinfo) -> str:
     if isinstance(zone, tzinfo):
         fallback = "UTC" if zone.utcoffset(None) == timedelta(0) else zone
         name = getattr(zone, "key", None) or getattr(zone, "zone", None) or fallback  # zoneinfo, pytz
-    return text("zone", name, "give a name such as 'Europe/Berlin', or a ZoneInfo").strip()
+    return require_text("zone", name, "give a name such as 'Europe/Berlin', or a ZoneInfo").strip()

@@ -6,7 +6,8 @@ from os import PathLike
 from typing import Literal
 
 from quorumlog.archive.store import Store
-from quorumlog.core.consumer.positions import Partitions, Where, one_of, text
+from quorumlog.core.arguments import require_one_of, require_text
+from quorumlog.core.consumer.positions import Partitions, Where
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_group_name
@@ -22,7 +23,7 @@ Isolation = Literal["read_committed", "read_uncommitted"]
 def compression_of(name: str | None) -> int:
     if name is None:
         return pb.NONE
-    one_of("compression", name, ("gzip", "snappy", "lz4", "zstd"))
+    require_one_of("compression", name, ("gzip", "snappy", "lz4", "zstd"))
     return pb.Compression.Value(name.upper())
 
 
@@ -52,13 +53,13 @@ def check_consumer(
             "partitions= must be used without topics, without a pattern and without a group", hint="remove one of them"
         )
     for topic in topics:
-        text("topic", topic, 'pass each topic as its own argument: consumer("orders", "clicks")')
+        require_text("topic", topic, 'pass each topic as its own argument: consumer("orders", "clicks")')
     if not topics and not partitions and not has_pattern:
         raise InvalidRequest("nothing to consume", hint="pass topics, pattern= or partitions=")
     if isinstance(stop, datetime) and stop.year < 1970:
         raise InvalidRequest(f"stop={stop!r} is before 1970", hint="give a later time")
     if group is not None:
         try:
-            check_group_name(text("group", group, "pass the name as a str"))
+            check_group_name(require_text("group", group, "pass the name as a str"))
         except NameInvalid as error:
             raise InvalidRequest(error.message, hint=error.hint, code="INVALID_NAME") from error

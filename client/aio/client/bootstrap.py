@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterable, Sequence
 
 from quorumlog.aio.rpc.tls import VARIABLE, ClientTls, TlsFolder
-from quorumlog.core.consumer.positions import text
+from quorumlog.core.arguments import require_text
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.addresses import parse_addresses
 from quorumlog.util.durations import Timeout, limit
@@ -37,7 +37,7 @@ def bootstrap_addresses(bootstrap: str | Sequence[str] | None) -> list[str]:
     given: object = bootstrap.split(",") if isinstance(bootstrap, str) else bootstrap
     addresses = []
     for one in given if isinstance(given, Iterable) else [given]:
-        addresses += parse_addresses(text("bootstrap", one, 'write "host:port"'))
+        addresses += parse_addresses(require_text("bootstrap", one, 'write "host:port"'))
     if not addresses:
         raise InvalidRequest("no bootstrap address", hint='give "host:port", or set QUORUMLOG_BOOTSTRAP')
     return addresses

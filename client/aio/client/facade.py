@@ -41,9 +41,10 @@ from quorumlog.aio.timers import Check, Checker, cancel
 from quorumlog.aio.transactions import Transactions
 from quorumlog.aio.worker import Worker
 from quorumlog.codecs import CodecLike, codec_for
+from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
 from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetch_requests import FetchSettings, OnDiverged, Reset
-from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, one_of, text, to_start, whole_number
+from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, to_start
 from quorumlog.core.producer.core import DELIVERY_SECONDS, LINGER_SECONDS, ProducerSettings
 from quorumlog.core.producer.send_plan import HeadersLike, headers_for
 from quorumlog.core.producer.serializer import Serializer
@@ -124,7 +125,7 @@ class Client(ClientBase):
                 hint="the buffer must hold at least one batch",
             )
         if transactional_id is not None:
-            text("transactional_id", transactional_id, "pass a name that stays the same across restarts")
+            require_text("transactional_id", transactional_id, "pass a name that stays the same across restarts")
         elif transaction_timeout != 60.0:
             log_ignored("transaction_timeout", "without transactional_id=")
         if not limit("transaction_timeout", transaction_timeout):
@@ -224,17 +225,17 @@ class Client(ClientBase):
         if group is None and (on_assign or on_revoke or on_lost or session_timeout):
             log_ignored("on_assign, on_revoke, on_lost and session_timeout", "without group=")
         first = to_start("start", start, 'partitions={"orders": {0: 5}}')
-        stop_offset = whole_number("stop", stop) if isinstance(stop, SupportsIndex) else None
+        stop_offset = require_whole_number("stop", stop) if isinstance(stop, SupportsIndex) else None
         last = None if stop is None or stop_offset is not None else to_start("stop", stop)
         before_ms = last if isinstance(last, int) and group is None else None
-        one_of("isolation", isolation, ("read_committed", "read_uncommitted"))
+        require_one_of("isolation", isolation, ("read_committed", "read_uncommitted"))
         settings = ConsumerSettings(
             topics=topics,
             group=group,
             pattern=None if pattern is None else compile_pattern(pattern),
             wait_for_topics=wait_for_topics,
             partitions=None if partitions is None else check_partitions(partitions),
-            commit=one_of("commit", commit, ("after", "manual")),
+            commit=require_one_of("commit", commit, ("after", "manual")),
             session_timeout=None if session_timeout is None else milliseconds_32("session_timeout", session_timeout),
             release_timeout=limit("release_timeout", release_timeout),
             on_assign=awaited(on_assign),
@@ -247,9 +248,11 @@ class Client(ClientBase):
                 stop=last if before_ms is None else "latest",
                 before_ms=before_ms,
                 stop_offset=stop_offset,
-                reset=one_of("reset", reset, ("raise", "earliest", "latest")),
-                on_diverged=one_of("on_diverged", on_diverged, ("raise", "reset")),
-                prefetch_bytes=max(1, whole_number("prefetch_bytes", size_bytes("prefetch_bytes", prefetch_bytes))),
+                reset=require_one_of("reset", reset, ("raise", "earliest", "latest")),
+                on_diverged=require_one_of("on_diverged", on_diverged, ("raise", "reset")),
+                prefetch_bytes=max(
+                    1, require_whole_number("prefetch_bytes", size_bytes("prefetch_bytes", prefetch_bytes))
+                ),
                 max_wait=milliseconds_32("max_wait", max_wait),
                 any_replica=any_replica,
                 read_uncommitted=isolation == "read_uncommitted",
@@ -319,7 +322,7 @@ class Client(ClientBase):
         encoded, deserializer = encode_keys(topic, keys, key_codec), Deserializer(value_codec, key_codec, "raise")
         wait = seconds("wait", wait)
         lookup = Lookup(self._cluster, known_records(encoded, known), partition, wait, limit("timeout", timeout))
-        found = await lookup.run(text("topic", topic, "pass the name as a str"))
+        found = await lookup.run(require_text("topic", topic, "pass the name as a str"))
         return decoded(map(found.get, encoded), deserializer)
 
     def worker[V = bytes, K = bytes](

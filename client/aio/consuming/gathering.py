@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consuming.withholding import Source, Withholding
+from quorumlog.core.arguments import require_whole_number
 from quorumlog.core.consumer.chunk import LIST_RECORDS
 from quorumlog.core.consumer.cursor import Cursor, Reading
-from quorumlog.core.consumer.positions import whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
 from quorumlog.util.durations import Duration, seconds
@@ -33,7 +33,7 @@ def list_limits(prefix: str, size: int | None, wait: Duration | None) -> ListLim
     """Check the program's arguments `{prefix}size` and `{prefix}wait`. Returns None if it gave neither."""
     if size is None and wait is None:
         return None
-    count = LIST_RECORDS if size is None else whole_number(f"{prefix}size", size)
+    count = LIST_RECORDS if size is None else require_whole_number(f"{prefix}size", size)
     if count < 1:
         raise InvalidRequest(f"{prefix}size={size} is out of range", hint="give at least 1")
     return ListLimits(count, WAIT_SECONDS if wait is None else seconds(f"{prefix}wait", wait))

@@ -11,8 +11,8 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import CALLS_MAX
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.codecs import CodecLike, codec_for
+from quorumlog.core.arguments import require_whole_number
 from quorumlog.core.consumer.decoding import Deserializer
-from quorumlog.core.consumer.positions import whole_number
 from quorumlog.core.key_places import Answers, Found, KeyPlaces, Latest, Rows, newest
 from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.send_plan import column_of
@@ -77,7 +77,7 @@ class Lookup:
     ) -> None:
         self._cluster = cluster
         self._known = known
-        self._partition = None if partition is None else whole_number("partition", partition, 2**31 - 1)
+        self._partition = None if partition is None else require_whole_number("partition", partition, 2**31 - 1)
         self._wait = Deadline(wait)
         self._deadline = Deadline(None if timeout is None or isinf(wait) else wait + timeout)
         self._calls = asyncio.Semaphore(CALLS_MAX)

@@ -6,8 +6,8 @@ from typing import Any
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consuming.subscription import ConsumerSettings
 from quorumlog.aio.consuming.withholding import Source, Withholding
+from quorumlog.core.arguments import require_whole_number
 from quorumlog.core.consumer.cursor import Reading
-from quorumlog.core.consumer.positions import whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import Record
 from quorumlog.util.arrow import TableBuilder
@@ -44,7 +44,7 @@ class TableRead(Withholding):
         super().__init__(wake_consumer)
         self.builder = TableBuilder(schema)
         self.deadline = Deadline(limit("timeout", timeout))
-        self.remaining = None if max_records is None else whole_number("max_records", max_records)
+        self.remaining = None if max_records is None else require_whole_number("max_records", max_records)
         self._in_group = settings.group is not None
         self._ended = False
         self._lists: list[tuple[Source, int]] = []

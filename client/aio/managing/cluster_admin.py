@@ -10,7 +10,8 @@ from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes,
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.aio.rpc.requests import ask_metadata
 from quorumlog.aio.rpc.starting import once_started
-from quorumlog.core.consumer.positions import PARTITION_MAX, text, whole_number
+from quorumlog.core.arguments import require_text, require_whole_number
+from quorumlog.core.consumer.positions import PARTITION_MAX
 from quorumlog.core.recovery import (
     CLUSTER,
     HeldReplica,
@@ -133,7 +134,7 @@ class ClusterAdmin:
         Raises:
             Fatal: with code UNSUPPORTED_VERSION, if a node is down or its version does not support the level.
         """
-        if to is not None and not whole_number("to", to, PARTITION_MAX):
+        if to is not None and not require_whole_number("to", to, PARTITION_MAX):
             raise InvalidRequest("to=0 is not a feature level", hint="levels count from 1")
         deadline = Deadline(limit("timeout", timeout))
         if to is None:  # a leader that runs an older version would take its own level for the newest
@@ -249,7 +250,9 @@ class ClusterAdmin:
         request = pb.ReassignRequest(
             placements=[
                 pb.PartitionPlacement(
-                    topic=text("topic", one.topic, "pass the name as a str"), partition=one.partition, replicas=replicas
+                    topic=require_text("topic", one.topic, "pass the name as a str"),
+                    partition=one.partition,
+                    replicas=replicas,
                 )
                 for one, replicas in placements.items()
             ],

@@ -6,7 +6,7 @@ from typing import Any
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.consumer.positions import text
+from quorumlog.core.arguments import require_text
 from quorumlog.proto import mqtt_admin_pb2 as ma
 from quorumlog.proto.mqtt_admin_pb2_grpc import MqttAdminServiceStub
 from quorumlog.util import durations
@@ -192,7 +192,7 @@ def _check_texts(**given: str | None) -> None:
     """Raise InvalidRequest for an argument that is neither None nor a string that UTF-8 can encode."""
     for name, value in given.items():
         if value is not None:
-            text(name, value, hint="pass it as a str")
+            require_text(name, value, hint="pass it as a str")
 
 
 def _session_selector(

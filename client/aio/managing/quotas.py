@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.consumer.positions import text
+from quorumlog.core.arguments import require_text
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.quotas import CONNECTIONS, DEFAULT_LIMITS, DEFAULT_USER, RATES, TEAM_LIMITS, UNLIMITED
@@ -159,7 +159,7 @@ def _team(**names: str | None) -> pb.TeamLimits | None:
     if len(given) > 1:
         raise ValueError("give only one of prefix, vhost and user")
     for scope, name in given.items():
-        text(scope, name, "pass the name as a str")
+        require_text(scope, name, "pass the name as a str")
         return pb.TeamLimits(scope=scope, name=name.removesuffix("*") if scope == "prefix" else name)
     return None
 

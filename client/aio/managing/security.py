@@ -14,7 +14,7 @@ from quorumlog.aio.schedules import Schedules
 from quorumlog.common.acls import Acl, acl_from_wire, acl_to_wire
 from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.oidc.names import suggestion
-from quorumlog.core.consumer.positions import text
+from quorumlog.core.arguments import require_text
 from quorumlog.errors import InvalidRequest, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
@@ -193,7 +193,7 @@ class Users(_Calls):
 
     async def _salts(self, name: str, timeout: Timeout) -> Sequence[pb.ScramCredential]:
         """Fetch a user's salts. SCRAM can accept the old password too only if the new one has the same salt."""
-        text("name", name, "pass the user name as a str")
+        require_text("name", name, "pass the user name as a str")
         found = await self._describe(timeout, salts_of=name)
         return [one for user in found.users if user.name == name for one in user.credentials]
 
@@ -268,7 +268,7 @@ class Acls(_Calls):
 
 
 async def _user(name: str, password: str, salts: Sequence[pb.ScramCredential] = ()) -> pb.User:
-    text("name", name, "pass the user name as a str")
+    require_text("name", name, "pass the user name as a str")
     return pb.User(name=name, credentials=await in_thread(partial(hash_password, encode_password(password), salts)))
 
 

@@ -9,7 +9,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.producing.routes import pause_for_topic
 from quorumlog.aio.producing.send_tracer import SendTracer
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.consumer.positions import whole_number
+from quorumlog.core.arguments import require_whole_number
 from quorumlog.core.metadata import Topic
 from quorumlog.core.producer.batch import RECORD_OVERHEAD_BYTES, Headers
 from quorumlog.core.producer.core import ProducerSettings
@@ -86,7 +86,7 @@ class ConditionalWriter:
 
     def _partition_of(self, append: Append, topic: Topic) -> int:
         if append.partition is not None:
-            return min(whole_number("partition", append.partition), (1 << 32) - 1)
+            return min(require_whole_number("partition", append.partition), (1 << 32) - 1)
         if len(topic.leaders) == 1:
             return 0
         partitioner = StickyPartitioner(len(topic.leaders), self._cluster.rng)
@@ -217,7 +217,7 @@ def _checked(append: Append) -> Append:
     if append.keys is not None and len(append.keys) != len(append.values):
         raise _invalid(f"{len(append.keys)} keys for {len(append.values)} values", "give one key per value")
     return append._replace(
-        expected_offset=whole_number("expected_offset", append.expected_offset),
+        expected_offset=require_whole_number("expected_offset", append.expected_offset),
         values=column_of("value", append.values),
         keys=append.keys and column_of("key", append.keys),
     )

@@ -13,7 +13,7 @@ from quorumlog.aio.producer import Producer
 from quorumlog.aio.producing.conditional import init_producer
 from quorumlog.aio.producing.routes import Route, check_partition_type, keyless, no_partition
 from quorumlog.aio.producing.send_tracer import SendTracer
-from quorumlog.core.consumer.positions import text
+from quorumlog.core.arguments import require_text
 from quorumlog.core.producer.batch import Headers, record_size_bytes
 from quorumlog.core.producer.core import ProducerSettings
 from quorumlog.core.producer.holding import ANY_PARTITION, HeldBatch, HoldingCore
@@ -106,7 +106,7 @@ class DetachedProducer(Producer[Any, Any]):
         self, topic: str, chunk: Chunk, headers: Headers, timestamp: When | None, timing: Timing | None
     ) -> tuple[HeldBatch, int, int] | None:
         self._check_usable()
-        text("topic", topic, "pass the name as a str")
+        require_text("topic", topic, "pass the name as a str")
         stamp = wall_ms() if timestamp is None else timestamp_ms("timestamp", timestamp)
         core, now, tracer, follow = self._holding, monotonic(), self._tracer, None
         if tracer is not None and (now >= tracer.root_at or tracer.context()):

@@ -4,7 +4,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.queueing.erasure import OnNotice, give_notice
 from quorumlog.aio.queueing.queue_calls import RemoteQueue, list_queues
 from quorumlog.aio.queueing.search import OFFSET_MAX, records_of
-from quorumlog.core.consumer.positions import whole_number
+from quorumlog.core.arguments import require_whole_number
 from quorumlog.core.refusals import needing
 from quorumlog.errors import InvalidRequest, from_wire
 from quorumlog.proto import client_pb2 as pb
@@ -27,8 +27,8 @@ async def take_dead_letter(
     """Move a dead letter `to` a topic or back to its queue, or discard it. False if queue `name` does not hold it."""
     with needing("read"):
         holder = await RemoteQueue.find(cluster, name, deadline)
-    whole_number("partition", partition, holder.partitions - 1)
-    whole_number("offset", offset, OFFSET_MAX)
+    require_whole_number("partition", partition, holder.partitions - 1)
+    require_whole_number("offset", offset, OFFSET_MAX)
 
     async def peek() -> Record | None:
         found = records_of(holder.queue.topic, partition, await holder.peek(partition, offset, 1, deadline))

@@ -8,7 +8,7 @@ from typing import Final
 
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.scan import Scan
-from quorumlog.core.consumer.positions import whole_number
+from quorumlog.core.arguments import require_whole_number
 from quorumlog.core.queues.job import headers_of
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
@@ -46,8 +46,8 @@ def by_partition(queue: RemoteQueue, offsets: object) -> dict[int, list[int]]:
     for place in offsets if isinstance(offsets, Iterable) else [offsets]:
         if not isinstance(place, tuple | list) or len(place) != 2:
             raise InvalidRequest(f"offsets has {place!r}", hint="give pairs of partition and offset: [(0, 17)]")
-        partition = whole_number("partition", place[0], queue.partitions - 1)
-        found[partition].add(whole_number("offset", place[1], OFFSET_MAX))
+        partition = require_whole_number("partition", place[0], queue.partitions - 1)
+        found[partition].add(require_whole_number("offset", place[1], OFFSET_MAX))
     return {partition: sorted(found[partition]) for partition in sorted(found)}
 
 

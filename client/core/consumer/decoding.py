@@ -9,9 +9,9 @@ from typing import Any, Literal
 
 from quorumlog.codecs import Codec, CodecLike, codec_for
 from quorumlog.common.text import printable
+from quorumlog.core.arguments import require_one_of
 from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.cursor import Cursor
-from quorumlog.core.consumer.positions import one_of
 from quorumlog.errors import DecodeFailed, InvalidRequest, RegistryUnavailable
 from quorumlog.records import Record
 from quorumlog.util.schema_frames import decode_failure
@@ -29,7 +29,9 @@ class Deserializer:
     ) -> None:
         self._value = None if value_codec is None else codec_for(value_codec, "value_codec")
         self._key = None if key_codec is None else codec_for(key_codec, "key_codec")
-        self._on_error = on_error if callable(on_error) else one_of("on_decode_error", on_error, ("raise", "skip"))
+        self._on_error = (
+            on_error if callable(on_error) else require_one_of("on_decode_error", on_error, ("raise", "skip"))
+        )
         self.skips = on_error == "skip"
 
     def chunk(self, cursor: Cursor) -> Chunk:

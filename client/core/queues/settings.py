@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Literal, TypedDict
 
 from quorumlog.common.queues.rates import RATE_FORM, per_second
-from quorumlog.core.consumer.positions import one_of, text, whole_number
+from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NAME_CHARACTERS_MAX
@@ -93,7 +93,7 @@ class QueueDescription(QueueInfo):
 
 def queue_name(name: str) -> str:
     """Return `name` if it is a string of valid length for a queue name. Otherwise raise InvalidRequest."""
-    if not 0 < len(text("queue", name, "give its name")) <= NAME_CHARACTERS_MAX:
+    if not 0 < len(require_text("queue", name, "give its name")) <= NAME_CHARACTERS_MAX:
         raise InvalidRequest(f"{name[:40]!r} is not a queue name", hint=f"use 1 to {NAME_CHARACTERS_MAX} characters")
     return name
 
@@ -121,7 +121,7 @@ def _delivery_limits(changes: QueueChanges) -> dict[str, int | str | None]:
         raise InvalidRequest(f"max_running={running} is not possible", hint="use a number: 0 pauses, None is unlimited")
     if coalesce not in (True, False, None):
         raise InvalidRequest(f"coalesce={coalesce!r} is not possible", hint="use True or False")
-    running = None if running is None else whole_number("max_running", running, COUNT_MAX)
+    running = None if running is None else require_whole_number("max_running", running, COUNT_MAX)
     fields = {"rate": rate, "max_running": running, "coalesce": bool(coalesce)}
     return {name: value for name, value in fields.items() if name in changes}
 
@@ -155,11 +155,11 @@ def to_policy(changes: QueueChanges) -> tuple[pb.QueuePolicy, list[str]]:
         size = changes["max_bytes"]
         fields["max_bytes"] = None if size is None else positive("max_bytes", size_bytes("max_bytes", size), 1 << 62)
     if "overflow" in changes:
-        fields["drop_head"] = one_of("overflow", changes["overflow"], ("reject", "drop-head")) == "drop-head"
+        fields["drop_head"] = require_one_of("overflow", changes["overflow"], ("reject", "drop-head")) == "drop-head"
     if "tags" in changes:
         tags = changes["tags"]
         fields["tags"] = [
-            text("tags", tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags or ())
+            require_text("tags", tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags or ())
         ]
     return pb.QueuePolicy(**fields), list(fields)  # type: ignore[arg-type] # each has the type of its field
 
