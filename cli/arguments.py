@@ -6,7 +6,7 @@ import os
 import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.client import bootstrap_addresses, tls_of
 from quorumlog.aio.cluster import Cluster, Deadline
@@ -57,6 +57,7 @@ def add_allow_open(parser: argparse.ArgumentParser) -> None:
 class _Timeout(argparse.Action):
     """An explicit `--timeout` limits the whole command. The default limits each request, because moves take hours."""
 
+    @override
     def __call__(self, _: argparse.ArgumentParser, arguments: argparse.Namespace, seconds: Any, *__: object) -> None:
         arguments.timeout, arguments.deadline = seconds, Deadline(seconds)
 

@@ -3,7 +3,7 @@
 import codecs
 import io
 from collections.abc import Callable, Iterator
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, override
 
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.common.text import encoding_of
@@ -58,9 +58,11 @@ class _Transcoder(io.RawIOBase):
         self._decoder = codecs.getincrementaldecoder(encoding)()
         self._pending = self._convert(head, final=False)
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: Any, /) -> int:
         while not (count := self._pending.readinto(buffer)):
             data = self._read(io.DEFAULT_BUFFER_SIZE)

@@ -3,7 +3,7 @@
 import io
 import select
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, override
 
 from quorumlog.util.clock import SIGNAL_SECONDS, monotonic
 
@@ -47,9 +47,11 @@ class StoppableInput(io.RawIOBase):
         self._finishing: tuple[int, float] | None = None
         """The record count when the drained bytes were used up, and the deadline for one more record."""
 
+    @override
     def readable(self) -> bool:
         return True
 
+    @override
     def readinto(self, buffer: Any, /) -> int:
         data = self._next(len(buffer))
         buffer[: len(data)] = data

@@ -3,6 +3,7 @@
 import logging
 import sys
 from collections.abc import Mapping, Sequence
+from typing import override
 
 from quorumlog.common.text import printable, with_priority
 from quorumlog.tools.forms.text import to_json
@@ -109,6 +110,7 @@ class ServiceProgress(Progress):
         self._logged = ""
         self._log_at = 0.0
 
+    @override
     def show(self, text: str) -> None:
         """Show `text`, or log it if it has changed and the last line is LOG_SECONDS old."""
         super().show(text)

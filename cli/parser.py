@@ -3,7 +3,7 @@
 import argparse
 import os
 import sys
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 from quorumlog.cli.errors import USAGE, UsageError, describe
 from quorumlog.cli.examples import examples_section
@@ -19,12 +19,14 @@ class Parser(argparse.ArgumentParser):
         self.register("type", None, utf8)
         self._given: dict[argparse.Action, list[str]] = {}
 
+    @override
     def add_subparsers(self, **settings: Any) -> Any:
         """Add subcommands. Their own parsers validate the arguments that follow them."""
         commands = super().add_subparsers(**settings)
         commands.type = str
         return commands
 
+    @override
     def parse_known_args(self, *given: Any, **settings: Any) -> Any:
         """Parse, and reject unknown arguments here. Otherwise the top-level parser would, with the wrong help."""
         if self.get_default("command_line") is not None and "--" in (words := given[0]):
@@ -60,16 +62,19 @@ class Parser(argparse.ArgumentParser):
             self.error(f"unrecognized arguments: {' '.join(left)}")
         return parsed, left
 
+    @override
     def _get_values(self, action: argparse.Action, arg_strings: list[str]) -> Any:
         replaces = action.option_strings and not isinstance(action, argparse._AppendAction)
         if replaces and self._given.setdefault(action, arg_strings) != arg_strings:
             note_ignored(f"the earlier {action.option_strings[-1]}", "because the option takes one value")
         return super()._get_values(action, arg_strings)
 
+    @override
     def format_help(self) -> str:
         """Return the help, followed by the command's examples."""
         return super().format_help() + examples_section(self.prog)
 
+    @override
     def error(self, message: str) -> NoReturn:
         """Print the error and end with exit code 2."""
         sys.stderr.write(describe(UsageError(message, f"see {self.prog} --help")))

@@ -9,7 +9,7 @@ import select
 import sys
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Literal, TextIO
+from typing import Any, Final, Literal, TextIO, override
 
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.util.clock import SIGNAL_SECONDS
@@ -56,6 +56,7 @@ class _Input(io.FileIO):
     """Standard input that waits for more even where another program has left it non-blocking. `readline` would take
     each pause for the end of the line, and then of all input."""
 
+    @override
     def readinto(self, buffer: Any, /) -> int:
         while True:
             ready, _, _ = select.select([self], [], [], SIGNAL_SECONDS)
@@ -70,6 +71,7 @@ class _Output(io.FileIO):
 
     _failed = False
 
+    @override
     def write(self, data: Any, /) -> int:
         if self._failed:
             return memoryview(data).nbytes

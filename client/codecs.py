@@ -19,7 +19,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import lru_cache, partial
 from types import NoneType
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.aliases import reading_written_names
@@ -65,6 +65,7 @@ class _Json:
         self._unions = UnionCheck(annotation)
         self._round_trip = RoundTrip(annotation, lambda data: self._read(json.loads(data)))
 
+    @override
     def __reduce__(self) -> str:
         return "JSON"  # the only instance that programs hold
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum
+from typing import override
 
 from quorumlog.common.text import first_few
 from quorumlog.proto import client_pb2
@@ -68,9 +69,11 @@ class QuorumlogError(Exception):
         """Whether the cause is temporary. Unlike `retriable`, this stays true when `on_waiting` ends the call."""
         return isinstance(self, Retriable)
 
+    @override
     def __str__(self) -> str:
         return f"{self.message} ({self.hint})" if self.hint else self.message
 
+    @override
     def __reduce__(self) -> tuple[object, ...]:
         # The default calls the class with `args`, which lack the keyword arguments.
         return _unpickle, (type(self), self.args), self.__dict__
@@ -321,6 +324,7 @@ class FailedBatch:
     values: Sequence[bytes | None] = ()
     keys: Sequence[bytes | None] = ()
 
+    @override
     def __repr__(self) -> str:
         return f"FailedBatch({self._place}, {self.count} records, {self.outcome.value}, {self.error.code})"
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextvars import ContextVar
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, Self, cast
+from typing import Any, Self, cast, override
 
 from quorumlog.errors import InvalidRequest, Outcome, QuorumlogError, TimedOut
 from quorumlog.records import AppendedRange, RecordMetadata
@@ -267,6 +267,7 @@ class _Waiter:
         self._passed = 0
         self.loop = asyncio._get_running_loop() if getattr(callback, "__module__", "") == "asyncio.tasks" else None
 
+    @override
     def __eq__(self, other: object) -> bool:
         return isinstance(other, _Waiter) and self._future is other._future and self._callback == other._callback
 
@@ -298,6 +299,7 @@ class _CallableFlag(int):
     def __call__(self) -> bool:
         return bool(self)
 
+    @override
     def __repr__(self) -> str:
         return repr(bool(self))
 
@@ -308,14 +310,17 @@ class WaitableCompletion(Completion, Waitable):
     __slots__ = ("_has_callback",)
 
     @property
+    @override
     def done(self) -> bool:
         """Whether the operation has succeeded or failed."""
         return cast("bool", _CallableFlag(self._done)) if hasattr(self, "_has_callback") else self._done
 
+    @override
     def _completions(self) -> Sequence[Completion]:
         self._has_callback = True
         return (self,)
 
+    @override
     def _error(self) -> QuorumlogError | None:
         return self.error
 
@@ -359,12 +364,15 @@ class SendFuture(Waitable):
             self._batch.retrieved.add(self._index)
         return self._error()
 
+    @override
     def _completions(self) -> Sequence[Completion]:
         return (self._batch,)
 
+    @override
     def _error(self) -> QuorumlogError | None:
         return None if self._batch.error is None else self._batch.error_of(self._index)
 
+    @override
     def _sends(self) -> Iterable[tuple[BatchCompletion, int]]:
         return ((self._batch, self._index),)
 
@@ -373,6 +381,7 @@ class SendFuture(Waitable):
             yield from self._batch.wait_async().__await__()
         return self.result()
 
+    @override
     def __repr__(self) -> str:
         state = "pending" if not self._batch._done else "failed" if self._batch.error else "appended"
         return f"SendFuture({self._batch.topic}[{self._batch.partition}], {state})"
@@ -407,13 +416,16 @@ class BulkFuture(Waitable):
         self._retrieve()
         return self._error()
 
+    @override
     def _completions(self) -> Sequence[Completion]:
         return [batch for batch, _, _ in self._parts]
 
+    @override
     def _error(self) -> QuorumlogError | None:
         pieces = (piece for batch, start, count in self._parts for piece, _, _ in batch.pieces(start, count))
         return next((piece.error for piece in pieces if piece.error is not None), None)
 
+    @override
     def _sends(self) -> Iterable[tuple[BatchCompletion, int]]:
         return [(batch, start) for batch, start, _ in self._parts]
 
@@ -446,5 +458,6 @@ class BulkFuture(Waitable):
     def __len__(self) -> int:
         return sum(count for _, _, count in self._parts)
 
+    @override
     def __repr__(self) -> str:
         return f"BulkFuture({len(self)} records in {len(self._parts)} batches, {'done' if self.done() else 'pending'})"

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 
 class TopicPartition(NamedTuple):
@@ -11,6 +11,7 @@ class TopicPartition(NamedTuple):
     topic: str
     partition: int
 
+    @override
     def __str__(self) -> str:
         return f"{self.topic}[{self.partition}]"
 
@@ -65,6 +66,7 @@ class Record[V = bytes, K = bytes](NamedTuple):
         """Its state in the queue, if it comes from `Queues.peek`."""
         return getattr(self, "_state", None)
 
+    @override
     def __repr__(self) -> str:
         key, value = _summary("key", self.key), _summary("value", self.value)
         return f"Record({self.topic}[{self.partition}]@{self.offset}, {key}, {value}, {len(self.headers)} headers)"

@@ -7,7 +7,7 @@ import sys
 import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 FILE_BYTES_MAX: Final = 16 << 20
 EXAMPLES_MAX: Final = 3
@@ -123,6 +123,7 @@ def with_priority(text: str, level: int) -> str:
 
 
 class _Formatter(logging.Formatter):
+    @override
     def format(self, record: logging.LogRecord) -> str:
         return with_priority(super().format(record), record.levelno)
 

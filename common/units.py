@@ -6,7 +6,7 @@ A *period* is a duration after which something is deleted. A slip of its unit wo
 import re
 from fractions import Fraction
 from functools import lru_cache
-from typing import Final
+from typing import Final, override
 
 _CHARACTERS_MAX: Final = 80
 _NUMBER: Final = r"(?:[0-9]+(?:_[0-9]+)*\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,2})?"
@@ -52,6 +52,7 @@ class UnitInvalid(ValueError):
         self.message = message
         self.hint = hint
 
+    @override
     def __str__(self) -> str:
         return f"{self.message}: {self.hint}"
 

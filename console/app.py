@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, override
 from urllib.parse import urlencode
 
 from starlette.applications import Starlette
@@ -40,6 +40,7 @@ PAGE_BYTES_MAX: Final = 300_000
 
 
 class _RawPathRoute(Route):
+    @override
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
         """Routes see the decoded path, where a queue named `a/records` would look like the records of `a`."""
         if not scope["raw_path"].rstrip(b"/").endswith(self.path.rpartition("}")[2].rstrip("/").encode()):

@@ -4,7 +4,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import chain, islice
-from typing import Final, Self
+from typing import Final, Self, override
 
 from quorumlog.console.errors import HttpError, invalid
 
@@ -34,6 +34,7 @@ class Counted:
         while batch := list(islice(offsets, BATCH_OFFSETS)):
             yield batch
 
+    @override
     def __str__(self) -> str:
         return self._queue_id + "".join(
             f";{partition}" + "".join(f",{run[0]}-{run[-1]}" if len(run) > 1 else f",{run[0]}" for run in runs)

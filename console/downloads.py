@@ -4,7 +4,7 @@ import csv
 import io
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final
+from typing import Final, override
 from urllib.parse import quote
 
 from starlette.responses import Response, StreamingResponse
@@ -96,6 +96,7 @@ class _WholeOrBroken(StreamingResponse):
     Some proxies hide that, so the last line is the error too.
     """
 
+    @override
     async def stream_response(self, send: Send) -> None:
         try:
             await super().stream_response(send)

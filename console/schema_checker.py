@@ -2,7 +2,7 @@
 
 from collections import OrderedDict
 from hashlib import sha256
-from typing import Final
+from typing import Final, override
 
 from quorumlog.tools.registry.formats.checker import Checker
 from quorumlog.tools.registry.formats.model import Parsed, Source
@@ -20,6 +20,7 @@ class RememberingChecker(Checker):
         """By the digest of the question. The most recently used comes last."""
         self._size_bytes = 0
 
+    @override
     async def parse(self, source: Source, *, strict: bool = True) -> Parsed:
         """See Checker."""
         key = sha256(repr((source, strict)).encode()).digest()

@@ -5,7 +5,7 @@ import heapq
 import math
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, override
 
 from quorumlog.core.filters import Filter, parts_of
 from quorumlog.records import Record
@@ -123,11 +123,13 @@ class NewestSearch(Search):
         self._window = window
         self.next_round()
 
+    @override
     def _take(self, record: Record) -> None:
         self._oldest[record.partition] = min(self._oldest[record.partition], record.timestamp)
         if self._wanted.matches(record):
             self._matches[record.partition].append(record)
 
+    @override
     def next_round(self) -> None:
         """Step back in the partitions that may still have a newer match than those found."""
         best, _ = self.result(BYTES_MAX)
@@ -144,6 +146,7 @@ class NewestSearch(Search):
                 self.positions[partition] = self._window_starts[partition]
         self._window *= WINDOW_GROWTH
 
+    @override
     def result(self, bytes_max: int) -> tuple[list[Record], dict[int, int]]:
         """Return the matches, newest first, and the offsets at which later records will be."""
         for partition, window in self._matches.items():

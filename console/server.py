@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache, partial
 from pathlib import Path
-from typing import ClassVar, Final, cast
+from typing import ClassVar, Final, cast, override
 
 import uvicorn
 from starlette.datastructures import Headers
@@ -44,6 +44,7 @@ class _Connection(H11Protocol):
     _has_read = False
     """Whether the caller has emptied a full write buffer since the timer was last set."""
 
+    @override
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self._expiry = self.loop.call_later(EXCHANGE_SECONDS, self._expire)
@@ -51,6 +52,7 @@ class _Connection(H11Protocol):
             self._report("TOO_MANY_CONNECTIONS", f"the console already has {CONNECTIONS_MAX} connections")
             transport.abort()
 
+    @override
     def resume_writing(self) -> None:
         self._has_read = True
         super().resume_writing()
@@ -65,6 +67,7 @@ class _Connection(H11Protocol):
         else:
             self.transport.abort()
 
+    @override
     def send_400_response(self, msg: str) -> None:
         self._report("INVALID_REQUEST", "the request is not valid HTTP/1.1")
         super().send_400_response(msg)
@@ -75,11 +78,13 @@ class _Connection(H11Protocol):
                 RefusalReport(_listener_at(self.server[1], self.options), self.client[0], "connect", reason, message)
             )
 
+    @override
     def on_response_complete(self) -> None:
         self._expiry.cancel()
         self._expiry = self.loop.call_later(EXCHANGE_SECONDS, self._expire)
         super().on_response_complete()
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._expiry.cancel()
         super().connection_lost(exc)
@@ -94,6 +99,7 @@ class _TlsServer(uvicorn.Server):
         self._context = context
         self._acceptors: list[Acceptor] = []
 
+    @override
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start the application, then accept connections."""
         await super().startup([])
@@ -101,6 +107,7 @@ class _TlsServer(uvicorn.Server):
             tls = TlsHandshake(self._context, partial(_report_handshake, self._options, listening.getsockname()[1]))
             self._acceptors.append(Acceptor(listening, self._protocol, log.warning, tls))
 
+    @override
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Stop accepting, then stop the application."""
         for acceptor in self._acceptors:

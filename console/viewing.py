@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, lru_cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.queue_calls import list_queues
@@ -133,6 +133,7 @@ class View(Reader):
         source = schema_text(self._state, schema_id)  # here, because the loop changes the state
         return await asyncio.get_running_loop().run_in_executor(_fetching, self.registry.add, source)
 
+    @override
     def schema(self, schema_id: int) -> Schema:
         """Return a prepared schema."""
         found = self._fetched.get(schema_id) or (self.registry.known.get(schema_id) if self.registry else None)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from string import digits
 from traceback import walk_tb
-from typing import Any, Final, cast
+from typing import Any, Final, cast, override
 
 from quorumlog.node.errors import EntryDamaged, StorageFailed
 from quorumlog.proto.client_pb2 import Error
@@ -57,6 +57,7 @@ class RequestOwner(Owner):
         self.name = name
         self._abort = abort
 
+    @override
     def fail(self, error: Exception) -> None:
         abort = self._abort
         self._abort = lambda: None  # only once: the error reply may meet the same bug

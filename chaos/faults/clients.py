@@ -3,7 +3,7 @@
 import asyncio
 import random
 import signal
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.cluster.clients import ClientProgram
 from quorumlog.chaos.faults.fault import Fault, Layout
@@ -20,6 +20,7 @@ class _OneClient(Fault):
     needs_workload = True
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the workload."""
         return {"workload": rng.choice(layout.workloads)}
@@ -37,6 +38,7 @@ class ClientKill(_OneClient):
 
     kind = "client_kill"
 
+    @override
     async def start(self) -> None:
         client = self.find()
         pid = client.pid
@@ -52,6 +54,7 @@ class ClientPause(_OneClient):
     patience_seconds = 4 * STILL_SECONDS
     _client: ClientProgram | None = None
 
+    @override
     async def start(self) -> None:
         self._client = self.find()
         self.meanwhile(self._hold(self._client))
@@ -65,6 +68,7 @@ class ClientPause(_OneClient):
             if client.pid == pid:
                 self.effect = {"pid": pid, "still_seconds": STILL_SECONDS}
 
+    @override
     async def stop(self) -> None:
         await super().stop()
         client, self._client = self._client, None
@@ -80,20 +84,24 @@ class ClientTwin(_OneClient):
     _twin: ClientProgram | None = None
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw a workload that has such identities, if there is one."""
         known = [workload for workload in layout.workloads if workload != "metadata"]
         return {"workload": rng.choice(known or layout.workloads)}
 
+    @override
     async def start(self) -> None:
         self._twin = self.find().twin()
         self._twin.start()
 
     @property
+    @override
     def has_taken_effect(self) -> bool:
         """Whether it has taken an identity."""
         return self._twin is not None and bool(_taken(self._twin))
 
+    @override
     async def stop(self) -> None:
         """Stop the twin; the original keeps running."""
         twin, self._twin = self._twin, None

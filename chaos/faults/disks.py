@@ -11,7 +11,7 @@ import shutil
 import signal
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import LOOK_SECONDS, Fault, Layout, wait
@@ -51,6 +51,7 @@ class _Disk(Fault):
     _node: Node | None = None
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the victim, a seed for where to damage, and the fault's own parameters."""
         return {"node": rng.choice(layout.victims), "seed": rng.getrandbits(32), **cls.draw_more(rng)}
@@ -59,6 +60,7 @@ class _Disk(Fault):
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         return {"files": rng.choice(sorted(FILE_CLASSES))}
 
+    @override
     async def start(self) -> None:
         """Kill the victim and damage its files."""
         node = self.scene.supervisor.node(self.parameters["node"])
@@ -92,6 +94,7 @@ class _Disk(Fault):
                 return files
         return []
 
+    @override
     async def stop(self) -> None:
         """Let the node restart."""
         node, self._node = self._node, None
@@ -104,6 +107,7 @@ class Flip(_Disk):
 
     kind = "flip"
 
+    @override
     def harm(self, data: Path, rng: random.Random) -> list[dict[str, Any]]:
         files = self.files(data)
         if not files:
@@ -125,6 +129,7 @@ class Truncate(_Disk):
 
     kind = "truncate"
 
+    @override
     def harm(self, data: Path, rng: random.Random) -> list[dict[str, Any]]:
         files = self.files(data)
         if not files:
@@ -141,6 +146,7 @@ class Delete(_Disk):
 
     kind = "delete"
 
+    @override
     def harm(self, data: Path, rng: random.Random) -> list[dict[str, Any]]:
         files = self.files(data)
         for path in files:
@@ -154,9 +160,11 @@ class Wipe(_Disk):
     kind = "wipe"
 
     @classmethod
+    @override
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         return {}
 
+    @override
     def harm(self, data: Path, rng: random.Random) -> list[dict[str, Any]]:
         if not data.exists():
             return []
@@ -174,10 +182,12 @@ class OldCopy(_Disk):
     kind = "old_copy"
 
     @classmethod
+    @override
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         """Draw how old the copy is at least."""
         return {"age_seconds": round(rng.uniform(5.0, 20.0), 1)}
 
+    @override
     async def start(self) -> None:
         """Copy the folder while the node is stopped, let the node go on, and then go back to the copy.
 
@@ -228,6 +238,7 @@ class OldCopy(_Disk):
                     silent.discard(number)
         return not silent
 
+    @override
     def harm(self, data: Path, rng: random.Random) -> list[dict[str, Any]]:
         copy = _copy_of(data)
         if not copy.exists():

@@ -3,7 +3,7 @@
 import asyncio
 import random
 import signal
-from typing import Any, ClassVar
+from typing import Any, ClassVar, override
 
 from quorumlog.chaos.cluster.preload import Preload
 from quorumlog.chaos.faults.fault import Layout
@@ -37,6 +37,7 @@ class _Answers(OneNode):
         self._told: list[tuple[Preload, int]] = []
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the target and the fault's own parameters."""
         aim = {"all_nodes": True} if rng.random() < cls.aims_at_all else super().draw(rng, layout)
@@ -50,6 +51,7 @@ class _Answers(OneNode):
         """The settings for `Preload.order`."""
         raise NotImplementedError
 
+    @override
     async def start(self) -> None:
         """Apply the settings to the targets."""
         nodes = self.scene.supervisor.nodes if self.parameters.get("all_nodes") else [await self.find()]
@@ -70,6 +72,7 @@ class _Answers(OneNode):
         if count:
             self.effect = {self.counter: count}
 
+    @override
     async def stop(self) -> None:
         """Reset the settings."""
         await super().stop()
@@ -86,10 +89,12 @@ class SlowSync(_Answers):
     counter = "syncs_delayed"
 
     @classmethod
+    @override
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         """Draw how much longer."""
         return {"delay_seconds": round(rng.uniform(*DELAY_SECONDS), 2)}
 
+    @override
     def orders(self) -> dict[str, int]:
         return {"sync_delay_ns": int(self.parameters["delay_seconds"] * SECOND)}
 
@@ -101,10 +106,12 @@ class SlowDisk(_Answers):
     counter = "syncs_throttled"
 
     @classmethod
+    @override
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         """Draw the cap."""
         return {"bytes_per_second": rng.choice(DISK_BYTES_PER_SECOND)}
 
+    @override
     def orders(self) -> dict[str, int]:
         return {"disk_bytes_per_second": int(self.parameters["bytes_per_second"])}
 
@@ -117,10 +124,12 @@ class _Errors(_Answers):
     choices: ClassVar[tuple[int, ...]] = (1, 10**9)
 
     @classmethod
+    @override
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         """Draw how often."""
         return {"times": rng.choice(cls.choices)}
 
+    @override
     def orders(self) -> dict[str, int]:
         return {self.order: self.parameters["times"]}
 
@@ -152,10 +161,12 @@ class ReadError(_Errors):
     nodes_min = 3
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the victim, because a node may give up a database that it cannot read."""
         return {"node": rng.choice(layout.victims), **cls.draw_more(rng)}
 
+    @override
     async def start(self) -> None:
         """Inject the errors, and kill the node so that it reads its tables again when it restarts."""
         await super().start()
@@ -171,10 +182,12 @@ class DiskFull(_Answers):
     counter = "times_full"
 
     @classmethod
+    @override
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         """Draw how much is left."""
         return {"room_bytes": rng.choice(ROOMS_BYTES)}
 
+    @override
     def orders(self) -> dict[str, int]:
         return {"room_bytes": self.parameters["room_bytes"]}
 
@@ -187,12 +200,14 @@ class Clock(_Answers):
     aims_at_all = 0.0
 
     @classmethod
+    @override
     def draw_more(cls, rng: random.Random) -> dict[str, Any]:
         """Draw the leap or the rate."""
         if rng.random() < 1 / 3:
             return {"ahead_seconds": 0, "rate": rng.choice(RATES)}
         return {"ahead_seconds": rng.choice((-1, 1)) * rng.choice(AHEAD_SECONDS), "rate": 1.0}
 
+    @override
     def orders(self) -> dict[str, int]:
         return {
             "clock_drift_since_ns": int(monotonic() * SECOND),

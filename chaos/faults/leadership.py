@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import random
 from itertools import cycle
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.managing.cluster_admin import ClusterAdmin
 from quorumlog.chaos.faults.fault import Layout
@@ -22,14 +22,17 @@ class Transfer(Administration):
     patience_seconds = 20.0
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the interval, and a list of transfers to cycle through."""
         moves = [[rng.randrange(layout.partitions), rng.randint(1, layout.nodes)] for _ in range(MOVES)]
         return {"topic": layout.topic, "moves": moves, "every_seconds": round(rng.uniform(0.1, 1.0), 2)}
 
+    @override
     def aim(self) -> None:
         self.targets = [self.parameters["topic"]]
 
+    @override
     async def change(self, cluster: ClusterAdmin) -> None:
         """Make one move after the other."""
         for drawn, target in cycle(self.parameters["moves"]):

@@ -6,6 +6,7 @@ import resource
 import signal
 from abc import abstractmethod
 from pathlib import Path
+from typing import override
 
 from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.processes import OneNode
@@ -29,6 +30,7 @@ class Limit(OneNode):
     """Whether the process's later log lines and exit do not count as bugs."""
     _pid: int | None = None
 
+    @override
     async def start(self) -> None:
         """Lower the limit, and watch for the effect."""
         node = await self.find()
@@ -82,6 +84,7 @@ class Limit(OneNode):
     async def lacks(self, node: Node) -> bool:
         """Send a request that needs the resource, and return whether the running node shows a shortage."""
 
+    @override
     async def stop(self) -> None:
         """Restore the limit if the same process still runs. An excused process is ended, or its later bugs would be
         excused too.
@@ -100,11 +103,13 @@ class Descriptors(Limit):
     kind = "descriptors"
     limit = resource.RLIMIT_NOFILE
 
+    @override
     def used(self, pid: int) -> int:
         """The lowest free descriptor number, which the next open would get."""
         taken = {int(name) for name in os.listdir(f"/proc/{pid}/fd")}
         return next(number for number in range(len(taken) + 1) if number not in taken)
 
+    @override
     async def lacks(self, node: Node) -> bool:
         """Whether it takes no connection."""
         return not await self.scene.sight.greets(node.number)
@@ -117,11 +122,13 @@ class Memory(Limit):
     limit = resource.RLIMIT_AS
     excuses = True
 
+    @override
     def used(self, pid: int) -> int:
         """Its address space in bytes."""
         pages = int(Path(f"/proc/{pid}/statm").read_text().split()[0])
         return pages * resource.getpagesize()
 
+    @override
     async def lacks(self, node: Node) -> bool:
         """Send large requests, and return whether the node has logged an exception."""
         greets = self.scene.sight.greets

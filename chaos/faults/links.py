@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections.abc import Iterable
 from itertools import permutations
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.cluster.workers import BACKLOG_SECONDS
 from quorumlog.chaos.faults.fault import Fault, Layout
@@ -56,6 +56,7 @@ class _Partition(_Ways):
     _held: tuple[Way, ...] = ()
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the shape, and what becomes of the bytes that were held."""
         ways = cls.shape(rng, list(range(1, layout.nodes + 1)))
@@ -66,14 +67,17 @@ class _Partition(_Ways):
         """Draw the directions that are cut."""
         raise NotImplementedError
 
+    @override
     async def start(self) -> None:
         self.cut()
 
+    @override
     async def stop(self) -> None:
         await super().stop()
         self.heal()
 
     @property
+    @override
     def has_taken_effect(self) -> bool:
         """Whether something was held."""
         return bool(self.effect) or self._chunks_held() > 0
@@ -112,6 +116,7 @@ class Halves(_Partition):
     kind = "halves"
 
     @classmethod
+    @override
     def shape(cls, rng: random.Random, nodes: list[int]) -> set[Pair]:
         """Draw who is in the smaller half."""
         rng.shuffle(nodes)
@@ -125,6 +130,7 @@ class Isolate(_Partition):
     kind = "isolate"
 
     @classmethod
+    @override
     def shape(cls, rng: random.Random, nodes: list[int]) -> set[Pair]:
         """Draw which one."""
         one = rng.choice(nodes)
@@ -137,6 +143,7 @@ class OneWay(_Partition):
     kind = "one_way"
 
     @classmethod
+    @override
     def shape(cls, rng: random.Random, nodes: list[int]) -> set[Pair]:
         """Draw which one, and which way."""
         one = rng.choice(nodes)
@@ -151,6 +158,7 @@ class Ring(_Partition):
     nodes_min = 3
 
     @classmethod
+    @override
     def shape(cls, rng: random.Random, nodes: list[int]) -> set[Pair]:
         """Draw the order in the ring."""
         rng.shuffle(nodes)
@@ -171,6 +179,7 @@ class Bridge(_Partition):
     nodes_min = 3
 
     @classmethod
+    @override
     def shape(cls, rng: random.Random, nodes: list[int]) -> set[Pair]:
         """Draw who the bridge is."""
         rng.shuffle(nodes)
@@ -185,16 +194,19 @@ class Flapping(_Partition):
     cuts_off = False
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the pace as well."""
         pace = {"cut_seconds": round(rng.uniform(0.1, 1.5), 2), "healed_seconds": round(rng.uniform(0.1, 1.5), 2)}
         return super().draw(rng, layout) | pace
 
     @classmethod
+    @override
     def shape(cls, rng: random.Random, nodes: list[int]) -> set[Pair]:
         """Draw the halves."""
         return Halves.shape(rng, nodes)
 
+    @override
     async def start(self) -> None:
         """Begin with a cut."""
         self.cut()
@@ -218,6 +230,7 @@ class LostReplies(Flapping):
     nodes_min = 1
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the nodes and the pace, which leaves clients the time to connect again."""
         nodes = range(1, layout.nodes + 1)
@@ -237,11 +250,13 @@ class LostRequests(LostReplies):
     kind = "lost_requests"
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the nodes and the pace."""
         drawn = super().draw(rng, layout)
         return drawn | {"ways": [[CLIENTS, node] for node, _ in drawn["ways"]]}
 
+    @override
     async def start(self) -> None:
         """Begin when the user's workers have jobs in hand. An idle one gets none during a cut, and loses no ack."""
         for worker in self.scene.workers:
@@ -263,6 +278,7 @@ class Delay(_Ways):
     _on: tuple[Way, ...] = ()
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw how much, and where."""
         return {
@@ -276,6 +292,7 @@ class Delay(_Ways):
         """Draw where: everywhere between nodes, or around one of them."""
         return _some_ways(rng, layout)
 
+    @override
     async def start(self) -> None:
         self._on = tuple(self.aim().values())
         for way in self._on:
@@ -283,10 +300,12 @@ class Delay(_Ways):
             way.jitter_seconds += self.parameters["jitter_seconds"]
 
     @property
+    @override
     def has_taken_effect(self) -> bool:
         """Whether something was delayed."""
         return self.since()[1] > 0
 
+    @override
     async def stop(self) -> None:
         for way in self._on:
             way.delay_seconds -= self.parameters["delay_seconds"]
@@ -306,6 +325,7 @@ class ClientDelay(Delay):
     nodes_min = 1
 
     @classmethod
+    @override
     def where(cls, rng: random.Random, layout: Layout) -> list[list[int]]:
         """Draw the node."""
         node = rng.randint(1, layout.nodes)
@@ -320,20 +340,24 @@ class Rate(_Ways):
     _on: tuple[Way, ...] = ()
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the rate, and where: everywhere, or around one node."""
         return {"ways": _some_ways(rng, layout), "bytes_per_second": rng.choice((4_000, 16_000, 64_000))}
 
+    @override
     async def start(self) -> None:
         self._on = tuple(self.aim().values())
         for way in self._on:
             way.rates.append(float(self.parameters["bytes_per_second"]))
 
     @property
+    @override
     def has_taken_effect(self) -> bool:
         """Whether something passed."""
         return self.since()[2] > 0
 
+    @override
     async def stop(self) -> None:
         for way in self._on:
             way.rates.remove(float(self.parameters["bytes_per_second"]))
@@ -350,10 +374,12 @@ class Stall(_Ways):
     _on: tuple[tuple[Way, int], ...] = ()
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw around which node, and what becomes of the bytes that were held."""
         return {"ways": _ways_of_one(rng, layout), "afterwards": rng.choice(("resume", "reset"))}
 
+    @override
     async def start(self) -> None:
         """Let each stall with its next chunk."""
         self._on = tuple((way, way.chunks_split) for way in self.aim().values())
@@ -361,10 +387,12 @@ class Stall(_Ways):
             way.stall_in_frame = True
 
     @property
+    @override
     def has_taken_effect(self) -> bool:
         """Whether a chunk was split."""
         return any(way.chunks_split > before for way, before in self._on)
 
+    @override
     async def stop(self) -> None:
         split = 0
         if self._on and self.parameters["afterwards"] == "reset":
@@ -386,10 +414,12 @@ class Reset(_Ways):
     needs_proxy = True
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw where and how often."""
         return {"ways": _some_ways(rng, layout), "every_seconds": round(rng.uniform(0.2, 2.0), 2)}
 
+    @override
     async def start(self) -> None:
         self.aim()
         self.meanwhile(self._run())

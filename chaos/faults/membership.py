@@ -7,7 +7,7 @@ import signal
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from itertools import cycle
-from typing import Any
+from typing import Any, override
 
 from quorumlog import aio
 from quorumlog.aio.managing.cluster_admin import ClusterAdmin
@@ -28,6 +28,7 @@ class Administration(Fault):
 
     patience_seconds = 120.0
 
+    @override
     async def start(self) -> None:
         self.aim()
         self.meanwhile(self._run())
@@ -57,15 +58,18 @@ class Reassign(Administration):
     needs_room = True
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw a list of moves to cycle through."""
         nodes = range(1, layout.nodes + 1)
         moves = [[rng.randrange(layout.partitions), rng.sample(nodes, layout.replicas)] for _ in range(MOVES)]
         return {"topic": layout.topic, "moves": moves}
 
+    @override
     def aim(self) -> None:
         self.targets = [self.parameters["topic"]]
 
+    @override
     async def change(self, cluster: ClusterAdmin) -> None:
         """Make the next move when the last one is done."""
         for partition, numbers in cycle(self.parameters["moves"]):
@@ -94,14 +98,17 @@ class Drain(Administration):
     needs_room = True
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the node."""
         return {"node": rng.randint(1, layout.nodes)}
 
+    @override
     def aim(self) -> None:
         """Target the node's replicas; the node itself keeps serving."""
         self.targets = [f"replicas of node {self.parameters['node']}"]
 
+    @override
     async def change(self, cluster: ClusterAdmin) -> None:
         """Drain the node, and always call `end` afterwards."""
         async with self.scene.emptying:
@@ -136,6 +143,7 @@ class Replace(Drain):
 
     kind = "replace"
 
+    @override
     async def empty(self, cluster: ClusterAdmin, node: Node) -> None:
         """Remove it as soon as the cluster allows that."""
         await insist(lambda: cluster.drain(node.node_id, timeout=CALL_SECONDS))
@@ -144,6 +152,7 @@ class Replace(Drain):
                 await cluster.remove(node.node_id, timeout=CALL_SECONDS)
             await asyncio.sleep(LOOK_SECONDS)
 
+    @override
     async def end(self, cluster: ClusterAdmin, node: Node, node_id: int) -> None:
         """End the drain if the node was not removed; otherwise stop it and add its successor."""
         if await _is_member(cluster, node_id):

@@ -9,7 +9,7 @@ import os
 import shutil
 import subprocess
 from collections.abc import Iterable
-from typing import Any, Final, Self
+from typing import Any, Final, Self, override
 
 from quorumlog.errors import InvalidRequest
 from quorumlog.testing.proxy import Way
@@ -146,17 +146,20 @@ class _Cable(Way):
         self._network = network
         self._ends = source, target
 
+    @override
     def hold(self) -> None:
         """Cut it; each hold is released once."""
         if not self.held:
             self._network.cut(*self._ends)
         super().hold()
 
+    @override
     def look(self) -> None:
         """Ask the kernel how many were dropped."""
         if self.held:
             self.chunks_waiting = self._network.dropped(*self._ends)
 
+    @override
     def release(self) -> None:
         """Take a hold back; with the last one packets pass again."""
         self.look()

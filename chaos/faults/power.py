@@ -13,7 +13,7 @@ import random
 import shutil
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.cluster.preload import (
     CREATED,
@@ -44,10 +44,12 @@ class PowerCut(Kill):
     needs_preload = True
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the node, and a seed for what is lost."""
         return super().draw(rng, layout) | {"seed": rng.getrandbits(32)}
 
+    @override
     async def strike(self, node: Node) -> None:
         """Cut the node's power. If nothing was lost it was only a kill, and does not count as having taken effect."""
         async with _busy([node]):
@@ -64,11 +66,13 @@ class PowerCutAll(KillAll):
     needs_preload = True
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the majority, for how long its disks are busy, and a seed for what is lost."""
         nodes = rng.sample(range(1, layout.nodes + 1), layout.nodes // 2 + 1)
         return {"nodes": sorted(nodes), "busy_seconds": round(rng.uniform(0.0, 1.5), 2), "seed": rng.getrandbits(32)}
 
+    @override
     async def start(self) -> None:
         await self.scene.running()  # no sync can block while all nodes are down
         async with _busy([self.scene.supervisor.node(number) for number in self.parameters["nodes"]]):

@@ -6,7 +6,7 @@ import random
 import signal
 from itertools import cycle
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.cluster.supervisor import Node
 from quorumlog.chaos.faults.fault import LOOK_SECONDS, Fault, Layout, wait
@@ -26,6 +26,7 @@ class OneNode(Fault):
         self._partition = ("", 0)
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Aim at a leader in two of three cases."""
         if rng.random() < 2 / 3:
@@ -68,6 +69,7 @@ class Kill(OneNode):
     cuts_off = True
     _held = False
 
+    @override
     async def start(self) -> None:
         await self.strike(await self.find())
         self.watch()
@@ -80,6 +82,7 @@ class Kill(OneNode):
             ended = await node.until_ended()
             self.effect = {"pid": pid, "exit_code": ended.status}
 
+    @override
     async def stop(self) -> None:
         await super().stop()
         if self.node is not None and self._held:
@@ -98,9 +101,11 @@ class KillAll(Fault):
         self._held: list[Node] = []
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         return {}
 
+    @override
     async def start(self) -> None:
         """Kill all nodes. If all are down already, first wait until one is up."""
         await self.scene.running()
@@ -114,6 +119,7 @@ class KillAll(Fault):
         if ends:
             self.effect = {"pids": [end.pid for end in ends], "exit_codes": [end.status for end in ends]}
 
+    @override
     async def stop(self) -> None:
         while self._held:
             self._held.pop().release()
@@ -126,6 +132,7 @@ class Pause(OneNode):
     cuts_off = True
     _pid: int | None = None
 
+    @override
     async def start(self) -> None:
         """Send SIGSTOP, and verify that the process has stopped."""
         node = await self.find()
@@ -138,6 +145,7 @@ class Pause(OneNode):
             self.effect |= {"pid": pid, "state": "T"}
         self.watch()
 
+    @override
     async def stop(self) -> None:
         """Continue it, if it is the same process still."""
         await super().stop()
@@ -152,6 +160,7 @@ class RestartStorm(Fault):
     patience_seconds = 20.0
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the pace and whom it hits in turn."""
         return {
@@ -159,6 +168,7 @@ class RestartStorm(Fault):
             "nodes": [rng.randint(1, layout.nodes) for _ in range(8)],
         }
 
+    @override
     async def start(self) -> None:
         self.targets = [f"node {number}" for number in sorted(set(self.parameters["nodes"]))]
         self.meanwhile(self._run())
@@ -180,12 +190,14 @@ class Rolling(Fault):
     patience_seconds = 60.0
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Draw the order."""
         order = list(range(1, layout.nodes + 1))
         rng.shuffle(order)
         return {"order": order}
 
+    @override
     async def start(self) -> None:
         self.targets = [f"node {number}" for number in self.parameters["order"]]
         self.meanwhile(self._run())

@@ -5,7 +5,7 @@ import contextlib
 import random
 from functools import partial
 from itertools import cycle
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.cluster.supervisor import BACKOFF_SECONDS
 from quorumlog.chaos.cluster.workers import BACKLOG_SECONDS, Worker
@@ -41,10 +41,12 @@ class WorkerKill(Fault):
     """How much longer than planned the fault may last if it has had no effect yet: the waits before a first kill."""
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Choose how long a worker works between two kills."""
         return {"every_seconds": round(rng.uniform(1.2, 2.0), 2)}
 
+    @override
     async def start(self) -> None:
         self.targets = [worker.name for worker in self.scene.workers]
         self.meanwhile(self._kill_all())  # runs in the background until the fault stops
@@ -94,10 +96,12 @@ class WorkerPause(Fault):
     """The worker that is paused now."""
 
     @classmethod
+    @override
     def draw(cls, rng: random.Random, layout: Layout) -> dict[str, Any]:
         """Choose the worker to pause."""
         return {"worker": rng.randrange(WORKERS_MAX)}
 
+    @override
     async def start(self) -> None:
         """Send SIGSTOP, and verify that the processes have stopped."""
         worker = self.scene.workers[self.parameters["worker"] % len(self.scene.workers)]
@@ -116,6 +120,7 @@ class WorkerPause(Fault):
         if stopped():
             self.effect = {"pids": stopped(), "state": "T"}
 
+    @override
     async def stop(self) -> None:
         worker, self._worker = self._worker, None
         if worker is not None:

@@ -1,7 +1,7 @@
 """Adapts a real server's broker to the watchers of `chaos/sim`."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
 from quorumlog.chaos.sim.cluster.watching import WatchedBroker
@@ -29,16 +29,19 @@ class CarriedBroker(WatchedBroker):
 
         opened.votes.sync = synced  # type: ignore[method-assign]  # to hear of it
 
+    @override
     def start(self, on_progress: Callable[[int, int], None] = lambda _opened, _total: None) -> None:
         self._node.broker = self  # not earlier: time passes until the thread gets here
         super().start(on_progress)
         for watcher in self._watchers:
             watcher.on_started(self._node)
 
+    @override
     def on_connected(self, peer: int, session_id: int) -> None:
         self._node.heard[peer] = session_id
         super().on_connected(peer, session_id)
 
+    @override
     def pump(self) -> bool:
         again = super().pump()
         for watcher in self._watchers:

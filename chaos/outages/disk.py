@@ -1,7 +1,7 @@
 """What may be wrong with the disk of a machine."""
 
 import random
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.sim.cluster.storage import OnWrite, SimStorage
 from quorumlog.node.errors import StorageBusy, StorageFailed
@@ -43,12 +43,14 @@ class StorageOnDisk(SimStorage):
         self._disk = disk
         super().__init__(database_id, on_write)
 
+    @override
     def write(self, batch: WriteBatch) -> None:
         """See Storage."""
         if self._disk.pushes_back:
             raise StorageBusy("made to push back")
         super().write(batch)
 
+    @override
     def finish_sync(self, token: SyncToken) -> None:
         """See MemoryStorage."""
         if self._disk.fails():

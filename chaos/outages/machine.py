@@ -2,7 +2,7 @@
 
 import asyncio
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.outages.disk import Disk, StorageOnDisk
 from quorumlog.chaos.outages.network import Network
@@ -35,6 +35,7 @@ class Machine(WatchedNode):
         self._stopping = asyncio.Event()
         self._killed: Process | None = None
 
+    @override
     def _new_storage(self, database_id: bytes) -> StorageOnDisk:
         return StorageOnDisk(database_id, self._on_write, self.disk)
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, cast
+from typing import Any, Final, cast, override
 
 from quorumlog.chaos.outages.disk import Disk
 from quorumlog.chaos.sim.cluster.clocks import NodeClock
@@ -29,6 +29,7 @@ class _Task(asyncio.Task[Any]):
         self._number = number
         super().__init__(coroutine, **options)
 
+    @override
     def __hash__(self) -> int:
         return self._number
 
@@ -54,10 +55,12 @@ class Process(asyncio.BaseEventLoop):
         self._tasks: set[asyncio.Task[Any]] = set()
         self._tasks_made = 0
 
+    @override
     def time(self) -> float:
         """Return the machine's monotonic seconds."""
         return self.clock.now()
 
+    @override
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         """See asyncio."""
         handle = asyncio.Handle(callback, args, self, context)
@@ -68,6 +71,7 @@ class Process(asyncio.BaseEventLoop):
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
 
+    @override
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
@@ -83,6 +87,7 @@ class Process(asyncio.BaseEventLoop):
             if not self._awake:
                 self._turn()
 
+    @override
     def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
         """See asyncio."""
         self._tasks_made += 1
@@ -91,14 +96,17 @@ class Process(asyncio.BaseEventLoop):
         task.add_done_callback(self._tasks.discard)
         return task
 
+    @override
     def run_in_executor(self, executor: object, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
         """See asyncio."""
         return asyncio.wrap_future(Thread(self, "asyncio").submit(partial(func, *args)), loop=self)
 
+    @override
     async def getaddrinfo(self, *_: object, **__: object) -> list[Any]:
         """Succeed for any host name."""
         return []
 
+    @override
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """End the run."""
         if self.alive:

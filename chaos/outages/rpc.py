@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from types import SimpleNamespace
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, NoReturn, Self, override
 
 import grpc
 from grpc import ChannelConnectivity, StatusCode, aio
@@ -485,10 +485,12 @@ class _GrpcioContext(_Context):
     def invocation_metadata(self) -> None:
         """Simulated calls carry no headers."""
 
+    @override
     async def read(self) -> Any:
         await _completion()
         return await super().read()
 
+    @override
     async def write(self, response: object) -> None:
         await super().write(response)
         await _completion()

@@ -6,7 +6,7 @@ import random
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, override
 from unittest.mock import patch
 
 from quorumlog.chaos.outages.carried import CarriedBroker
@@ -95,6 +95,7 @@ class _Story(logging.Handler):
         super().__init__()
         self._timeline = timeline
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         """Add the line to the timeline. A logged traceback is a bug that the product survived, and fails the run."""
         self._timeline.tell(record.getMessage())

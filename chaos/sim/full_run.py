@@ -1,7 +1,7 @@
 """The workloads that a seed runs beside the producers and consumer groups of `Run`."""
 
 from collections.abc import Collection, Iterator
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.sim.checks.listeners import connection_state
 from quorumlog.chaos.sim.clients import messaging_load
@@ -43,6 +43,7 @@ class RunWithOptions(Run):
         self._workloads: list[Workload] = []
         self.world.watchers.append(self._metadata)
 
+    @override
     def _bootstrap(self) -> None:
         world = self.world
         options = self.swarm.options
@@ -87,6 +88,7 @@ class RunWithOptions(Run):
         if options.upgrade:
             yield Upgrade(world, metadata, self.swarm.seconds)
 
+    @override
     def strike(self) -> None:
         self._workloads = list(self._start_workloads())
         if self._workloads:
@@ -95,6 +97,7 @@ class RunWithOptions(Run):
         for workload in self._workloads:
             workload.active = False
 
+    @override
     def _choose_dead(self) -> list[int]:
         """Leave no node dead if an upgrade is pending, which needs all, or partitions may be created, which may use
         any.
@@ -103,6 +106,7 @@ class RunWithOptions(Run):
         catalogue = self._metadata.catalogue
         return [] if options.churn or catalogue.feature_level < NEWEST else super()._choose_dead()
 
+    @override
     def converge(self) -> None:
         for workload in reversed(self._workloads):
             self._wait_for(workload)
@@ -119,6 +123,7 @@ class RunWithOptions(Run):
 class RunWithQueues(RunWithOptions):
     """A run that also has work queues and timers."""
 
+    @override
     def prepare(self) -> None:
         super().prepare()
         steady_clocks = all(stroke.kind != "wall_jump" for stroke in self.schedule)
@@ -126,11 +131,13 @@ class RunWithQueues(RunWithOptions):
         self.invariants.commit_listeners.append(self._queues.checks.on_committed)
         self.field.topics |= {TOPIC: 1, DEAD: 1}
 
+    @override
     def strike(self) -> None:
         self._queues.begin()
         super().strike()
         self._queues.end()
 
+    @override
     def converge(self) -> None:
         self._wait(lambda: self._queues.drained, "the work queues do not drain")
         super().converge()
@@ -139,17 +146,20 @@ class RunWithQueues(RunWithOptions):
 class RunWithCompaction(RunWithQueues):
     """A run that also has a compacted topic with conditional appends."""
 
+    @override
     def prepare(self) -> None:
         super().prepare()
         self._compaction = CompactionLoad(self.world, self.swarm.replicas)
         self.invariants.commit_listeners.append(self._compaction.on_committed)
         self.field.topics[compaction.TOPIC] = 1
 
+    @override
     def strike(self) -> None:
         self._compaction.begin()
         super().strike()
         self._compaction.sending = False
 
+    @override
     def converge(self) -> None:
         super().converge()
         self._wait(self._compaction.read_everywhere, "a replica of the compacted topic cannot be read")
@@ -158,16 +168,19 @@ class RunWithCompaction(RunWithQueues):
 class RunWithTransactions(RunWithCompaction):
     """A run that also has an exactly-once copier."""
 
+    @override
     def prepare(self) -> None:
         super().prepare()
         self._copiers = CopierLoad(self.world, self.swarm.replicas)
         self.field.topics[transactions.OUTPUT] = transactions.OUTPUT_PARTITIONS
 
+    @override
     def strike(self) -> None:
         self._copiers.begin()
         super().strike()
         self._copiers.copying = False
 
+    @override
     def converge(self) -> None:
         self._wait(self._copiers.is_idle, "the copier's calls are not answered")
         self._copiers.begin_check()

@@ -7,7 +7,7 @@ so ten times as many groups must cost no more.
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.chaos.sim import wall
 from quorumlog.chaos.sim.cluster.failures import NotConverged, Violation
@@ -43,6 +43,7 @@ class Cost:
     cpu_ms: float
     """CPU time in the product's code, which here has no sockets, encoding or RocksDB."""
 
+    @override
     def __str__(self) -> str:
         return (
             f"{self.groups} groups; per node and second {self.packets:.0f} packets, {self.messages:.0f} messages "
@@ -73,6 +74,7 @@ class CountingWorld(World):
         self.faults.burst_max = TURN_SECONDS
         self._began = self.clock.now()
 
+    @override
     def send(self, sender: SimNode, peer: int, lane: Lane, packet: Packet) -> None:
         """See World."""
         self._packets += 1
@@ -82,6 +84,7 @@ class CountingWorld(World):
             self.report(f"{self._awake()} replicas awake")
         super().send(sender, peer, lane, packet)
 
+    @override
     def run_until(self, condition: Callable[[], bool], seconds: float, what: str) -> None:
         """Poll, because a condition that looks at every node costs more than the event before it."""
         until = self.clock.now() + seconds

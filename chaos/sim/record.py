@@ -12,7 +12,7 @@ import json
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from quorumlog.chaos.record import code_hash, commit_of
 from quorumlog.chaos.sim.cluster.failures import Verdict
@@ -34,6 +34,7 @@ class Line(NamedTuple):
     acks: int
     counts: Counter[str]
 
+    @override
     def __str__(self) -> str:
         seeds = f"{self.first}" if self.first == self.last else f"{self.first}-{self.last}"
         counts = json.dumps(self.counts, sort_keys=True, separators=(",", ":")) if self.counts else ""

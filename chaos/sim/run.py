@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.sim.checks.final import FinalChecks
 from quorumlog.chaos.sim.checks.invariants import Invariants
@@ -45,6 +45,7 @@ class SwarmWorld(World):
             groups_partitions=GROUPS_PARTITIONS,
         )
 
+    @override
     def coordination(self, node_id: int) -> CoordinationView:
         """See World."""
         if not self._lying:

@@ -8,7 +8,7 @@ comparison, or states would never meet again.
 import random
 from collections import deque
 from collections.abc import Hashable, Sequence
-from typing import Any
+from typing import Any, override
 
 from quorumlog.raft import (
     NO_NODE,
@@ -67,6 +67,7 @@ class SteadyRandom(random.Random):
         super().__init__(0)
         self.node_id = node_id
 
+    @override
     def randrange(self, start: int, stop: int | None = None, step: int = 1) -> int:
         """The node's number, within the range."""
         return self.node_id % start

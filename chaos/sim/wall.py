@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from types import FrameType
-from typing import Final
+from typing import Final, override
 
 SAMPLE_SECONDS: Final = 0.001
 _SIMULATOR: Final = ("quorumlog.chaos", "quorumlog.node.storage.kv.memory", "quorumlog.node.storage.datadir.memory")
@@ -45,6 +45,7 @@ class CpuSplit:
     product: float = 0.0
     simulator: float = 0.0
 
+    @override
     def __str__(self) -> str:
         return f"CPU: product {self.product:.0f} s, simulator {self.simulator:.0f} s"
 

@@ -4,7 +4,7 @@ import asyncio
 import secrets
 import sys
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from quorumlog.chaos.history.writer import Recorder
 from quorumlog.chaos.workloads.batches import Read, read_batches
@@ -249,6 +249,7 @@ class LastConsumer(Consumer):
             await self._close()
         return self._stage.stopping.is_set()
 
+    @override
     async def _work(self) -> None:
         self._give_back()
         for tp in sorted(self._positions.keys() - self._finished):

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import override
 
 from quorumlog.cli.bench.measure import milliseconds
 
@@ -51,6 +52,7 @@ class Restarts(Failovers):
 
     read_stalls: Sequence[float]
 
+    @override
     def as_json(self) -> dict[str, object]:
         """Return the result as JSON with stable keys."""
         stalls = _spread("stall", self.stalls) | _spread("read_stall", self.read_stalls)

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
 from itertools import count
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.credentials import COMMAND_LINE
 from quorumlog.aio.queueing.job_tasks import JobTasks
@@ -124,6 +124,7 @@ class _Session(WorkSession):
         self.decode_value = None if handler.value_codec is None else handler.value_codec.decode
         self.decode_key = None if handler.key_codec is None else handler.key_codec.decode
 
+    @override
     def submit(self, job: Job, settlement: pb.Settlement | None) -> SettleFuture:
         job._future = future = self._future_of(job)
         self.finishing.discard(job)
@@ -131,12 +132,14 @@ class _Session(WorkSession):
         self._parent.send(Settle(self._parent.new_call(future), data))
         return future
 
+    @override
     def on_wait(self) -> None:
         if not self.waited:
             self.waited = True
             with suppress(OSError, ForkedProcess):  # a finished future can still be read
                 self._parent.send(Notice.WAITING)
 
+    @override
     def renew(self, job: Job, lease_ms: int) -> SettleFuture:
         self._parent.send(Renew(self._parent.new_call(future := self._future_of(job)), lease_ms))
         return future
@@ -158,10 +161,12 @@ class _Session(WorkSession):
 class _ChildJob(Job):
     __slots__ = ()
 
+    @override
     def _reject(self, reason: str) -> SettleFuture:
         self._tells_caller = False  # the parent does: this process may be gone when the rejection is committed
         return super()._reject(reason)
 
+    @override
     def _interrupt(self, error: BaseException) -> None:
         """Leave it to the parent, which treats an exit like any other end of this process."""
 

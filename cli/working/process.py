@@ -12,7 +12,7 @@ import tempfile
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from traceback import FrameSummary, StackSummary
-from typing import IO, cast
+from typing import IO, cast, override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.cli.working.messages import LENGTH, Delivery, Notice, Renew, Reply, Result, Settle, Setup, frame
@@ -54,17 +54,21 @@ class ChildProcess(asyncio.Protocol):
         """False once it has begun to exit. The socket alone does not tell: a fork of the child may hold it open."""
         return not self._disconnected and self._process.poll() is None
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
+    @override
     def eof_received(self) -> bool:
         self.connection_lost(None)
         return True
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._disconnected = True
         self._changed.set()
 
+    @override
     def data_received(self, data: bytes) -> None:
         received = self._received
         received += data

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from traceback import StackSummary
-from typing import Any
+from typing import Any, override
 
 from quorumlog import aio
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
@@ -154,6 +154,7 @@ class _Handling(Handling):
         super().__init__(stopper._call_handler, _concurrency(arguments), arguments.time_limit, handler.reply_codec)
         self._on_abort = on_abort
 
+    @override
     def aborted(self, job: Job, error_type: str, summary: str, stack: StackSummary) -> None:
         if self._on_abort is not None and not job._settled:
             try:

@@ -3,7 +3,7 @@
 import asyncio
 import weakref
 from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from typing import Any, Final, override
 
 RESTART_SECONDS: Final = 0.01
 """Not at once, so that a program which cancels tasks until none is left gets to its end."""
@@ -12,6 +12,7 @@ RESTART_SECONDS: Final = 0.01
 class _HiddenTask[T](asyncio.Task[T]):
     """A task that `asyncio.all_tasks` leaves out, because it lists those that name the loop. It must not be awaited."""
 
+    @override
     def get_loop(self) -> Any:
         return None
 
@@ -52,6 +53,7 @@ class Background[T](asyncio.Future[T]):
         else:
             self.set_result(task.result())
 
+    @override
     def cancel(self, msg: Any = None) -> bool:
         """End the work for good. As with a task, this object is done only once the work has cleaned up."""
         if self.done():

@@ -5,7 +5,7 @@ import contextlib
 import math
 from collections.abc import Callable, Iterable
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, override
 
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consumer import Consumer
@@ -45,6 +45,7 @@ class Producer[V = bytes | str, K = bytes | str](Buffering):
         self._on_priority: Callable[[str], None] = lambda _: None
         super().__init__(cluster, settings, tracer)
 
+    @override
     def _set_up(self, cluster: Cluster) -> None:
         super()._set_up(cluster)
         self._conditional = ConditionalWriter(cluster, self._settings, self._tracer)

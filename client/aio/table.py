@@ -4,7 +4,7 @@ import asyncio
 import logging
 from collections.abc import Generator
 from dataclasses import replace
-from typing import Any, Self
+from typing import Any, Self, override
 
 from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import Cluster, Deadline
@@ -48,6 +48,7 @@ class Table[K = bytes, V = bytes](TableView[K, V]):
         self._raw_keys = raw_keys
         self._timeout = timeout
 
+    @override
     def _current(self) -> dict[K, V]:
         return self._follower.rows()
 
@@ -83,6 +84,7 @@ class Table[K = bytes, V = bytes](TableView[K, V]):
     def __del__(self) -> None:
         self._follower.abandoned = True
 
+    @override
     def __repr__(self) -> str:
         return f"<Table {self._follower.topic!r}>"
 

@@ -9,7 +9,7 @@ import io
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, chain, pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 from zlib import crc32
 
 import pyarrow as pa
@@ -234,10 +234,12 @@ class _Excerpt(io.BytesIO):
         super().__init__(data)
         self._start = start
 
+    @override
     def seek(self, position: int, whence: int = io.SEEK_SET, /) -> int:
         if whence == io.SEEK_SET:
             position = max(0, position - self._start)
         return super().seek(position, whence) + self._start
 
+    @override
     def tell(self) -> int:
         return super().tell() + self._start

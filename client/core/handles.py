@@ -6,7 +6,7 @@ A handle is text that can be stored, and used by any client.
 import base64
 import re
 import zlib
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, override
 
 from quorumlog.errors import InvalidRequest
 
@@ -21,6 +21,7 @@ class Handle(NamedTuple):
     partition: int
     timer_id: int
 
+    @override
     def __str__(self) -> str:
         place, ids = f"{self.topic}:{self.partition}:", self.topic_id + self.timer_id.to_bytes(8)
         checksum = zlib.crc32(place.encode() + ids).to_bytes(4)

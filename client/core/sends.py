@@ -7,6 +7,7 @@ first record. Producers of different clients finish batches in different threads
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from typing import override
 
 from quorumlog.errors import NOT_DELIVERED, DeliveryFailed, FailedBatch, QuorumlogError
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
@@ -27,12 +28,14 @@ class JobSends(Collector):
         self.open = True
         self.batches: dict[BatchCompletion, list[int]] = {}
 
+    @override
     def add(self, batch: BatchCompletion, index: int) -> None:
         if self.open:
             if not (indexes := self.batches.setdefault(batch, [])):
                 batch.claims.append(indexes)
             indexes.append(index)
 
+    @override
     def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
         return self.batches.copy().items() if self.open else ()
 
@@ -73,6 +76,7 @@ class _Unlogged(Collector):
 
     open = True
 
+    @override
     def add(self, batch: BatchCompletion, index: int) -> None:
         batch.logged.add(index)
 

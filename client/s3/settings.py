@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from quorumlog.s3.errors import StoreError
 
@@ -26,6 +26,7 @@ class BucketUrl(NamedTuple):
     bucket: str
     prefix: str
 
+    @override
     def __str__(self) -> str:
         return f"s3://{self.bucket}/{self.prefix}".rstrip("/")
 

@@ -13,7 +13,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from functools import partial
 from math import isinf
-from typing import Any
+from typing import Any, override
 from uuid import UUID
 
 from quorumlog.schemas.avro import logical_type
@@ -39,6 +39,7 @@ class Misfit(ValueError):
         self.path: list[str] = []
         """The fields and indexes that lead to it, from the outside."""
 
+    @override
     def __str__(self) -> str:
         return f"{'.'.join(self.path)}: {self.args[0]}" if self.path else str(self.args[0])
 

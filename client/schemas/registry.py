@@ -1,7 +1,7 @@
 """The codec for records that name a schema in a registry."""
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, override
 
 from quorumlog.codecs import TopicCodec
 from quorumlog.errors import InvalidRequest, Outcome
@@ -59,6 +59,7 @@ class SchemaRegistry(TopicCodec):
             raise SchemaMismatch("it does not start with a zero byte and a schema id")
         return self._schemas.get(schema_id).decode(data)
 
+    @override
     def _encode_for(self, topic: str, part: str, value: Any) -> bytes:
         subject = self._subject or f"{topic}-{part}"
         if (writer := self._writers.get(subject)) is None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, override
 
 from confluent_kafka.schema_registry import Schema
 from confluent_kafka.schema_registry.avro import AvroSerializer
@@ -135,12 +135,15 @@ class _Avro(Writer):
         """A number in their cells could be a spreadsheet's days, or Unix time in any unit."""
         self._names = frozenset(self._fields)
 
+    @override
     def _value(self, value: Any) -> bytes:
         return self._write(self._fit(value))
 
+    @override
     def _json(self, text: bytes) -> bytes:
         return self._write(self._fit_json(json.loads(text, parse_float=Decimal)))
 
+    @override
     def _row(self, row: Row) -> bytes:
         value: dict[str, Any] = dict(row)
         for name in row.keys() & self._fields.keys():
@@ -178,9 +181,11 @@ class _JsonSchema(Writer):
         references: Any = Registry().with_resources(known).crawl()
         self._validator = validator_for(schema, Draft7Validator)(schema, registry=references)
 
+    @override
     def _value(self, value: Any) -> bytes:
         return self._json(dumps(value).encode())  # it is the JSON form that must fit
 
+    @override
     def _json(self, text: bytes) -> bytes:
         value = json.loads(text, parse_constant=_refuse_constant)
         if (error := best_match(self._validator.iter_errors(value))) is not None:
@@ -190,6 +195,7 @@ class _JsonSchema(Writer):
         data: bytes = self._serializer(text.decode().strip(), _CONTEXT)
         return data
 
+    @override
     def _row(self, row: Row) -> bytes:
         value: dict[str, Any] = dict(row)
         texts = {name: dumps(cell) for name, cell in row.items()}
@@ -224,6 +230,7 @@ class _Protobuf(Writer):
         self._frame = b""
         """The schema id and the message's place in its file. Empty until the first message."""
 
+    @override
     def _value(self, value: Any) -> bytes:
         if type(value) not in self._classes:
             value = self._converted(value)
@@ -245,11 +252,13 @@ class _Protobuf(Writer):
             raise expected(f"{descriptor.full_name} or a dict", type(value).__name__)
         return json_format.Parse(dumps(value), self._class(), descriptor_pool=descriptor.file.pool)
 
+    @override
     def _json(self, text: bytes) -> bytes:
         if not text.lstrip().startswith(b"{"):
             raise expected("a JSON object", text.decode())
         return self._value(json_format.Parse(text, self._class(), descriptor_pool=self._class.DESCRIPTOR.file.pool))
 
+    @override
     def _row(self, row: Row) -> bytes:
         descriptor = self._class.DESCRIPTOR
         value: dict[str, Any] = {}

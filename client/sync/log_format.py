@@ -5,7 +5,7 @@ import logging
 import numbers
 import re
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, override
 
 from pythonjsonlogger.core import merge_record_extra
 from pythonjsonlogger.defaults import unknown_default
@@ -23,6 +23,7 @@ _STACK = re.compile(r"\n(?=Stack \(most recent call last\):\n)")
 
 
 class _Encoder(JsonEncoder):
+    @override
     def default(self, o: Any) -> Any:
         if dataclasses.is_dataclass(o) and not isinstance(o, type):
             # `repr=False` is how a dataclass keeps a password out of logs.
@@ -38,6 +39,7 @@ _encode = _Encoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).e
 class JsonLineFormatter(JsonFormatter):
     """Formats a record as one JSON object that strict parsers accept, whatever its fields hold."""
 
+    @override
     def add_fields(self, log_data: dict[str, Any], record: logging.LogRecord, message_dict: dict[str, Any]) -> None:
         """`message_dict` has the formatted tracebacks, and the items of a dict that was logged as the message."""
         log_data["time"] = datetime.fromtimestamp(record.created, UTC).isoformat("T", "microseconds")
@@ -57,6 +59,7 @@ class JsonLineFormatter(JsonFormatter):
                     name = f"extra_{name}"
                 log_data[name] = value
 
+    @override
     def jsonify_log_record(self, log_data: dict[str, Any]) -> str:
         line = _json(log_data)
         excess_bytes = (len(line) if line.isascii() else len(line.encode())) - _LINE_BYTES_MAX

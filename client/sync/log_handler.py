@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from logging.handlers import MemoryHandler
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.producing.detached import DetachedProducer
 from quorumlog.core.producer.options import option_headers
@@ -106,17 +106,20 @@ class LogHandler(logging.Handler):
             producer = self._producers.setdefault(PROCESS.generation, producer)
         return producer
 
-    def setFormatter(self, fmt: logging.Formatter | None) -> None:  # noqa: N802
+    @override
+    def setFormatter(self, fmt: logging.Formatter | None) -> None:
         """Send lines in this format instead of JSON. A `basicConfig` without a `format` leaves them JSON."""
         is_basic = any(getattr(fmt, "_fmt", None) is basic for basic in _BASIC_FORMATS)
         if not (is_basic and sys._getframe(1).f_code.co_name == "basicConfig"):
             super().setFormatter(fmt)
 
+    @override
     def format(self, record: logging.LogRecord) -> str:
         """Return the line, from the formatter that was set or else as JSON."""
         # `formatter` stays None by default, because `basicConfig` passes over a handler that has one.
         return (self.formatter or _JSON).format(record)
 
+    @override
     def handle(self, record: logging.LogRecord) -> bool:
         """Filter and emit without the handler's lock, which another thread may hold while it flushes."""
         if record.levelno < logging.INFO and record.name.partition(".")[0] in ("asyncio", "grpc"):
@@ -126,6 +129,7 @@ class LogHandler(logging.Handler):
             self.emit(passed if isinstance(passed, logging.LogRecord) else record)
         return bool(passed)
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         """Buffer the line, or drop it."""
         self._flushed = False
@@ -147,6 +151,7 @@ class LogHandler(logging.Handler):
         except Exception:  # noqa: BLE001 - as in every handler
             self.handleError(record)
 
+    @override
     def flush(self) -> None:
         """Wait up to `flush_timeout` for the buffered lines to be stored."""
         self._flushed = True
@@ -154,6 +159,7 @@ class LogHandler(logging.Handler):
             with suppress(QuorumlogError), _EXIT.waiting(self._flush_seconds) as left:
                 producer.flush(timeout=left)
 
+    @override
     def close(self) -> None:
         """Flush, and drop what is left. Later lines are still sent: `dictConfig` closes handlers that stay in use."""
         if not _EXIT.begun:  # otherwise that follows the last `atexit` function

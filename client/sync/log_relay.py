@@ -8,6 +8,7 @@ import logging
 import threading
 from collections import deque
 from contextvars import Context, copy_context
+from typing import override
 
 from quorumlog.core.sends import collecting, detached_collectors
 from quorumlog.util.process import PROCESS
@@ -47,6 +48,7 @@ class LogRelay(logging.Filter):
         for logger in _LOGGERS:
             logger.addFilter(self)
 
+    @override
     def filter(self, record: logging.LogRecord) -> bool:
         """Take a record of the creating thread, and let those of others through."""
         if _is_false_alarm(record):

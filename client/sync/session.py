@@ -6,7 +6,7 @@ import logging
 import sys
 import weakref
 from collections.abc import Coroutine
-from typing import Any, NoReturn
+from typing import Any, NoReturn, override
 
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.errors import Closed, QuorumlogError, client_closed
@@ -124,6 +124,7 @@ class Session:
         finally:
             self._closed = True
 
+    @override
     def __reduce__(self) -> NoReturn:
         raise TypeError("a quorumlog client, producer or consumer cannot be pickled: connect in each process")
 

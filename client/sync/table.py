@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Self
+from typing import Self, override
 
 from quorumlog.aio.client import Client as AsyncClient
 from quorumlog.aio.table import Table as AsyncTable
@@ -35,6 +35,7 @@ class Table[K = bytes, V = bytes](TableView[K, V]):
             table = self._by_process.setdefault(PROCESS.generation, self._session.call(table._open(), table._timeout))
         return table
 
+    @override
     def _current(self) -> dict[K, V]:
         return self._table._current()
 
@@ -55,5 +56,6 @@ class Table[K = bytes, V = bytes](TableView[K, V]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    @override
     def __repr__(self) -> str:
         return repr(next(iter(self._by_process.values())))

@@ -6,7 +6,7 @@ from collections.abc import Mapping, MutableSequence
 from contextlib import suppress
 from datetime import datetime, timedelta
 from enum import Enum
-from typing import Any, Self
+from typing import Any, Self, override
 
 from google.protobuf.message import Message
 
@@ -28,6 +28,7 @@ class Nanoseconds:
     count: int
     since_epoch: bool
 
+    @override
     def __str__(self) -> str:
         """As in Protobuf's JSON. A time beyond the years 1 to 9999 is shown as its seconds since 1970."""
         if self.since_epoch:

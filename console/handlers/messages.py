@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consumer import Consumer
@@ -34,6 +34,7 @@ searches = asyncio.Semaphore(2)
 
 
 class _Reader(Consumer[bytes]):
+    @override
     async def _let_fetches_run(self) -> None:
         """A search yields by time instead. Yielding after each partition would fetch more of it, mostly in vain."""
 

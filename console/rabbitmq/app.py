@@ -3,7 +3,7 @@
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from typing import Final
+from typing import Final, override
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -40,6 +40,7 @@ class _Management(ForeignApi):
         super().__init__(options, accounts)
         self._guest_is_user = False
 
+    @override
     async def _serve(self, request: Request) -> Response:
         method = method_of(request)
         handler, segments = find_route(method, request.scope["raw_path"])
@@ -50,6 +51,7 @@ class _Management(ForeignApi):
             return result or Response(status_code=204)
         return _json(arrange(result, call.query) if method == "GET" else result)
 
+    @override
     def _refusal(self, request: Request, error: QuorumlogError) -> Response:
         status = _status(error)
         body = _error_json(error)
@@ -62,6 +64,7 @@ class _Management(ForeignApi):
         return response
 
     @asynccontextmanager
+    @override
     async def _account(self, login: AnyLogin | None, address: str) -> AsyncIterator[Account]:
         async with AsyncExitStack() as stack:
             yield await self._log_in(stack, login, address)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -28,11 +28,13 @@ class Fields(Arguments):
     def __init__(self, given: Json) -> None:
         self.given = given
 
+    @override
     def flag(self, name: str) -> bool:
         """See Arguments."""
         value = self.given.get(name)
         return value == "true" if value in (None, "true", "false") else super().flag(name)
 
+    @override
     def mapping(self, name: str) -> Json:
         """See Arguments."""
         return {} if self.given.get(name) in (None, []) else super().mapping(name)
@@ -49,6 +51,7 @@ class Fields(Arguments):
             raise invalid(f"{name} must be a list of strings, or one string with commas")
         return value
 
+    @override
     def choice(self, name: str, choices: Iterable[str], default: str | None = None) -> str:
         """Return one of these strings."""
         if (value := self.text(name, default)) not in choices:

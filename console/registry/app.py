@@ -1,6 +1,6 @@
 """The ASGI application: logs a request in, finds its handler, and answers in Confluent's formats."""
 
-from typing import Final
+from typing import Final, override
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
@@ -23,16 +23,19 @@ _ERROR_CODES: Final = {401: 40101, 403: 40301}
 class _RegistryApi(ForeignApi):
     title = "schema registry"
 
+    @override
     async def _serve(self, request: Request) -> Response:
         handler, segments = ROUTES.find(method_of(request), request.scope["raw_path"], _HINT)
         async with self._logged_in(request) as account:
             result = await handler(RegistryCall(request, account), *segments)
         return result if isinstance(result, Response) else JSONResponse(result, media_type=MEDIA_TYPE)
 
+    @override
     def _refusal(self, request: Request, error: QuorumlogError) -> Response:
         status = status_of(error)
         return JSONResponse(_error_json(error), status, refusal_headers(status, error), MEDIA_TYPE)
 
+    @override
     def _is_routine(self, error: QuorumlogError) -> bool:
         if isinstance(error, RegistryError):
             return error.error_code is not Code.STORE_FAILED

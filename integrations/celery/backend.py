@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import cached_property, partial
 from math import inf
-from typing import Any
+from typing import Any, override
 
 from kombu.utils.encoding import bytes_to_str
 
@@ -105,6 +105,7 @@ class Backend(KeyValueStoreBackend):
         if (store := self.__dict__.pop("store", None)) is not None:
             store.close()
 
+    @override
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, override
 
 from quorumlog.common.acls import (
     DEVICE,
@@ -139,6 +139,7 @@ class Authorizer(Service):
         elif self.behind:
             broker.timers.at(broker.clock.now() + 1, partial(broker.cluster.catch_up, self._on_caught_up))
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """End refused streams before this event-loop iteration can send them anything."""
         self._notify()

@@ -1,7 +1,7 @@
 """Judges a request that has waited by the permissions that hold when it is served."""
 
 from collections.abc import Callable, Sequence
-from typing import Protocol
+from typing import Protocol, override
 
 from quorumlog.common.acls import WILDCARD, AmqpResource
 from quorumlog.node.api.context import AccessDenied, RequestContext, RequestRejected
@@ -49,6 +49,7 @@ class RequestPermit(Permit):
         """The request needs this operation on these resources."""
         self._added.append((operation, names))
 
+    @override
     def refusal(self) -> pb.Error | None:
         """See `Permit`."""
         generation = self._access.generation
@@ -82,6 +83,7 @@ class RequestPermit(Permit):
             for name in ((WILDCARD,) if RULES.get(operation, ADMINISTRATOR).resource_type == "cluster" else names)
         ]
 
+    @override
     def to_wire(self) -> ForwardedPermit:
         """See `Permit`."""
         context = self.context
@@ -112,6 +114,7 @@ class PeerPermit(RequestPermit):
         if wire.security_version != self._version:
             self._judged_at = None
 
+    @override
     def _judge(self) -> None:
         self._access.check_login(self.context, "metadata")
         self._check_steps()

@@ -7,7 +7,7 @@ call `pump` after each input, and run its timers. It never blocks, and uses only
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.components import ComponentOptions, Components
 from quorumlog.node.broker.core.archive.questions import ArchiveReader
@@ -356,6 +356,7 @@ class Broker(ReplicaHooks):
 
     # ------------------------------------------------------------------------------------------------- applied entries
 
+    @override
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """Pass on what an entry has changed."""
         if replica.partition is not None:
@@ -366,6 +367,7 @@ class Broker(ReplicaHooks):
                 self._on_catalogue(header.index, value)
             self.cluster.on_applied(header.index)
 
+    @override
     def on_records_applied(self, replica: Replica, entries: Sequence[Entry]) -> None:
         """Wake the partition's readers."""
         self._progressed[replica.group_id] = replica
@@ -421,6 +423,7 @@ class Broker(ReplicaHooks):
     def _on_gone(self, group_ids: Iterable[int]) -> None:
         self._reclaims.extend((Family.LOG, *group_range(group_id)) for group_id in group_ids)
 
+    @override
     def on_installed(self, replica: Replica) -> None:
         """Handle an installed snapshot."""
         if replica.partition is not None:
@@ -438,18 +441,22 @@ class Broker(ReplicaHooks):
         self._on_nodes_changed()
         self.cluster.on_applied(index)
 
+    @override
     def on_cut(self, replica: Replica) -> None:
         """Reclaim the disk space once the deletion is written."""
         self._trimmed[replica.group_id] = replica
 
+    @override
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
         """Handle the end of a replica's repair."""
         self.replica_manager.on_repaired(replica, batch)
 
+    @override
     def on_snapshot_wanted(self, replica: Replica, peer: NodeId) -> None:
         """Send a snapshot to a peer that cannot catch up from the log."""
         self.parts.snapshots.want(replica, peer)
 
+    @override
     def on_machine_error(self, replica: Replica, error: Exception, where: str) -> None:
         """Only the replica stops, unless it holds the cluster metadata, on which everything depends."""
         owner = None if replica.group_id == CLUSTER_GROUP_ID else RequestOwner("a replica, which stops")
@@ -458,6 +465,7 @@ class Broker(ReplicaHooks):
             for message in replica.raft.waking_heartbeats():
                 self.outbox.raft(replica.group_id, message)
 
+    @override
     def on_role(self, replica: Replica) -> None:
         """Handle a change of Raft role, and tell the requests that wait at a deposed leader."""
         self.elections_won += replica.leads

@@ -3,6 +3,7 @@
 import random
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import override
 
 from quorumlog.node.broker.core.cluster.counts import refuse_new_key
 from quorumlog.node.broker.core.context import BrokerContext
@@ -93,6 +94,7 @@ class GroupsHandler(Service):
 
     # ------------------------------------------------------------------------------------------------------ hosting
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """Start a coordinator."""
         if leader.replica.descriptor.topic == GROUPS_TOPIC:
@@ -111,6 +113,7 @@ class GroupsHandler(Service):
         else:
             leader.serve(request)
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Send the members to the next coordinator."""
         if (coordinator := self._coordinators.pop(leader.replica.group_id, None)) is not None:
@@ -171,11 +174,13 @@ class GroupsHandler(Service):
         if isinstance(error := leader.propose(EntryKind.COMMAND, payload, done), client_pb2.Error):
             on_result(self._not_coordinator(command.group) if error.code == client_pb2.NOT_LEADER else error)
 
+    @override
     def tick(self, now: float) -> None:
         """Send pings, apply timeouts, and write the target assignments that are due."""
         for coordinator, leader in list(self._terms.items()):
             leader.run(partial(coordinator.on_tick, now))
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Follow created and deleted topics. After a reset, a topic that is unknown here may still exist."""
         topics = {group.topic for group in (*change.created, *change.removed)}

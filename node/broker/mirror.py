@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from copy import copy
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.mirrors.configs import SHORT_RETENTION_MS
 from quorumlog.common.mirrors.health import follows_log_start, suspended_retention
@@ -74,10 +74,12 @@ class MirrorHandler(Service):
         """The last progress proposed in each log, which may not be applied yet."""
         context.registry.write_guards.append(_guard_mirror)
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._proposed.pop(leader, None)
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """Only the leader of `__cluster` is sure to have the latest reports."""
         if self._context.cluster.takes_requests:

@@ -16,6 +16,7 @@ Everything else is counted and dropped.
 import struct
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from typing import override
 
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
@@ -39,6 +40,7 @@ class PeerNode(Node):  # type: ignore[misc] # PySyncObj has no types
     process.
     """
 
+    @override
     def __str__(self) -> str:
         return str(self.id)
 

@@ -6,7 +6,7 @@ changed last, and a restored session is decoded only when it is first used.
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.proto import mqtt_pb2 as mq
@@ -28,12 +28,15 @@ class SessionTable(Mapping[bytes, StoredSession]):
         self._on_decoded = on_decoded
         """Called once for each session of the snapshot, when it is decoded."""
 
+    @override
     def __len__(self) -> int:
         return len(self._encoded)
 
+    @override
     def __iter__(self) -> Iterator[bytes]:
         return iter(self._encoded)
 
+    @override
     def __getitem__(self, key: bytes) -> StoredSession:
         if (session := self._decoded.get(key)) is None:
             session = StoredSession.of(mq.Session.FromString(self._encoded[key]))

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum
-from typing import Any
+from typing import Any, override
 
 import grpc
 
@@ -49,6 +49,7 @@ class RoleGuard(grpc.aio.ServerInterceptor):
         self._roles.update({f"/{service.service_name()}": role for service in added.services})
         server.add_generic_rpc_handlers(added.services)
 
+    @override
     async def intercept_service(
         self,
         continuation: Callable[[grpc.HandlerCallDetails], Awaitable[_Handler | None]],

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
 from traceback import clear_frames
-from typing import Any, Final, NoReturn, Protocol, cast
+from typing import Any, Final, NoReturn, Protocol, cast, override
 from urllib.parse import unquote
 
 import grpc
@@ -74,6 +74,7 @@ class Meter(grpc.aio.ServerInterceptor):
         self.throttle = throttle
         logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
 
+    @override
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:

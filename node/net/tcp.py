@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import Final, cast
+from typing import Final, cast, override
 
 from quorumlog.common.addresses import host_of
 from quorumlog.node.api.client_api import ClientApi
@@ -174,6 +174,7 @@ class _TcpLink(asyncio.Protocol):
         self._reading = True
         self._closed = False
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         owner = self._owner
         config = self._owner.config
@@ -246,6 +247,7 @@ class _TcpLink(asyncio.Protocol):
         self._begin()
         return data[header.size_bytes :]
 
+    @override
     def data_received(self, data: bytes) -> None:
         self.account.on_read(len(data))
         self._active_at = self._owner.throttle.clock.now()
@@ -308,9 +310,11 @@ class _TcpLink(asyncio.Protocol):
             self._handler = self._connect(self)
         return data
 
+    @override
     def eof_received(self) -> None:
         self._abort_soon()
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         self._owner.links.discard(self)
         self._owner.mqtt_connections -= self.listener == MQTT.name
@@ -333,9 +337,11 @@ class _TcpLink(asyncio.Protocol):
     def drained(self) -> bool:
         return self._handler is None or self._handler.is_drained(self._owner.throttle.clock.now() - self._active_at)
 
+    @override
     def pause_writing(self) -> None:
         self.writable = False
 
+    @override
     def resume_writing(self) -> None:
         self.writable = True
         self._output.release(self._unsent_bytes)

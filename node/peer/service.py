@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import AsyncIterator, Mapping
-from typing import Final, Protocol, cast
+from typing import Final, Protocol, cast, override
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -71,7 +71,8 @@ class PeerService(PeerServicer):
                 del self._incarnations[peer], self._sessions[peer]  # the streams end at their next frame
                 self._host.on_disconnected(peer)
 
-    async def Stream(  # type: ignore[override]  # noqa: N802 # named in peer.proto; responds through `context`
+    @override
+    async def Stream(  # type: ignore[override]
         self,
         request_iterator: AsyncIterator[peer_pb2.Frame],
         context: grpc.aio.ServicerContext[peer_pb2.Frame, peer_pb2.HelloAnswer],
@@ -125,14 +126,16 @@ class PeerService(PeerServicer):
 
         await stream.receive_each(on_frame)
 
-    async def Identify(  # noqa: N802 # named in peer.proto
+    @override
+    async def Identify(
         self,
         request: peer_pb2.IdentifyRequest,
         context: grpc.aio.ServicerContext[peer_pb2.IdentifyRequest, peer_pb2.IdentifyResponse],
     ) -> peer_pb2.IdentifyResponse:
         return self._host.identify()
 
-    async def Found(  # noqa: N802 # named in peer.proto
+    @override
+    async def Found(
         self,
         request: peer_pb2.FoundRequest,
         context: grpc.aio.ServicerContext[peer_pb2.FoundRequest, peer_pb2.FoundResponse],

@@ -1,7 +1,7 @@
 """Callbacks from a replica to its node."""
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, override
 
 from quorumlog.node.storage.kv.interface import WriteBatch
 from quorumlog.node.storage.log.entry import EntryHeader, decode_header
@@ -22,6 +22,7 @@ class Activity(Tracer):
         if self.listener is not None:
             self.listener()
 
+    @override
     def on_quiesced(self, quiesced: bool) -> None:
         self.notify()
 

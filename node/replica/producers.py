@@ -13,7 +13,7 @@ Producers expire by the *partition's time*, a clock derived from the entries' ap
 from collections.abc import Iterable, Iterator, MutableMapping
 from dataclasses import dataclass
 from enum import Enum
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from quorumlog.proto import internal_pb2
 
@@ -144,14 +144,17 @@ class Producers(MutableMapping[int, Producer]):
             producer = internal_pb2.ProducerState.FromString(state)
             self._quiet[producer.producer_id] = producer.last_active_ms, state
 
+    @override
     def __getitem__(self, producer_id: int) -> Producer:
         if producer_id in self._quiet:
             return _decode(self._quiet[producer_id][1])
         return self._recent[producer_id]
 
+    @override
     def __contains__(self, producer_id: object) -> bool:
         return producer_id in self._recent or producer_id in self._quiet
 
+    @override
     def __setitem__(self, producer_id: int, producer: Producer) -> None:
         self._quiet.pop(producer_id, None)
         self._recent.pop(producer_id, None)  # reinsert, to keep the dict ordered by last write
@@ -160,13 +163,16 @@ class Producers(MutableMapping[int, Producer]):
         if len(self._recent) > RECENT_MAX or silent_ms >= RECENT_MS:
             self._encode_oldest()
 
+    @override
     def __delitem__(self, producer_id: int) -> None:
         del (self._quiet if producer_id in self._quiet else self._recent)[producer_id]
 
+    @override
     def __iter__(self) -> Iterator[int]:
         yield from self._quiet
         yield from self._recent
 
+    @override
     def __len__(self) -> int:
         return len(self._quiet) + len(self._recent)
 

@@ -7,7 +7,7 @@ takes only one byte. So the socket fills up, and the thread blocks until about 2
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, override
 
 import uvloop
 
@@ -18,6 +18,7 @@ WAKEUPS_MAX: Final = 4096
 class EventLoop(uvloop.Loop):
     """Discards the surplus wakeups of grpc.aio."""
 
+    @override
     def add_reader(self, fd: Any, callback: Callable[..., Any], *args: Any) -> None:  # type: ignore[override]
         """See asyncio."""
         owner = getattr(getattr(callback, "func", callback), "__self__", None)

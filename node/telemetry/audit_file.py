@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from logging.handlers import WatchedFileHandler
 from pathlib import Path
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings import finding
 from quorumlog.common.text import size
@@ -32,6 +32,7 @@ class AuditFile(WatchedFileHandler):
         self.failure: str | None = None
         """Why the latest event was not written, or None if it was."""
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         try:
             self.reopenIfNeeded()
@@ -47,7 +48,8 @@ class AuditFile(WatchedFileHandler):
         else:
             self.failure = None
 
-    def reopenIfNeeded(self) -> None:  # noqa: N802 # the name in `logging`
+    @override
+    def reopenIfNeeded(self) -> None:
         """Follow a rotation. Raises OSError."""
         try:
             super().reopenIfNeeded()
@@ -74,6 +76,7 @@ class AuditFile(WatchedFileHandler):
         self.stream = self._open()
         self._statstream()
 
+    @override
     def close(self) -> None:
         with suppress(OSError):  # events that did not fit were reported when they came
             super().close()

@@ -1,7 +1,7 @@
 """Exports a node's log over OTLP. Each line carries the trace context that was active when it was logged."""
 
 import logging
-from typing import Final
+from typing import Final, override
 
 from opentelemetry.sdk.resources import Resource
 
@@ -22,6 +22,7 @@ class LogExport(logging.Handler):
         self._provider.add_log_record_processor(logs_module("sdk.logs.export").BatchLogRecordProcessor(exporter))
         OWN_LOG.addHandler(self)
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         """Queue the record for the export thread. Errors go to `handleError`, not to the code that logs."""
         try:

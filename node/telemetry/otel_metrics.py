@@ -17,7 +17,7 @@ import threading
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExporter
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
@@ -152,6 +152,7 @@ class PrometheusPage(PrometheusMetricReader):
         text: bytes = self._shown.show(sample, partial(generate_latest, self._pages))
         return text.decode()
 
+    @override
     def _receive_metrics(self, metrics_data: export.MetricsData, timeout_millis: float = 10_000, **more: Any) -> None:
         super()._receive_metrics(self._shown.completed(metrics_data), timeout_millis, **more)
 
@@ -174,5 +175,6 @@ class MetricsPush(export.PeriodicExportingMetricReader):
         self.push(sample)
         self._provider.shutdown()
 
+    @override
     def _receive_metrics(self, metrics_data: export.MetricsData, timeout_millis: float = 10_000, **more: Any) -> None:
         super()._receive_metrics(self._shown.completed(metrics_data), timeout_millis, **more)

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from quorumlog.node.api.host import ApiHost
 from quorumlog.node.api.readiness import why_not_ready
@@ -75,6 +75,7 @@ class Sampler(Service):
         self._member = _ClusterMember(broker, storage, groups, queues, disk_free_bytes)
         broker.context.services.add(self)
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Drop a deleted topic's metric series at once. Their number is capped, and a new topic may need one."""
         if change.removed and self._member is not None:

@@ -3,7 +3,7 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline, ask_nodes
 from quorumlog.aio.rpc.channels import Connection
@@ -33,6 +33,7 @@ class Log(NamedTuple):
         """Its topic as the archive identifies it: by name, id and creation time."""
         return ChainId(self.topic, self.topic_id, self.created_at_ms)
 
+    @override
     def __str__(self) -> str:
         return f"{self.topic}[{self.partition}]"
 

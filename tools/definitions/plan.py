@@ -2,7 +2,7 @@
 
 from collections import Counter
 from dataclasses import asdict, dataclass, field
-from typing import Final
+from typing import Final, override
 
 from quorumlog.aio.managing.amqp import AmqpTopology
 from quorumlog.common.acls import Acl
@@ -43,6 +43,7 @@ class Omission:
         names = [str(entry.fields[key]) for key in ("name", "user", "source", "destination") if key in entry.fields]
         return cls(entry.place, " -> ".join(names), entry.fields.get("vhost"), reason)
 
+    @override
     def __str__(self) -> str:
         name, vhost = f" {self.name!r}" if self.name else "", f" in vhost {self.vhost!r}" if self.vhost else ""
         return f"{self.place}{name}{vhost}: {self.reason}"

@@ -32,7 +32,7 @@ serving                 connections, consumers, queues and MQTT's parts keep the
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.sim.checks.disk_checks import Folders, check_log, check_match, check_stable
 from quorumlog.chaos.sim.checks.fencing import trespass
@@ -101,6 +101,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ leaders
 
+    @override
     def on_role(self, node_id: int, replica: Replica) -> None:
         """One leader per group and term, and it has all that was committed before its term."""
         group_id = replica.group_id
@@ -140,6 +141,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ applied entries
 
+    @override
     def on_applied(self, node_id: int, replica: Replica, header: EntryHeader, value: object) -> None:
         """What one replica has applied at an index, every replica applies there, at any time."""
         group_id = replica.group_id
@@ -203,6 +205,7 @@ class Invariants(Watcher):
             if wrong := trespass(state, data, value):
                 self._fail(replica.group_id, f"entry {header.index}: {wrong}")
 
+    @override
     def on_installed(self, node_id: int, replica: Replica) -> None:
         """An installed snapshot must cover only committed entries, and equal the state that they produce."""
         group_id = replica.group_id
@@ -224,6 +227,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ members
 
+    @override
     def on_expelled(self, node: WatchedNode, by: WatchedNode) -> None:
         """A node that is told it is not a member refuses all clients, so a real member must never be told that."""
         if node.incarnation in self._members:
@@ -231,9 +235,11 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ repair
 
+    @override
     def on_opened(self, node: WatchedNode, opened: Opened) -> None:
         self._folders.check(node, opened)
 
+    @override
     def on_started(self, node: WatchedNode) -> None:
         """Record what was committed when the process started. That covers what the node may have acknowledged
         before.
@@ -250,6 +256,7 @@ class Invariants(Watcher):
                 self._in_repair.add((node.node_id, group_id))
                 self.world.count("repair_entered")
 
+    @override
     def on_repaired(self, node_id: int, replica: Replica, batch: WriteBatch) -> None:
         """A replica that leaves REPAIR must hold every entry that was committed when its process started."""
         group_id = replica.group_id
@@ -270,6 +277,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ the disk
 
+    @override
     def on_write(self, node: WatchedNode, steps: Sequence[Step]) -> None:
         """Check a write batch: logs match, no term decreases, and no applied entry is truncated."""
         # The highest counts: deleting a replica resets the start that a trim in the same batch has raised.
@@ -355,6 +363,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------------ promises
 
+    @override
     def on_said(self, node: WatchedNode, group_id: int, message: Message) -> None:
         """The term, vote or acknowledgement in an outgoing message must survive a power cut at this moment."""
         self._changed[node.node_id].add(group_id)
@@ -414,6 +423,7 @@ class Invariants(Watcher):
 
     # ------------------------------------------------------------------------------------------- iterations
 
+    @override
     def on_step(self, node: WatchedNode) -> None:
         """After a node's event-loop iteration, check the replicas that changed in it."""
         broker = node.broker
@@ -450,6 +460,7 @@ class Invariants(Watcher):
         if len(broker.timers) > TIMERS_MAX:
             self._fail(0, f"node {node.node_id} has {len(broker.timers)} timers")
 
+    @override
     def on_heard_in_repair(self, node: WatchedNode, group_id: int, peer: int) -> None:
         """An answer in REPAIR may be the first from a replica that lost its log, so its match index may decrease."""
         self._matches.pop((node.node_id, group_id, peer), None)

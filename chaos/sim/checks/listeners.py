@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import override
 
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.errors import StorageError
@@ -13,6 +14,7 @@ class _ExceptionHandler(logging.Handler):
         super().__init__()
         self._world = world
 
+    @override
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info and record.name.startswith("quorumlog.node.listeners") else None
         if error is not None and not isinstance(error, StorageError):  # those are injected

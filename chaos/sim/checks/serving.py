@@ -1,7 +1,7 @@
 """Checks what nodes keep for their clients: connections, consumers, queues, and MQTT's hub, subscribers and keeper."""
 
 from collections import Counter
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.sim.checks import connections, consumers, work_queues
 from quorumlog.chaos.sim.checks.mqtt import MqttRules
@@ -26,6 +26,7 @@ class ServingRules(Watcher):
         """How many event-loop iterations each node has run, by node id."""
         world.watchers.append(self)
 
+    @override
     def on_step(self, node: WatchedNode) -> None:
         self._iterations[node.node_id] += 1
         if node.broker is None or self._iterations[node.node_id] % CHECK_INTERVAL:

@@ -3,7 +3,7 @@
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from quorumlog.chaos.sim.clients.cursor_checks import CursorChecks
 from quorumlog.chaos.sim.clients.producers import Metadata
@@ -391,6 +391,7 @@ class SimMember(Fetcher):
 
     # Handling
 
+    @override
     def _handle(self) -> None:
         """One chunk after the other: the handler's thread may be busy while the background loop goes on."""
         if self._busy or self.dead:

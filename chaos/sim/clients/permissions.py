@@ -3,7 +3,7 @@
 import hashlib
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, override
 
 from quorumlog.chaos.sim.clients.amqp.client import AmqpClient, Closed
 from quorumlog.chaos.sim.clients.kafka import client as kafka
@@ -99,6 +99,7 @@ class Outsider(Workload, Watcher):
         for protocol in self._try_any_grpc, self._try_kafka, self._try_amqp:
             self.spawn_writer(protocol)
 
+    @override
     def on_started(self, node: WatchedNode) -> None:
         if self.active:
             self._try_grpc(self.world.nodes[node.node_id])

@@ -1,6 +1,7 @@
 """The newest cluster metadata that any node has applied."""
 
 from collections.abc import Callable
+from typing import override
 
 from quorumlog.chaos.sim.cluster.watching import Watcher
 from quorumlog.node.metadata.catalogue import Catalogue
@@ -25,6 +26,7 @@ class CommittedMetadata(Watcher):
         if not condition(self.catalogue):
             self.unmet.append(condition)
 
+    @override
     def on_applied(self, node_id: int, replica: Replica, header: EntryHeader, value: object) -> None:
         if replica.group_id == CLUSTER_GROUP_ID and header.index > self._index:
             assert isinstance(replica.machine, CommandMachine)

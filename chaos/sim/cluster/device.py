@@ -2,6 +2,7 @@
 
 from enum import Enum
 from math import inf
+from typing import override
 
 from quorumlog.node.errors import StorageFailed
 from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem
@@ -50,6 +51,7 @@ class SimFiles(MemoryFileSystem):
         super().__init__()
         self._device = device
 
+    @override
     def step(self) -> None:
         """See MemoryFileSystem."""
         super().step()

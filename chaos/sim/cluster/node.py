@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, override
 
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
 from quorumlog.chaos.sim.cluster.storage import DatabaseCopy, SimQuarantine
@@ -129,6 +129,7 @@ class SimNode(WatchedNode):
     def wake(self) -> None:
         """See ApiHost. Requests arrive through `enter`, which pumps the broker anyway."""
 
+    @override
     def lose_disk(self) -> None:
         """See WatchedNode."""
         super().lose_disk()

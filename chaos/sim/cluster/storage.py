@@ -1,7 +1,7 @@
 """The database of a simulated node: the one in memory, with a shadow and a watcher."""
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.chaos.sim.cluster.device import Call, Device
 from quorumlog.chaos.sim.cluster.shadow import Did, Shadow, Step, steps_of
@@ -44,6 +44,7 @@ class SimStorage(MemoryStorage):
         self._unsynced_sizes: list[int] = []
         super().__init__(database_id)
 
+    @override
     def write(self, batch: WriteBatch) -> None:
         """See Storage."""
         if self.refusing:
@@ -60,6 +61,7 @@ class SimStorage(MemoryStorage):
                     self._on_write(steps)
                 self.shadow.wrote(steps)
 
+    @override
     def finish_sync(self, token: SyncToken) -> None:
         """See MemoryStorage."""
         self.device.serve(Call.CHANGE)
@@ -71,6 +73,7 @@ class SimStorage(MemoryStorage):
         """How long the device needs for what is not synced."""
         return sum(self._unsynced_sizes) / self.device.bytes_per_second
 
+    @override
     def pressure(self) -> Pressure:
         """See Storage."""
         level = min(self.backlog_seconds() / BACKLOG_SECONDS_MAX, 1.0)
@@ -90,10 +93,12 @@ class SimStorage(MemoryStorage):
         """Whether no read will fail, so that the simulator can safely read through the node's own code."""
         return not self.corrupted and self.device.failing is not Call.READ
 
+    @override
     def get(self, family: Family, key: bytes) -> bytes | None:
         """See Storage."""
         return self.get_many(family, [key])[0]
 
+    @override
     def get_many(self, family: Family, keys: Sequence[bytes]) -> list[bytes | None]:
         """See Storage."""
         self.device.serve(Call.READ)
@@ -103,6 +108,7 @@ class SimStorage(MemoryStorage):
                 raise StorageCorrupt(f"the block of {family.name} with {key.hex()} does not check")
         return values
 
+    @override
     def scan(
         self, family: Family, start: bytes, end_exclusive: bytes, *, reverse: bool = False, limit: int | None = None
     ) -> list[tuple[bytes, bytes]]:
@@ -137,6 +143,7 @@ class SimStorage(MemoryStorage):
         self.sync()
         self._sequence_number = copy.sequence
 
+    @override
     def crash(self, keep: int = 0) -> None:
         """See MemoryStorage."""
         super().crash(keep)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from itertools import product
-from typing import Any
+from typing import Any, override
 
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.chaos.sim.cluster.shadow import Step
@@ -119,24 +119,28 @@ class WatchedBroker(Broker):
 
         self.replica_manager.recover = recovered  # type: ignore[method-assign]  # likewise
 
+    @override
     def on_applied(self, replica: Replica, header: EntryHeader, value: object) -> None:
         """See Watcher."""
         for watcher in self._watchers:
             watcher.on_applied(self.node_id, replica, header, value)
         super().on_applied(replica, header, value)
 
+    @override
     def on_records_applied(self, replica: Replica, entries: Sequence[Entry]) -> None:
         """Watchers hear of each entry, though the state is already that after the last."""
         for entry, watcher in product(entries, self._watchers):
             watcher.on_applied(self.node_id, replica, decode_header(entry.data), None)
         super().on_records_applied(replica, entries)
 
+    @override
     def on_installed(self, replica: Replica) -> None:
         """See Watcher."""
         for watcher in self._watchers:
             watcher.on_installed(self.node_id, replica)
         super().on_installed(replica)
 
+    @override
     def on_cut(self, replica: Replica) -> None:
         """See Watcher."""
         if replica.snapshots._inserted_index == replica.log.first_index() - 1:
@@ -145,12 +149,14 @@ class WatchedBroker(Broker):
             watcher.on_cut(self.node_id)
         super().on_cut(replica)
 
+    @override
     def on_repaired(self, replica: Replica, batch: WriteBatch) -> None:
         """See Watcher."""
         for watcher in self._watchers:
             watcher.on_repaired(self.node_id, replica, batch)
         super().on_repaired(replica, batch)
 
+    @override
     def on_role(self, replica: Replica) -> None:
         """See Watcher."""
         for watcher in self._watchers:

@@ -3,7 +3,7 @@
 The final checks would miss this: the operator first recovers leaderless Raft groups, which voids their guarantees.
 """
 
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from quorumlog.chaos.sim.cluster.failures import Violation
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
@@ -34,6 +34,7 @@ class Copies(Watcher):
         """Groups whose topics were deleted or forgotten. A recovery may bring such a topic back, without records."""
         world.watchers.append(self)
 
+    @override
     def on_applied(self, node_id: int, replica: Replica, header: EntryHeader, value: object) -> None:
         """See Watcher."""
         known = self._newest.get(replica.group_id, Applied(0, 0, 0.0))
@@ -41,6 +42,7 @@ class Copies(Watcher):
         if newer and header.kind in (EntryKind.RECORDS, EntryKind.COMMAND):
             self._newest[replica.group_id] = Applied(header.term, header.index, self.world.clock.now())
 
+    @override
     def on_deleted(self, node: WatchedNode, group_id: int, *, ended: bool) -> None:
         """Another node must hold the Raft group's newest entry, unless its guarantee was voided."""
         self.world.tell(f"node {node.node_id} deletes its replica of group {group_id}", group_id)

@@ -1,6 +1,7 @@
 """Tracks data losses beyond what the cluster tolerates, and which guarantees to clients they void."""
 
 from collections.abc import Collection
+from typing import override
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.world import World
@@ -20,6 +21,7 @@ class Losses(Atlas):
         self._spared_node = world.nodes[spared]
         self._ended: dict[int, tuple[float, int]] = {}
 
+    @override
     def may_hurt(self, node: SimNode) -> bool:
         """See Atlas. A known gap: the spared node drops its `__cluster` when it hears of a recovery, before it has the
         recovered one. Until then any other node may hold the last copy.
@@ -27,10 +29,12 @@ class Losses(Atlas):
         kept = self._spared_node.storage.shadow.durable.get(CLUSTER_GROUP_ID)
         return node is not self._spared_node and kept is not None and kept.last > 0
 
+    @override
     def may_consist_of(self, voters: Collection[int]) -> bool:
         """See Atlas."""
         return True
 
+    @override
     def hurt_now(self, node: SimNode) -> None:
         """See Atlas."""
         self.look()

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import product
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.sim.clients.members import Fetcher
 from quorumlog.chaos.sim.cluster.failures import Violation
@@ -77,6 +77,7 @@ class Reader(Fetcher):
         self._busy = False
         self.pump()
 
+    @override
     def pump(self) -> None:
         """See Fetcher."""
         for stint in self.stints.values():
@@ -95,6 +96,7 @@ class Reader(Fetcher):
                 self.stints[name] = Stint(self.core.add(TopicPartition(name, 0), known.topic_id, None))
         super().pump()
 
+    @override
     def _handle(self) -> None:
         try:
             while not self._busy and (chunk := self.checks.take()) is not None:

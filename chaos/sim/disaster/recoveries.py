@@ -3,7 +3,7 @@
 import random
 from functools import partial
 from itertools import permutations
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.chaos.sim.cluster.node import CALLER, SimNode
 from quorumlog.chaos.sim.cluster.stage import WatchedNode
@@ -45,11 +45,13 @@ class Recoveries(Watcher):
         self._cluster_recovered = 0, 0.0
         world.watchers.append(self)
 
+    @override
     def on_recovered(self, node: WatchedNode, group_id: int, term: int) -> None:
         """See Watcher."""
         self.losses.end(group_id, term)
         self.world.count("recoveries")
 
+    @override
     def on_deleted(self, node: WatchedNode, group_id: int, *, ended: bool) -> None:
         """Void a deleted topic's guarantees: if `__cluster` forgets the deletion, it returns with only what other nodes
         kept.

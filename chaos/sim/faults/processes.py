@@ -1,6 +1,7 @@
 """Process faults: crashes, clean stops, pauses and wrong clocks."""
 
 import random
+from typing import override
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.watching import Watcher
@@ -25,6 +26,7 @@ class _CutWatcher(Watcher):
         self._down_seconds = rng.uniform(0.01, 2.0)
         self._armed = True
 
+    @override
     def on_cut(self, node_id: int) -> None:
         if self._armed:
             self._armed = False

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import override
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.chaos.cluster.clients import STOP_SECONDS
@@ -30,6 +31,7 @@ class _SlowRemote(Remote):
 
     stages: list[str]
 
+    @override
     async def checkpoint(
         self, partition: Partition, terms: Iterable[int] = (), *, release: bool = False
     ) -> CheckpointResponse:

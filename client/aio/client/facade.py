@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 from os import PathLike
-from typing import Any, SupportsIndex, Unpack, cast, overload
+from typing import Any, SupportsIndex, Unpack, cast, overload, override
 
 from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.admin import DEFAULT_TIMEOUT, Topics
@@ -62,6 +62,7 @@ class Client(ClientBase):
     One client serves any number of producers and consumers. An asyncio client belongs to one event loop.
     """
 
+    @override
     def _set_up(self) -> None:
         super()._set_up()
         self._requester: Requester | None = None

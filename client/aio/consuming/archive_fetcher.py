@@ -8,7 +8,7 @@ up, which makes the results of earlier requests outdated.
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.consuming.archive_source import ArchivedRecords, ArchiveSource
@@ -49,6 +49,7 @@ class ArchiveFetcher(Fetcher):
         self._threads: set[asyncio.Task[Any]] = set()
         """A task for each running thread, so that `stop` can wait for them."""
 
+    @override
     async def stop(self) -> None:
         await super().stop()
         self._last_files.clear()
@@ -59,6 +60,7 @@ class ArchiveFetcher(Fetcher):
 
     # -- reading
 
+    @override
     def _start_requests(self, now: float) -> None:
         super()._start_requests(now)
         # Forget the files of the partitions that are no longer read from the archive.
@@ -90,6 +92,7 @@ class ArchiveFetcher(Fetcher):
 
     # -- looking up
 
+    @override
     async def _list_offsets(
         self, connection: Connection, lookup: Lookup, request: pb.ListOffsetsRequest
     ) -> pb.ListOffsetsResponse:

@@ -6,6 +6,7 @@ import shlex
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
 from itertools import count
+from typing import override
 
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.consuming.group_session import GroupSession
@@ -82,6 +83,7 @@ class CommittingSession(GroupSession):
         self._commits[commit_id] = answer
         return answer
 
+    @override
     def _committed(self, event: Committed) -> None:
         answer = self._commits.pop(event.commit_id, None)
         if event.commit_id > max(self._commits, default=0):  # otherwise a later one is on its way

@@ -5,7 +5,7 @@ A `Cursor` is the consumer's state of one partition, and its `Reading` is the pr
 """
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consuming.withholding import Source, Withholding
@@ -60,6 +60,7 @@ class Gathering(Withholding):
         """When the list is complete even if it is not full. Unlimited until the first record."""
 
     @property
+    @override
     def defers_end(self) -> bool:
         """Whether records were collected. The consumer must then stay open until the program has processed them."""
         return self._count > 0

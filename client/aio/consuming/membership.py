@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import Cluster, Deadline
@@ -153,6 +153,7 @@ class Membership(CommittingSession):
             self._error = unexpected(f"the membership in group {self._member.group}", error)
             self._on_change()
 
+    @override
     def _has_ended(self) -> bool:
         return self._session_task.done()
 
@@ -227,6 +228,7 @@ class Membership(CommittingSession):
         names = ", ".join(map(str, lost.partitions[:3])) + (", ..." if len(lost.partitions) > 3 else "")
         _log.warning("the session in group %s expired and %s may go to other members: %s", member.group, names, cause)
 
+    @override
     async def _await_rejoin(self) -> None:
         """After a stall, give lost partitions a moment to come back, so that their progress can be committed."""
         if monotonic() - self._tick_due > self._member.session_timeout / 4:
@@ -236,6 +238,7 @@ class Membership(CommittingSession):
 
     # -- partitions
 
+    @override
     async def _enqueue(self, event: Event) -> None:
         if isinstance(event, Lost):
             # Drop them before the queued event is handled, so that nothing more is delivered or committed.
@@ -270,6 +273,7 @@ class Membership(CommittingSession):
             self._on_change()
 
     @property
+    @override
     def calls_back(self) -> bool:
         """Whether the caller runs in one of this member's callbacks, or in a task or thread that it started."""
         call = _call.get()

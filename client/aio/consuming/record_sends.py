@@ -9,6 +9,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.core.consumer.cursor import Cursor, Hold, Mark, Reading
@@ -147,6 +148,7 @@ class _Uncommitted(Collector):
         self.open = True
         self._batches: dict[BatchCompletion, list[int]] = {}
 
+    @override
     def add(self, batch: BatchCompletion, index: int) -> None:
         if (indexes := self._batches.get(batch)) is not None:
             indexes.append(index)
@@ -165,6 +167,7 @@ class _Uncommitted(Collector):
             if batch is not unseen:
                 self._batches.pop(batch, None)
 
+    @override
     def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
         return self._batches.copy().items()
 
@@ -176,6 +179,7 @@ class _Reader(Collector):
         self.open = True
         self._owner = owner
 
+    @override
     def add(self, batch: BatchCompletion, index: int) -> None:
         for cursor, reading in self._owner.sources if self.open else ():
             done = reading.last_processed
@@ -188,6 +192,7 @@ class _Reader(Collector):
             else:
                 self._owner._hold(cursor, batch, index, Mark(done.offset, done.leader_epoch))
 
+    @override
     def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
         for cursor, reading in self._owner.sources if self.open else ():
             done = (reading.last_processed or _before(reading)).offset
@@ -201,10 +206,12 @@ class _Creator(_Reader):
     `asyncio.wait_for(consumer.poll(), ...)` reads in such a task, whose context variables never reach its caller.
     """
 
+    @override
     def add(self, batch: BatchCompletion, index: int) -> None:
         if (task := self._owner._reading_task) is not None and task.done():
             super().add(batch, index)
 
+    @override
     def current(self) -> Iterable[tuple[BatchCompletion, Iterable[int]]]:
         return super().current() if (task := self._owner._reading_task) is not None and task.done() else ()
 

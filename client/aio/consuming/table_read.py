@@ -1,7 +1,7 @@
 """The state of one `Consumer.to_arrow` call, shared by the blocking and the asyncio consumer."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.consuming.subscription import ConsumerSettings
@@ -86,6 +86,7 @@ class TableRead(Withholding):
             reading.withheld = None
         return table
 
+    @override
     def _drop(self, reading: Reading) -> None:
         if self.remaining is not None:
             self.remaining += self._sources[reading].record_count

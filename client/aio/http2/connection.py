@@ -5,7 +5,7 @@ import contextlib
 import socket
 import struct
 from collections.abc import Callable, Iterable
-from typing import cast
+from typing import cast, override
 
 from quorumlog.proto import hpack
 from quorumlog.proto import http2 as h2
@@ -154,6 +154,7 @@ class Http2Connection(asyncio.BufferedProtocol):
 
     # -- asyncio.BufferedProtocol
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface."""
         self._transport = cast("asyncio.Transport", transport)
@@ -164,16 +165,19 @@ class Http2Connection(asyncio.BufferedProtocol):
         self._write(h2.WINDOW_UPDATE, 0, 0, (_WINDOW_BYTES - h2.DEFAULT_WINDOW_BYTES).to_bytes(4))
         self._keep_alive()
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all streams."""
         self._timer.cancel()
         self.close(f"socket closed: {exc}" if exc else "socket closed")
         self.closed.set()
 
+    @override
     def get_buffer(self, sizehint: int) -> memoryview:
         """See asyncio."""
         return self._read_buffer
 
+    @override
     def buffer_updated(self, nbytes: int) -> None:
         """See asyncio."""
         self.data_received(self._read_buffer[:nbytes])

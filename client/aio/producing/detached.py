@@ -5,7 +5,7 @@ import sys
 from collections.abc import Iterator
 from contextvars import Context
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.background import Background
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
@@ -44,6 +44,7 @@ class DetachedProducer(Producer[Any, Any]):
         """See `pin_keyless`. With None, records without a key are spread."""
         super().__init__(cluster, settings, tracer)
 
+    @override
     def _set_up(self, cluster: Cluster) -> None:
         super()._set_up(cluster)
         self._placing: dict[str, Background[None]] = {}
@@ -60,6 +61,7 @@ class DetachedProducer(Producer[Any, Any]):
 
     # -- in the sender's thread
 
+    @override
     def _buffer(
         self,
         topic: str,
@@ -83,6 +85,7 @@ class DetachedProducer(Producer[Any, Any]):
         part = self._hold(topic, chunk, headers, timestamp, timing)
         return None if part is None else SendFuture(part[0], part[1])
 
+    @override
     def try_plan(self, topic: str, values: Column, keys: Column | None, partition: int | None) -> Iterator[Chunk]:
         if (chunks := super().try_plan(topic, values, keys, partition)) is not None:
             return chunks
@@ -97,6 +100,7 @@ class DetachedProducer(Producer[Any, Any]):
         )
         return map(_UncheckedChunk._make, chunks)
 
+    @override
     def try_extend(self, topic: str, chunk: Chunk, timestamp: When | None) -> tuple[BatchCompletion, int, int] | None:
         must_hold = isinstance(chunk, _UncheckedChunk) or topic in self._holding.held
         part = None if must_hold else super().try_extend(topic, chunk, timestamp)
@@ -122,11 +126,13 @@ class DetachedProducer(Producer[Any, Any]):
                 self._sending.wake()
         return part
 
+    @override
     def progress(self, topic: str) -> int:
         return self._sending.progress
 
     # -- in the event loop
 
+    @override
     async def ready(self, topic: str, deadline: Deadline, seen: int) -> None:
         self._check_usable()
         self._cluster.pool.check_loop()
@@ -170,15 +176,18 @@ class DetachedProducer(Producer[Any, Any]):
             self._sending.wake()
             await asyncio.sleep(0)
 
+    @override
     def _new_partitioner(self, count: int) -> StickyPartitioner:
         pinned = None if self._pinning_key is None else partition_for_key(self._pinning_key, count)
         return StickyPartitioner(count, self._cluster.rng, pinned)
 
+    @override
     async def _open(self, topic: str, deadline: Deadline) -> None:
         if not self._holding.identified:
             answer = await self._cluster.ask_anyone(init_producer, deadline.left())
             self._holding.identify(answer.producer_id, answer.producer_epoch)
 
+    @override
     async def _shut(self) -> None:
         tasks = list(self._placing.values())
         for task in tasks:

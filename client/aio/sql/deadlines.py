@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from concurrent import futures
 from contextlib import suppress
 from contextvars import copy_context
-from typing import Any
+from typing import Any, override
 
 from quorumlog.aio.sql.drivers import Database, Result, resolved, run_blocking
 from quorumlog.aio.sql.failures import is_database_error
@@ -72,15 +72,19 @@ class DatabaseWithDeadline(Database):
         self._connection = None
         return connection
 
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         return await self._interruptible(lambda database: database._execute(sql, parameters))
 
+    @override
     async def _call(self, method: str) -> None:
         await self._interruptible(lambda database: database._call(method))
 
+    @override
     async def autocommits(self) -> bool:
         return await self._interruptible(lambda database: database.autocommits())
 
+    @override
     async def close(self) -> None:
         try:
             with suppress(NoAnswer):

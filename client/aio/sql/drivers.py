@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Iterat
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import cache, lru_cache
 from importlib import import_module
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast, override
 
 from quorumlog.aio.sql import sessions
 from quorumlog.aio.sql.dialects import DIALECTS, mysql
@@ -157,15 +157,18 @@ class Database:
 class _Sqlite(Database):
     vendor = "sqlite"
 
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         cursor = self._connection.cursor()
         cursor.row_factory = None
         return _fetch(cursor, sql, parameters)
 
+    @override
     async def autocommits(self) -> bool:
         connection = getattr(self._connection, "_conn", self._connection)  # aiosqlite wraps one
         return not connection.in_transaction and (connection.isolation_level is None or await self._mode() is True)
 
+    @override
     def _in_transaction(self) -> bool | None:
         with suppress(Exception):  # in another thread
             if self._connection.autocommit is False:  # then one is always open
@@ -177,17 +180,20 @@ class _Sqlite(Database):
 
 
 class _Aiosqlite(_Sqlite):
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         async with self._connection.execute(sql, parameters) as cursor:
             cursor.row_factory = None
             return Result(await cursor.fetchall(), cursor.rowcount)
 
+    @override
     async def _mode(self) -> object:
         # aiosqlite does not expose it, and only its own thread may read it.
         return await self._connection._execute(getattr, self._connection._conn, "autocommit")
 
 
 class _Psycopg(Database):
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         from psycopg.rows import tuple_row
 
@@ -200,9 +206,11 @@ class _Psycopg(Database):
         finally:
             await resolved(cursor.close())
 
+    @override
     async def autocommits(self) -> bool:
         return bool(self._connection.autocommit and not self._connection.info.transaction_status)
 
+    @override
     def _in_transaction(self) -> bool | None:
         if self._connection.closed or not self._connection.info.transaction_status:
             return False
@@ -210,11 +218,13 @@ class _Psycopg(Database):
 
 
 class _Psycopg2(_Psycopg):
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         from psycopg2.extensions import cursor
 
         return _fetch(self._connection.cursor(cursor_factory=cursor), _pyformat(sql), parameters)
 
+    @override
     async def autocommits(self) -> bool:
         if await super().autocommits():
             await self.execute("SELECT 1")  # in `with connection:`, the first statement begins the transaction
@@ -222,6 +232,7 @@ class _Psycopg2(_Psycopg):
 
 
 class _Asyncpg(Database):
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         names = list(parameters)
         sql = _PARAMETER.sub(lambda found: f"${names.index(found[1]) + 1}", sql)
@@ -233,12 +244,15 @@ class _Asyncpg(Database):
         count = status.rpartition(" ")[2]
         return Result(rows, int(count) if count.isdigit() else 0)
 
+    @override
     async def autocommits(self) -> bool:
         return not self._connection.is_in_transaction()
 
+    @override
     def _in_transaction(self) -> bool:
         return not self._connection.is_closed() and self._connection.is_in_transaction()
 
+    @override
     async def roll_back(self) -> None:
         started = self._connection._top_xact  # while it is set, asyncpg makes each further transaction a savepoint
         await (self.execute("ROLLBACK") if started is None else started.rollback())
@@ -248,6 +262,7 @@ class _MySql(Database):
     vendor = "mysql"
     _cursors = "pymysql.cursors"
 
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         cursor = await resolved(self._connection.cursor(import_module(self._cursors).Cursor))
         try:
@@ -257,9 +272,11 @@ class _MySql(Database):
             with suppress(Exception):  # on a broken connection, this would hide the cause
                 await resolved(cursor.close())
 
+    @override
     async def autocommits(self) -> bool:
         return await mysql.autocommits(self)
 
+    @override
     def _in_transaction(self) -> bool | None:
         return None if self._connection.open else False  # the status that drivers keep is stale after a query
 
@@ -271,6 +288,7 @@ class _Mysqlclient(_MySql):
 class _Aiomysql(_MySql):
     _cursors = "aiomysql.cursors"
 
+    @override
     def _in_transaction(self) -> bool | None:
         return None if self._connection._reader._waiter is None else False  # another task has borrowed it
 
@@ -283,18 +301,23 @@ class _Django(Database):
         super().__init__(connection._connections[connection._alias] if hasattr(connection, "_alias") else connection)
         self.vendor = connection.vendor
 
+    @override
     def _in_transaction(self) -> bool:
         return self._connection.connection is not None and not self._connection.autocommit
 
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         return _fetch(self._connection.cursor(), _pyformat(sql), parameters or None)
 
+    @override
     async def driver_connection(self) -> Any:
         return self._connection.connection
 
+    @override
     async def autocommits(self) -> bool:
         return bool(self._connection.get_autocommit())
 
+    @override
     async def commits(self) -> Commits | None:
         return None if self._connection.connection is None else Commits.of(await self.query(COUNTERS))
 
@@ -315,26 +338,32 @@ class _SqlAlchemy(Database):
             return self._connection
         return await resolved(self._connection.connection(bind_arguments={"bind": self._bind}))
 
+    @override
     async def pin(self) -> None:
         if not (bound := await self._bound()).in_transaction():
             await resolved(bound.begin())
         self._transaction = getattr(bound, "sync_connection", bound).get_transaction()
         self.identity = weakref.ref(self._transaction)
 
+    @override
     def _in_transaction(self) -> bool:
         # After a failed flush, the session still needs its rollback.
         return self._transaction.is_active or (self._session is not None and not self._session.is_active)
 
+    @override
     async def lock_changed_rows(self) -> None:
         await self._with_session(sessions.lock_changed_rows)
 
+    @override
     async def flush(self) -> None:
         await self._with_session(lambda session: session.flush())
 
+    @override
     async def roll_back_to(self, savepoint: str) -> None:
         await super().roll_back_to(savepoint)
         await self._with_session(sessions.forget_changes)
 
+    @override
     async def commits(self) -> Commits | None:
         from sqlalchemy import event
 
@@ -348,6 +377,7 @@ class _SqlAlchemy(Database):
         return await super().commits()
 
     @asynccontextmanager
+    @override
     async def afterwards(self) -> AsyncIterator[Database]:
         if self._transaction.is_active:
             yield self
@@ -360,6 +390,7 @@ class _SqlAlchemy(Database):
             with self._transaction.connection.engine.connect() as connection:
                 yield _SqlAlchemy(connection)
 
+    @override
     def forget_thread(self) -> None:
         # Once five threads have used a SingletonThreadPool, it closes arbitrary connections. Other pools lack `_conn`.
         with suppress(AttributeError):
@@ -371,6 +402,7 @@ class _SqlAlchemy(Database):
         if self._session is not None:
             await resolved(self._connection.run_sync(work) if self.is_async else work(self._session))
 
+    @override
     async def _execute(self, sql: str, parameters: dict[str, object]) -> Result:
         from sqlalchemy import text
 
@@ -383,9 +415,11 @@ class _SqlAlchemy(Database):
         bound = await self._bound()
         return await bound.get_raw_connection() if hasattr(bound, "sync_connection") else bound.connection
 
+    @override
     async def driver_connection(self) -> Any:
         return (await self._pooled()).driver_connection
 
+    @override
     async def autocommits(self) -> bool:
         bound = await self._bound()
         if not bound.in_transaction():

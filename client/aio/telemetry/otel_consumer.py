@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from types import TracebackType
+from typing import override
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.consumer import Consumer
@@ -44,6 +45,7 @@ class TracedConsumer(Consumer):
         self._uncounted_values: list[bytes | None] = []
         """The last result of `take_values`, until it is counted."""
 
+    @override
     def take_record(self) -> Record | None:
         """See Consumer."""
         if self._span is not None:
@@ -63,6 +65,7 @@ class TracedConsumer(Consumer):
             self._take_back()
             raise
 
+    @override
     def take_list(self, max_records: int | None) -> list[Record]:
         """See Consumer."""
         self._finish()
@@ -77,6 +80,7 @@ class TracedConsumer(Consumer):
             self._take_back()
             raise
 
+    @override
     def begin_handling(self, records: list[Record]) -> None:
         """See Consumer."""
         self._finish()
@@ -86,6 +90,7 @@ class TracedConsumer(Consumer):
             self._count()
         self._begin_span(records)
 
+    @override
     def take_values(self) -> list[bytes | None]:
         """See Consumer. Values have no headers, and so no span."""
         self._finish()
@@ -95,6 +100,7 @@ class TracedConsumer(Consumer):
         self._uncounted_values = values  # values cannot be taken back, so no call may follow, not even of `len`
         return values
 
+    @override
     def end_handling(self, error: BaseException | None = None) -> None:
         """See Consumer. Another thread ends the span and counts, because both take locks."""
         span = self._span
@@ -106,11 +112,13 @@ class TracedConsumer(Consumer):
                 finishing.start()
                 finishing.join(LOCKED_SECONDS)
 
+    @override
     async def close(self, *, timeout: Timeout = 10.0) -> None:
         """See Consumer."""
         self.end_handling()
         await super().close(timeout=timeout)
 
+    @override
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:

@@ -5,7 +5,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable
 from operator import attrgetter
-from typing import Any, Literal
+from typing import Any, Literal, override
 
 from quorumlog.codecs import Codec, CodecLike, codec_for
 from quorumlog.common.text import printable
@@ -85,6 +85,7 @@ class _DecodingChunk(Chunk):
         self._records: list[Record] = []
         """The records of the opened batches that are decoded already."""
 
+    @override
     def next_values(self) -> list[Any]:
         records = [] if self.turn_is_over else self._peek(None)
         values = [record.value for record in records]
@@ -92,9 +93,11 @@ class _DecodingChunk(Chunk):
             self._reading.last_taken = records[-1]
         return values
 
+    @override
     def _pending(self) -> list[Record]:
         return self._records
 
+    @override
     def _peek(self, max_records: int | None) -> list[Record]:
         if not self._fill():
             return []
@@ -104,10 +107,12 @@ class _DecodingChunk(Chunk):
             self._decode(raw for one, first, _ in parts for raw in one.records(max(start, one.offsets[first])))
         return self._records[:count]
 
+    @override
     def _give_up(self) -> None:
         self._records = []
         super()._give_up()
 
+    @override
     def _fill(self) -> bool:
         while super()._fill():
             start = bisect_left(self._records, self._reading.next_offset(), key=attrgetter("offset"))

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Sequence
+from typing import override
 
 from quorumlog.core.handles import Handle
 from quorumlog.core.producer.timing import Trigger
@@ -152,6 +153,7 @@ class PendingBatch(BatchCompletion):
         self._let_go()
         return first, second
 
+    @override
     def finish(self, error: QuorumlogError | None = None) -> None:
         """Mark this batch as done. Once both halves of a split batch are done, mark the original as done too."""
         super().finish(error)
@@ -162,6 +164,7 @@ class PendingBatch(BatchCompletion):
             if first.done and second.done:
                 whole.finish(first.error or second.error)
 
+    @override
     def call_back(self) -> None:
         """Wake this batch's waiters. Once both halves of a split batch are done, wake the original's waiters too."""
         super().call_back()
@@ -209,14 +212,17 @@ class DelayedBatch(PendingBatch):
         self._topic_id = topic_id
         self._first_timer_id = -1
 
+    @override
     def _empty(self) -> PendingBatch:
         return DelayedBatch(self, self._topic_id, self.trigger)
 
+    @override
     def complete(self, base_offset: int, append_time_ms: int) -> None:
         """Mark the batch as stored. The leader gives the first timer id in place of an offset."""
         self._first_timer_id = base_offset
         super().complete(-1, 0)
 
+    @override
     def metadata(self, index: int) -> RecordMetadata:
         """Return the result for the record at `index`, with its handle."""
         metadata = DelayedMetadata(self.topic, self.partition, -1, -1.0)

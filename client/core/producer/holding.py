@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import chain
+from typing import override
 
 from quorumlog.core.producer.batch import Headers, PendingBatch, headers_size_bytes, record_size_bytes
 from quorumlog.core.producer.core import ProducerCore, ProducerSettings
@@ -30,6 +31,7 @@ class HeldBatch(PendingBatch):
         self.places: list[tuple[PendingBatch, int]] = []
         """The batch and position to which each record has moved."""
 
+    @override
     def pieces(self, start: int, count: int) -> list[tuple[BatchCompletion, int, int]]:
         if not self.places:
             return [(self, start, count)]
@@ -185,6 +187,7 @@ class HoldingCore(ProducerCore):
         self._keep(*batch.error.batches)
         self._settled.append(batch)
 
+    @override
     def expire(self, now: float) -> bool:
         cause = self.trouble() if self.held else None
         with self.lock:
@@ -194,23 +197,28 @@ class HoldingCore(ProducerCore):
                     self._fail(batch, too_late("its topic was not looked up", cause))
         return super().expire(now)
 
+    @override
     def next_wakeup(self, now: float) -> float | None:
         at = super().next_wakeup(now)
         with self.lock:
             times = [batches[0].deadline for batches in self.held.values()]
         return min(times if at is None else [at, *times], default=None)
 
+    @override
     def abandon(self, error: QuorumlogError) -> None:
         self.refuse(self._held_batches(), error)
         super().abandon(error)
 
     @property
+    @override
     def unsettled(self) -> bool:
         return bool(self.held) or super().unsettled
 
+    @override
     def trouble(self) -> QuorumlogError | None:
         return super().trouble() or self.lookup_error or self._last_error()
 
+    @override
     def unsettled_batches(self) -> list[PendingBatch]:
         return [*self._held_batches(), *super().unsettled_batches()]
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from enum import Enum, auto
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self, override
 
 from quorumlog.core.handlers import Handled, note_position
 from quorumlog.core.message_ids import ID_HEADER, ReceivedId
@@ -101,6 +101,7 @@ class SettleFuture(WaitableCompletion):
         self.wait(timeout, "settling a job")
         return self.error
 
+    @override
     def _completions(self) -> Sequence[Completion]:
         self._session.on_wait()
         return super()._completions()
@@ -507,6 +508,7 @@ class Job[V = Any, K = Any](Handled):
             suppressed = self.__exit__(kind, error, trace)
         return suppressed
 
+    @override
     def __repr__(self) -> str:
         return f"Job({self.queue}[{self.partition}]@{self.offset}, attempt {self.attempt})"
 

@@ -2,6 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
+from typing import override
 
 from quorumlog.core.queues.job import Job
 
@@ -62,6 +63,7 @@ class LoopPace(Pace):
         self._latest: Job | None = None
         """The job that the program got last, until it asks again."""
 
+    @override
     def begin(self, job: Job) -> None:
         if self.is_serial:
             self._latest = job
@@ -75,5 +77,6 @@ class LoopPace(Pace):
                 self.is_serial = False
             self.end(job)
 
+    @override
     def ahead(self) -> int:
         return super().ahead() if self.is_serial else 0

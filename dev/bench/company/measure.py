@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from time import monotonic
-from typing import cast
+from typing import cast, override
 
 from dev.bench.company.history import history_of
 from dev.bench.company.stalls import longest_stall
@@ -64,6 +64,7 @@ def _ratio(value: float, base: float) -> str:
 
 
 class _Figures(dict[str, float]):
+    @override
     def __setitem__(self, name: str, value: float) -> None:
         log(f"{name}: {number(value)}")
         super().__setitem__(name, value)

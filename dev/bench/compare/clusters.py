@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from http.client import HTTPConnection
 from pathlib import Path
+from typing import override
 
 from dev.bench.compare import zones
 from dev.bench.compare.install import java_command
@@ -147,6 +148,7 @@ class Quorumlog(Cluster):
     listener = ""
     """The setting of the listener to measure, unless that is gRPC."""
 
+    @override
     def _start(self) -> None:
         program = [sys.executable, "-m", "quorumlog"]
         grpc_ports = self._other_ports if self.listener else self.ports
@@ -179,6 +181,7 @@ class QuorumlogSix(Quorumlog):
 
     size = 2 * REPLICAS
 
+    @override
     def _settings(self, node: int) -> list[str]:
         return [f"host = 'machine-{node % REPLICAS + 1}'"]
 
@@ -198,6 +201,7 @@ class QuorumlogMqtt(Quorumlog):
 class QuorumlogRocketmq(Quorumlog):
     """With a bridge for each node. `bridges` has them by address."""
 
+    @override
     def _start(self) -> None:
         super()._start()
         command = [sys.executable, "-m", "quorumlog", "bridge", "rocketmq"]
@@ -214,9 +218,11 @@ class QuorumlogAllClients(QuorumlogKafka):
         super().__init__(peers, folder)
         self.amqp_ports = free_ports(REPLICAS)
 
+    @override
     def ports_for(self, driver: str) -> list[int]:
         return {"native": self._other_ports, "kafka": self.ports, "amqp": self.amqp_ports}[driver]
 
+    @override
     def _settings(self, node: int) -> list[str]:
         return [f"amqp_address = '{HOST}:{self.amqp_ports[node]}'"]
 
@@ -224,6 +230,7 @@ class QuorumlogAllClients(QuorumlogKafka):
 class QuorumlogTls(QuorumlogAllClients):
     """With mutual TLS, for clients and between nodes."""
 
+    @override
     def _start(self) -> None:
         authority, lifetime = Authority(self.folder / "authority", datetime.now(UTC)), timedelta(days=365)
         for node in NODES:
@@ -232,6 +239,7 @@ class QuorumlogTls(QuorumlogAllClients):
         self.client_tls = str(self.folder / "client")
         super()._start()
 
+    @override
     def _settings(self, node: int) -> list[str]:
         return [*super()._settings(node), f"tls = '{self.folder}/tls{node}'"]
 
@@ -243,6 +251,7 @@ class QuorumlogAllPorts(QuorumlogAllClients):
         super().__init__(peers, folder)
         self._http_ports = free_ports(REPLICAS)
 
+    @override
     def _settings(self, node: int) -> list[str]:
         return [*super()._settings(node), f"http_address = '{HOST}:{self._http_ports[node]}'"]
 
@@ -275,6 +284,7 @@ class Kafka(Cluster):
     JVM = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
     peer_ports_each = 2
 
+    @override
     def _start(self) -> None:
         nodes = range(len(self.ports))
         voters = ",".join(f"{node + 1}@{HOST}:{self._peer_ports[node]}" for node in nodes)
@@ -324,6 +334,7 @@ class Kafka(Cluster):
 class Nats(Cluster):
     """JetStream that syncs each write, where by default it does every two minutes."""
 
+    @override
     def _start(self) -> None:
         routes = ", ".join(f"'nats://{HOST}:{port}'" for port in self._peer_ports)
         for node, port in enumerate(self._peer_ports):
@@ -343,6 +354,7 @@ class RabbitMQ(Cluster):
 
     plugins = ""
 
+    @override
     def _start(self) -> None:
         prefix = self.peers / "rabbitmq"
         names = [f"rabbit{node}@localhost" for node in NODES]
@@ -394,6 +406,7 @@ class RabbitMQMqtt(RabbitMQ):
 
     plugins = "rabbitmq_mqtt"
 
+    @override
     def _listeners(self, node: int) -> list[str]:
         address = f"mqtt.listeners.tcp.1 = {HOST}:{self.ports[node]}"
         return ["listeners.tcp = none", address, "mqtt.durable_queue_type = quorum"]
@@ -402,6 +415,7 @@ class RabbitMQMqtt(RabbitMQ):
 class RabbitMQWithRedis(RabbitMQ):
     """With one Redis that syncs each write, where by default it only takes snapshots."""
 
+    @override
     def _start(self) -> None:
         self.redis_port = self._other_ports[1]
         options = f"--bind {HOST} --port {self.redis_port} --appendonly yes --appendfsync always"
@@ -410,6 +424,7 @@ class RabbitMQWithRedis(RabbitMQ):
         self._await(lambda: _listens(self.redis_port), "get their Redis")
 
     @property
+    @override
     def pids(self) -> list[int]:
         return [*super().pids, self._redis.pid]
 

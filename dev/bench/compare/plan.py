@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, Self
+from typing import NamedTuple, Self, override
 
 from dev.bench.compare import clusters
 from dev.bench.compare.job import Job
@@ -183,6 +183,7 @@ class Setup(NamedTuple):
         system, workload = SYSTEMS[cell[0]], WORKLOADS[cell[1]]
         return cls(workload.cluster or system.cluster, workload.in_zones, workload.control, system.baseline)
 
+    @override
     def __str__(self) -> str:
         marks = {" in zones": self.in_zones, " (control)": self.control, " (baseline)": self.baseline}
         return self.kind.__name__ + "".join(mark for mark, applies in marks.items() if applies)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Container
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.admin.follower_reads import FollowerReads
 from quorumlog.node.broker.core.context import BrokerContext
@@ -25,6 +25,7 @@ class Listings(Service):
         self._follower_reads = FollowerReads(context)
         self._resigned_at: dict[int, float] = {}
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Record when this node stopped leading the partition."""
         if leader.replica.partition is None:

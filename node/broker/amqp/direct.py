@@ -7,7 +7,7 @@ A message that cannot go at once is stored as usual, and so are later ones until
 
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.broker.amqp.sized_log import RECORD_OVERHEAD_BYTES, SizedLog
@@ -37,21 +37,25 @@ class DirectSubscription(Subscription):
     bypass: Bypass | None = None
     unstored = 0
 
+    @override
     def want(self, count: int) -> None:
         """See Subscription."""
         super().want(count if count > CREDIT_MAX else count + self.unstored)
 
+    @override
     def settle(self, delivery: QueueDelivery, action: Action) -> None:
         """See Subscription."""
         if not (action == pb.Settlement.ACK and self.bypass is not None and self.bypass.ack(delivery)):
             self._store_unacked()
             super().settle(delivery, action)
 
+    @override
     def cancel(self) -> None:
         """See Subscription."""
         self._store_unacked()
         super().cancel()
 
+    @override
     def end(self, *, orderly: bool = True) -> None:
         """See Subscription."""
         self._store_unacked()

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings import finding
 from quorumlog.node.amqp.route_reach import RouteReach
@@ -25,6 +25,7 @@ class RouteReview(Service):
         self._found: list[pb.Finding] = []
         self._result: list[pb.Finding] = []
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         catalogue = self._context.catalogue
         if not (catalogue.security.enabled and self._context.cluster.decides):
@@ -41,6 +42,7 @@ class RouteReview(Service):
             message = "the check for routes that widen a user's access is still running, so its findings may be old"
             yield finding(pb.INFO, "ROUTE_CHECK_RUNNING", "routes", message, "run quorumlog doctor again in a minute")
 
+    @override
     def tick(self, now: float) -> None:
         self._advance(STEPS_PER_TICK)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from itertools import islice
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.amqp.arguments import DELAYED_PREFIX
 from quorumlog.node.broker.amqp.cluster import Cluster
@@ -77,6 +77,7 @@ class AmqpService(Service):
             return None
         return self.publisher.dead_letter_route(queue, self._letter_routes.implicit(native, partition))
 
+    @override
     def findings(self) -> Iterable[pb.Finding]:
         """This node's consumers and transient queues, and suspended routes, which one node reports for all."""
         yield from unread_findings(self.cluster.node_id, self.cluster.relay.memory)
@@ -84,6 +85,7 @@ class AmqpService(Service):
         if self.cluster.metadata_group.decides:
             yield from islice(self.cluster.routes.permissions.findings(), FINDINGS_MAX)
 
+    @override
     def flush(self) -> None:
         """End an event-loop iteration."""
         if self._version != self.cluster.catalogue.amqp.version:
@@ -93,6 +95,7 @@ class AmqpService(Service):
         self.direct.flush()
         self._transient.flush()
 
+    @override
     def tick(self, now: float) -> None:
         """Do the periodic work."""
         if now >= self._tick_at:

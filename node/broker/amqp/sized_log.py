@@ -4,7 +4,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from typing import Final, Protocol
+from typing import Final, Protocol, override
 
 from quorumlog.node.broker.amqp.spill_files import SpillFiles, SpillPage
 from quorumlog.node.queues.log import NO_RECORD, RUN_BYTES, MemoryLog, NotLoaded
@@ -43,6 +43,7 @@ class SizedLog(MemoryLog):
         """The unsettled records below this offset are in pages, and the others in memory."""
         self._loading = False
 
+    @override
     def append(self, record: pb.Record, now_ms: int) -> None:
         """See MemoryLog."""
         super().append(record, now_ms)
@@ -84,6 +85,7 @@ class SizedLog(MemoryLog):
         self.spilled_bytes += len(data)
         return len(data)
 
+    @override
     def read(self, offset: int) -> tuple[pb.Record, int]:
         """See QueueLog."""
         if offset >= self._spilled_end:
@@ -97,6 +99,7 @@ class SizedLog(MemoryLog):
             self._files.load(page, partial(self._on_read, page))
         raise NotLoaded
 
+    @override
     def read_run(
         self, start: int, stop: int, bytes_max: int = RUN_BYTES
     ) -> tuple[list[int], list[tuple[pb.Record, int]]]:
@@ -131,6 +134,7 @@ class SizedLog(MemoryLog):
         page = self._pages[position - 1]
         return page if page.unsettled >> (offset - page.first) & 1 else None
 
+    @override
     def forget(self, offset: int) -> None:
         """See MemoryLog."""
         if offset >= self._spilled_end:
@@ -148,6 +152,7 @@ class SizedLog(MemoryLog):
             self.problem = ""
             self.grow(-PAGE_MEMORY_BYTES)
 
+    @override
     def _sweep(self, start: int, stop: int) -> None:
         """A purge may pass millions of spilled records, so they are freed by the page."""
         if start < min(stop, self._spilled_end):
@@ -162,6 +167,7 @@ class SizedLog(MemoryLog):
                 self._settle(page, ((1 << high) - (1 << low)) & ~kept.get(page, 0))
         super()._sweep(max(start, self._spilled_end), stop)
 
+    @override
     def _advance_start(self, limit: int) -> None:
         self.start = max(self.start, min(limit, self._pages[0].first if self._pages else self._spilled_end))
         if not self._pages:

@@ -1,7 +1,7 @@
 """Remembers the last verified backup, and reports its age."""
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -53,5 +53,6 @@ class BackupAge(Service):
         age_ms = max(0, now_ms - last.created_at_ms)
         return pb.BackupStatus(last=last, age_ms=age_ms, overdue=0 < last.warn_after_ms < age_ms)
 
+    @override
     def describe(self, status: pb.StatusResponse) -> None:
         status.backup.CopyFrom(self.status())

@@ -2,7 +2,7 @@
 
 from bisect import bisect_right
 from collections.abc import Callable
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.backup.entries import export_entries, keep_retained_offset
 from quorumlog.node.broker.core.context import BrokerContext
@@ -50,6 +50,7 @@ class BackupHandler(Service):
         """By Raft group: the last log index that may be trimmed, and the time at which this hold expires."""
         self._context = context
 
+    @override
     def trim_limit(self, replica: Replica, index: int) -> int:
         """The highest index, up to `index`, that can be trimmed without losing entries that a backup needs."""
         held, until = self._holds.get(replica.group_id, (index, 0.0))
@@ -58,6 +59,7 @@ class BackupHandler(Service):
         self._holds.pop(replica.group_id, None)
         return index
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Forget the holds on deleted partitions."""
         for group in change.removed:

@@ -3,7 +3,7 @@
 import struct
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from google.protobuf.message import DecodeError
 
@@ -44,6 +44,7 @@ class RestoreHandler(Service):
         topics = self._context.catalogue.topics.values() if self._context.cluster.takes_requests else ()
         return [topic.name for topic in topics if topic.restoring]
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """A running restore looks the same as an interrupted one. Either way, its topics are unavailable."""
         if names := self.closed_topics():

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 from weakref import WeakKeyDictionary
 
 from quorumlog.node.broker.cleanup.held_messages import Gains, HeldMessages, Thresholds, gain_search, is_copied_for
@@ -152,6 +152,7 @@ class Compactor(Service):
         self._supervisor = context.supervisor
         self._tasks = context.tasks
 
+    @override
     def trim_limit(self, replica: Replica, index: int) -> int:
         """How far a log may be dropped towards `index` without losing what a running pass reads or has written."""
         if self._running is None or self._running.leader.replica is not replica:
@@ -173,6 +174,7 @@ class Compactor(Service):
         elif replica.leads:
             told.problem = self._checked.get(replica, _Checked()).problem or self._obstacle(replica)
 
+    @override
     def tick(self, now: float) -> None:
         """Check the next partitions, unless a pass is running."""
         if not self._unchecked and now >= self._next_round:

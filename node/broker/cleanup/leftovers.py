@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.core.context import BrokerContext
@@ -92,6 +92,7 @@ class Leftovers(Service):
         self._hurry_at = 0.0
         """Until then each tick takes one step."""
 
+    @override
     def tick(self, now: float) -> None:
         """Take the next steps, and now and then look for work."""
         self._were_active.update(self._multi.active)

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.mirrors.health import follows_log_start
 from quorumlog.node.broker.core.context import BrokerContext
@@ -55,10 +55,12 @@ class MirroredStarts(Service):
         else:
             done()
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._wanted.pop(leader, None)
 
+    @override
     def tick(self, now: float) -> None:
         """Go on where no reader is in the way any more."""
         if now < self._next_check:

@@ -15,7 +15,7 @@ delete records for good (see `ClusterClock`). So a node with peers deletes nothi
 
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.cleanup.expiry import Aged, Expiry, ExpirySearch
 from quorumlog.node.broker.cleanup.held_messages import Thresholds, handed_out_end, is_copied_for
@@ -147,12 +147,14 @@ class Retention(Service):
         self.groups_per_tick_max = GROUPS_PER_TICK_MAX
         self.patience_seconds = PATIENCE_SECONDS
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Forget the progress of its followers."""
         checks = self._idle_until_ms, self._checked_at, self._aged, self._paused_until, self._markers_end
         for known in (self.held, self._standings, *checks):
             known.pop(leader.replica.group_id, None)
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Check idle logs again whose settings or queues have changed."""
         of_queues = (self._catalogue.topic_by_id(queue.topic_id) for queue in change.queues)
@@ -165,6 +167,7 @@ class Retention(Service):
         if leader.replica.group_id not in self._unchecked[: self.groups_per_tick_max]:
             self._unchecked.insert(0, leader.replica.group_id)
 
+    @override
     def tick(self, now: float) -> None:
         """Check the led Raft groups periodically."""
         self._were_active.update(self._multi.active)

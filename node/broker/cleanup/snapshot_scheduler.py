@@ -4,7 +4,7 @@ A replica's own snapshots limit only its own replay, and a node has thousands of
 It snapshots replicas that have become quiet, and busy ones while the sum is too high, the longest replay first.
 """
 
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -44,6 +44,7 @@ class SnapshotScheduler(Service):
         self.replay_cost_min = REPLAY_COST_MIN
         self.quiet_seconds = QUIET_SECONDS
 
+    @override
     def tick(self, now: float) -> None:
         """Take the planned snapshots that the budget allows."""
         if not self._per_tick:

@@ -1,6 +1,6 @@
 """Keeps a node's subscriptions in step with leaders and partitions."""
 
-from typing import Final, Protocol
+from typing import Final, Protocol, override
 
 from quorumlog.node.broker.consuming.locator import QueueLocator
 from quorumlog.node.broker.consuming.window import Window
@@ -45,6 +45,7 @@ class Subscriptions(Service):
         """Whether a stopping node should wait for a `Consume` stream. One that is cut off can commit no acks."""
         return any(window.is_busy for window in self.stream_windows) and not self._contact.is_cut_off
 
+    @override
     def tick(self, now: float) -> None:
         """Have the readers check their leader while any node is silent, and their partitions after a change."""
         if now >= self._tick_at:

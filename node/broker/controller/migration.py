@@ -12,6 +12,7 @@ Older programs are shut out before: from the folder by `storage/datadir/old_form
 
 import logging
 from collections.abc import Iterator
+from typing import override
 
 from quorumlog.common.findings import finding
 from quorumlog.node.broker.controller.upgrade import ClusterUpgrade
@@ -41,6 +42,7 @@ class Migration(Service):
         self._upgrades = upgrades
         self._is_proposing = False
 
+    @override
     def tick(self, now: float) -> None:
         """Propose the entry, until it is applied."""
         catalogue = self._catalogue
@@ -71,6 +73,7 @@ class Migration(Service):
         if voters and replica.raft.transferring_to is None:
             self._leaders.transfer(replica, voters[0])
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """Say why this node serves no clients."""
         catalogue = self._catalogue

@@ -10,7 +10,7 @@ A Raft group is "recovered" when an operator has forced it to restart from one r
 
 import contextlib
 from collections.abc import Collection, Iterable
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.cluster.copy_progress import paused_nodes
 from quorumlog.node.broker.core.cluster.metadata_group import Outcome
@@ -83,6 +83,7 @@ class Reassigner(Service):
         self._were_active: set[int] = set()
         self._rounds_waited = 0
 
+    @override
     def tick(self, now: float) -> None:
         """Run a round every MOVE_SECONDS: check the Raft groups that may have changed."""
         self._were_active.update(self._multi.active)
@@ -110,6 +111,7 @@ class Reassigner(Service):
             self._caught_up = {one: term for one, term in self._caught_up.items() if one in replicas}
         self._unchecked = {one for one in led if one not in self._at_rest}
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Schedule checks of the Raft groups that have got a new target assignment or have reached theirs."""
         self._unchecked.update(self._multi.replicas if change.recovered else (one.group_id for one in change.moved))

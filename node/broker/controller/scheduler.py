@@ -8,7 +8,7 @@ then.
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.core.cluster.copy_progress import paused_nodes
 from quorumlog.node.broker.core.context import BrokerContext
@@ -87,11 +87,13 @@ class ReassignmentScheduler(Service):
         """The Raft groups whose moves were under way and able to progress when `_decide` last checked."""
         self._leaderless_since: dict[int, float] = {}
 
+    @override
     def tick(self, now: float) -> None:
         """Check for needed reassignments every ROUND_SECONDS. Only one command is proposed at a time."""
         if now >= self._next_round:
             self._look(now)
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """When a Raft group reaches its target assignment, start the next moves without waiting for a round."""
         if self._refilling or not any(group.settled for group in change.moved) or not self._cluster.takes_requests:

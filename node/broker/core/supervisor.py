@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.backoff import doubled
 from quorumlog.node.broker.core.leader import LeaderTerm
@@ -42,6 +42,7 @@ class Part(Owner):
     is_retrying: Action = _nothing
     """Whether a long attempt is under way, which may yet fail."""
 
+    @override
     def position(self) -> str:
         return "" if self.replica is None else self.replica.position
 
@@ -49,6 +50,7 @@ class Part(Owner):
         """See `Containment.run`."""
         return self.supervisor.containment.run(self, work, *arguments)
 
+    @override
     def fail(self, error: Exception) -> None:
         self.supervisor.on_failed(self, error)
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.request_memory import UNLIMITED, Reservation
@@ -105,6 +105,7 @@ class FetchHandler(Service):
         self._begin_round(poll)
         return partial(self._end, poll)
 
+    @override
     def on_progress(self, replicas: Collection[Replica]) -> None:
         """Wake the fetches that wait for these partitions."""
         woken: dict[ReadSet, None] = {}

@@ -3,7 +3,7 @@
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.request_memory import UNLIMITED, Reservation
@@ -314,6 +314,7 @@ class SubscribeHandler(Service):
         send(client_pb2.FetchResponse(error=error))
         return False
 
+    @override
     def on_progress(self, replicas: Collection[Replica]) -> None:
         """Push the new records of these partitions."""
         woken = self._watchers.take(replicas)

@@ -6,7 +6,7 @@ A dead archiver cannot report itself, so the node that coordinates its consumer 
 
 from collections import Counter
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import NamedTuple, override
 
 from quorumlog.common.findings.archives import BEHIND, Report, behind_finding, stalled_finding
 from quorumlog.common.text import first_few
@@ -58,6 +58,7 @@ class ArchiveWarnings(Service):
                 health.behind_partitions[topic.name] += 1
         return health
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         for archive in self.health():
             if archive.stalled_partitions:

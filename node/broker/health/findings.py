@@ -5,7 +5,7 @@ A finding carries the ids of the nodes at fault, so that `doctor` can merge what
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings import PEER_UNREACHABLE, finding, nodes_named
 from quorumlog.common.text import first_few
@@ -107,6 +107,7 @@ class Findings(Service):
         self._services = context.services
         self._supervisor = context.supervisor
 
+    @override
     def tick(self, now: float) -> None:
         """Remember since when each group has had no leader."""
         if now < self._looked_at + 1.0:

@@ -1,7 +1,7 @@
 """Health warnings about things that accumulate over a cluster's life, before they reach a limit or fill a disk."""
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings import finding
 from quorumlog.common.text import size
@@ -26,6 +26,7 @@ class GrowthWarnings(Service):
     def __init__(self, context: BrokerContext) -> None:
         self._context = context
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """The current warnings."""
         context = self._context

@@ -5,6 +5,7 @@ With two replicas, the loss of either stops writes. And a `min.insync.replicas` 
 
 import logging
 from collections.abc import Iterator, Sequence
+from typing import override
 
 from quorumlog.common.findings import finding
 from quorumlog.common.findings.replication import topics_named, two_replicas_finding
@@ -44,10 +45,12 @@ class ReplicationWarnings(Service):
         """Whether the metadata has changed since the last check."""
         self._next_check_at = 0.0
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Have a later `tick` check the topics again."""
         self._has_changed = True
 
+    @override
     def tick(self, now: float) -> None:
         """Log each topic with two replicas once: when it gets them, and after a restart."""
         if not self._has_changed or now < self._next_check_at:
@@ -61,6 +64,7 @@ class ReplicationWarnings(Service):
                 log.warning("%s; %s", warning.message, warning.fix)
         self._logged = set(topics)
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """Report topics with two replicas, and those whose `min.insync.replicas` is below their majority."""
         with_two_replicas = self._topics_with_two_replicas()

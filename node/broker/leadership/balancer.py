@@ -3,7 +3,7 @@ fewer replicas than another node, or has high event-loop lag, a slow disk, or no
 """
 
 from contextlib import suppress
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -60,6 +60,7 @@ class LeaderBalancer(Service):
         """For each Raft group that is moving off this node: when a new replica was first seen to be still empty."""
         self._gate = context.gate
 
+    @override
     def tick(self, now: float) -> None:
         """Transfer leadership to better nodes whose replicas are alive, intact and caught up."""
         if self._gate.stopping:

@@ -1,7 +1,7 @@
 """Logs the elections that this node wins and the leaderships that it loses."""
 
 import logging
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.replica.replica import Replica
 from quorumlog.proto.names import is_internal
@@ -18,6 +18,7 @@ class _Change(NamedTuple):
     term: int
     elected: bool
 
+    @override
     def __str__(self) -> str:
         verb = "became" if self.elected else "stepped down as"
         return f"{verb} leader of {self.topic} partition {self.partition} (term {self.term})"

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -113,6 +113,7 @@ class InSyncReplicas(Service):
         lately = self._clock.now() < self._in_touch_at.get(node_id, -inf) + HANDOVER_SECONDS
         return lately or not self._liveness.out_of_touch([node_id])
 
+    @override
     def tick(self, now: float) -> None:
         """Check the next few Raft groups that are not quiesced. Publish a report once all are checked."""
         if not self._round:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
@@ -55,6 +56,7 @@ class Transfers(Service):
         )
         """Runs `transfer` on the leader's node."""
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Forget the failed transfers of a Raft group that this node no longer leads."""
         self._missed = {key: index for key, index in self._missed.items() if key[0] != leader.replica.group_id}
@@ -116,6 +118,7 @@ class Transfers(Service):
         transfer.late = True
         self.flush()
 
+    @override
     def flush(self) -> None:
         """Answer the transfers that have succeeded or failed. Called whenever leadership may have changed."""
         if not self._under_way:

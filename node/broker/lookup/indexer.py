@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -57,6 +57,7 @@ class Indexer(Service):
                 self._queue[index] = None
                 self._advance()
 
+    @override
     def on_progress(self, replicas: Collection[Replica]) -> None:
         """Serve the lookups that wait."""
         for replica in replicas if self._indexes else ():
@@ -66,6 +67,7 @@ class Indexer(Service):
                 else:
                     index.wake(index.watchers)
 
+    @override
     def tick(self, now: float) -> None:
         """Begin a round if one is due, and go on after the database was busy."""
         if now >= self._next_round:

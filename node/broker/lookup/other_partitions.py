@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader_rpc import LeaderRpc
@@ -26,6 +26,7 @@ MEMORY_BYTES: Final = 1 << 20
 class _OffsetLookup(Lookup):
     """Answers without the values, so it reads nothing from the log."""
 
+    @override
     def _collect(self, rows: list[pb.Record]) -> None:
         super()._collect([pb.Record(offset=row.offset, value=b"") for row in rows])
 

@@ -11,7 +11,7 @@ The keys of NEW_CONFIGS are these two names. Work runs in a supervisor's *part*,
 from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.common.findings import finding
 from quorumlog.node.backup.sealing import being_replaced, is_sealed
@@ -204,14 +204,17 @@ class MqttService(Service):
         if (topic := catalogue.topics.get(MQTT_RETAINED)) is not None and is_marked(topic):
             await self._copier.copy(leader, topic, records)
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         if leader.replica.descriptor.topic == MQTT_MESSAGES:
             self._start_keeper()
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         if self.keeper is not None and self.keeper.leader is leader:
             self._stop_keeper()
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """A topic may have been marked, promoted, resized or deleted."""
         self._start_keeper()
@@ -255,6 +258,7 @@ class MqttService(Service):
         if keeper is not None:
             keeper.close()
 
+    @override
     def tick(self, now: float) -> None:
         if (hub := self.hub) is not None:
             if (error := hub.error or self._why_closed()) is None:
@@ -370,6 +374,7 @@ class MqttService(Service):
 
         Lookup(self._context, self._indexer, request.mqtt_lookup, answer, reservation=UNLIMITED).start()
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """Warnings for the operator about missed messages, nearly full limits and slow subscribers."""
         subject = self._context.node_id

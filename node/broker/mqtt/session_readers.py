@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
+from typing import override
 
 from quorumlog.common.mqtt_readers import UNEXAMINED, reader_name
 from quorumlog.node.broker.mqtt.keeper import SESSIONS_PER_STEP
@@ -32,6 +33,7 @@ class SessionReaders(LocalReaders):
         review = self._review()
         return review.survey if review is not None and review.keeper.leader.replica is replica else Survey()
 
+    @override
     def readers(self, replica: Replica) -> Iterator[Reader]:
         """See `LocalReaders`."""
         assert replica.partition is not None
@@ -46,6 +48,7 @@ class SessionReaders(LocalReaders):
         if may_be_owed_more and survey.matched < replica.high_watermark:
             yield Reader(pb.READER_MQTT_SESSION, UNEXAMINED, survey.matched, is_connected=True, is_unexamined=True)
 
+    @override
     def standing_of_queue(self, replica: Replica, queue: pb.Queue) -> Standing:
         """See `LocalReaders`."""
         return Standing.THROW_AWAY if queue.name in self._survey_of(replica).throw_away_queues else Standing.FIRM

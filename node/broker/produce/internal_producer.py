@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Final
+from typing import Final, override
 
 from google.protobuf.message import DecodeError
 
@@ -81,6 +81,7 @@ class _BatchInFlight(Owner):
     correlation_id: int = 0
     name = "a write of the internal producer"
 
+    @override
     def fail(self, error: Exception) -> None:
         self.abort(self, error)
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.common.findings import finding
 from quorumlog.node.broker.core.context import BrokerContext
@@ -117,6 +117,7 @@ class ReceiptExpiry(Service):
         self._sample_at = -inf
         self._warn_at = -inf
 
+    @override
     def tick(self, now: float) -> None:
         """Propose what is due, on the partitions that this node leads."""
         self._were_active.update(self._context.multi.active)
@@ -146,6 +147,7 @@ class ReceiptExpiry(Service):
         lifetimes = (ages.lifetime_seconds for ages in self._ages.values() if ages.full_at > since)
         return min(lifetimes, default=ID_LIFETIME_SECONDS)
 
+    @override
     def findings(self) -> Iterable[pb.Finding]:
         """Warn if request ids are forgotten while clients may still repeat their requests."""
         seconds = self.id_lifetime_seconds

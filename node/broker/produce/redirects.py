@@ -5,7 +5,7 @@ transfer takes.
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -35,6 +35,7 @@ class Redirects(Service):
             _, refusals = self._held.setdefault(replica, (self._clock.now() + HOLD_SECONDS, []))
             refusals.append(self._bind(refuse))
 
+    @override
     def flush(self) -> None:
         """Send the refusals whose transfer has ended or whose deadline has passed. Call it after any change."""
         if not self._held:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.acls import amqp_resource
 from quorumlog.node.broker.core.context import BrokerContext
@@ -108,6 +108,7 @@ class QueuesHandler(Service):
         """By id of a topic with many queues: all its queues, and those that refuse producers when they are full."""
         context.registry.produce_checks.append(self._refusal)
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Note created, altered and deleted queues, and topics that may have become compacted."""
         if change.topic is not None and change.removed:
@@ -129,6 +130,7 @@ class QueuesHandler(Service):
                 del self.usage.delivered[queue.topic]
                 self._rejecting.pop(queue.topic_id, None)
 
+    @override
     def flush(self) -> None:
         """Follow the changed queues. When the node begins to stop, commit the acks that wait."""
         if self._context.gate.stopping and not self._stopping:
@@ -172,6 +174,7 @@ class QueuesHandler(Service):
         topic = self._catalogue.topic_by_id(queue.topic_id)
         return topic is not None and topic.configs.get("cleanup.policy") == "compact"
 
+    @override
     def describe(self, status: pb.StatusResponse) -> None:
         """Add the counts, and the findings that follow from them."""
         for replica, stats in self.stats():
@@ -180,17 +183,20 @@ class QueuesHandler(Service):
             status.queues.append(stats)
             status.findings.extend(queue_findings(self._catalogue, replica, stats))
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """Start the partition's dispatchers."""
         if self._has_queues(leader.replica):
             self._review_soon(leader.replica.group_id)
 
+    @override
     def before_resigning(self, leader: LeaderTerm) -> None:
         """Tell the next leader exactly what was delivered and acknowledged."""
         if (led := self._led.get(leader.replica.group_id)) is not None:
             for dispatcher in list(led.dispatchers.values()):
                 dispatcher.guard(dispatcher.resign)
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Send the workers to the next leader."""
         self._ahead.discard(leader.replica.group_id)
@@ -202,6 +208,7 @@ class QueuesHandler(Service):
                     partial(dispatcher.close, self._ended(dispatcher.queue, leader.replica), deleted=deleted)
                 )
 
+    @override
     def on_progress(self, replicas: Iterable[Replica]) -> None:
         """Deliver new records."""
         for replica in replicas:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.common.mirrors.holds import is_mirror_group
@@ -139,11 +139,13 @@ class Floor(Service):
         """Fetch the groups' positions, together with those in other partitions. `done` follows a failure too."""
         self._waiting.setdefault(leader, []).append(self._containment.bind(done))
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._groups.pop(leader, None)
         self._given_up.pop(leader, None)
 
+    @override
     def tick(self, now: float) -> None:
         """Send the next query."""
         if not self._waiting or self._is_asking:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Container
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
@@ -170,11 +170,13 @@ class Holds(Service):
         is_judged = hold.is_too_much_to_copy is not None or not any(one.reader.needs_only_some for one in hold.overdue)
         return leader in self.examined and hold.measured is not None and is_judged
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self.by_leader.pop(leader, None)
         self.examined.discard(leader)
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """New configs may mean that the topic has left its archiver. If not, that asks again."""
         topic_id = None if change.topic is None else change.topic.topic_id
@@ -191,6 +193,7 @@ class Holds(Service):
         if has_moved and hold.deletion.resume is not None:
             hold.deletion.resume()
 
+    @override
     def tick(self, now: float) -> None:
         """Ask for the groups' positions again, if any group has changed."""
         if now < self._next_check or not self.by_leader:

@@ -3,7 +3,7 @@
 import logging
 from collections import deque
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.common.findings import finding
 from quorumlog.common.findings.holds import KIND_NAMES, reader_named
@@ -44,6 +44,7 @@ class ReleaseReports(Service):
         details = {"kind": KIND_NAMES[kind], "name": name, "records": records}
         self._context.registry.audit("reader_released", details)
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """The releases of the last day."""
         since = self._context.clock.now() - SHOWN_SECONDS

@@ -16,7 +16,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.backoff import doubled
 from quorumlog.node.broker.core.context import BrokerContext
@@ -76,6 +76,7 @@ class EntryRepair(Service):
         """The number of entries repaired since this node started."""
         context.mailbox.receive(entries_requests=self.on_request, entries_answers=self.on_answer)
 
+    @override
     def tick(self, now: float) -> None:
         """Answer queued requests, and periodically request this node's damaged entries."""
         self._cost_left_bytes = self.tick_cost_bytes_max

@@ -14,7 +14,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.resources.cold_reads import ColdReader
@@ -126,6 +126,7 @@ class Scrubber(Service):
         age_ms = self._clock.machine_wall_ms() - wall_ms
         return self._clock.now() - age_ms / 1000 if wall_ms and age_ms >= 0 else -math.inf
 
+    @override
     def tick(self, now: float) -> None:
         """Continue the current pass, or begin a new one if it is due."""
         if self._rate_max == 0:

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.service import Service
@@ -155,6 +155,7 @@ class SnapshotTransfer(Service):
             return None
         return sending.index
 
+    @override
     def tick(self, now: float) -> None:
         """Start, continue or retry transfers, and drop those no longer needed."""
         for key in [key for key, sending in self._sending.items() if not sending.needed]:

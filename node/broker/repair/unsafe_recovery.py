@@ -11,6 +11,7 @@ The chosen replica is either running, or is restored from the node's `quarantine
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from typing import override
 
 from quorumlog.node.broker.core.cluster.replica_manager import ReplicaManager
 from quorumlog.node.broker.core.context import BrokerContext
@@ -228,6 +229,7 @@ class UnsafeRecovery(Service):
                     catalogue.apply(index, catalogue.decode(bytes(payload_of(entry.data))))
         return catalogue
 
+    @override
     def tick(self, now: float) -> None:
         """Continue a restore from quarantine, and reply for recovered Raft groups that now have a leader."""
         self._restore.tick()

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import Done, LeaderTerm
@@ -47,19 +47,23 @@ class SchedulingHandler(Service):
         self._runners: dict[int, TimerRunner] = {}
         context.registry.batch_stores["delayed"] = self._store
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """Start firing."""
         if leader.replica.partition is not None and leader.replica.partition.timers.table:
             self._runner(leader)
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Drop the runner, which stops with its term."""
         self._runners.pop(leader.replica.group_id, None)
 
+    @override
     def release_log(self, leader: LeaderTerm, index: int, size_bytes: int) -> None:
         """Copy old timers to the end of the log."""
         self._runner(leader).release_log(index, size_bytes)
 
+    @override
     def findings(self) -> Iterable[pb.Finding]:
         replicas = [runner.replica for runner in self._runners.values()]
         yield from schedule_findings(self._context.catalogue, replicas)

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.node.broker.core.context import BrokerContext
@@ -367,11 +367,13 @@ class ShareGroupsHandler(Service):
             self._closed.add(group)
             self._run(run(), reopen)
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """Check the share groups of a new coordinator."""
         if leader.replica.descriptor.topic == GROUPS_TOPIC:
             self._sweep_soon()
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """A queue may have been restored."""
         if any(queue.group_type == shares.SHARE for queue in change.queues):
@@ -380,6 +382,7 @@ class ShareGroupsHandler(Service):
     def _sweep_soon(self) -> None:
         self._sweep_at = min(self._sweep_at, self._context.clock.now() + SWEEP_SOON_SECONDS)
 
+    @override
     def tick(self, now: float) -> None:
         """End temporary groups, and create missing ones."""
         for name in self._temporary.ended(now):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.broker.core.context import BrokerContext
@@ -86,11 +86,13 @@ class GroupStarts(Service):
     def _is_enabled(self) -> bool:
         return self._context.catalogue.feature_level >= FeatureLevel.GROUP_STARTS
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """Finish what the last coordinator may have left undone."""
         if leader.replica.descriptor.topic == GROUPS_TOPIC and self._is_enabled:
             self._due.update(dict.fromkeys(self._groups.names_in(leader), True))
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Begin with the groups from before the feature level."""
         if (change.upgraded or change.installed) and self._is_enabled:
@@ -104,6 +106,7 @@ class GroupStarts(Service):
             self._rebalances.pop(name, None)
             self._rebalances[name] = _Rebalance(self._context.clock.now())
 
+    @override
     def tick(self, now: float) -> None:
         """Check some of the groups that are due."""
         while self._rebalances and now > self._rebalances[oldest := next(iter(self._rebalances))].at + ASSIGNED_SECONDS:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.leader import LeaderTerm
@@ -66,6 +66,7 @@ class StartWatches(Service):
             if client.host in watch.reads.hosts:
                 yield partition.topic_id, watch.leader.replica.descriptor.topic, partition.partition, watch.reads
 
+    @override
     def tick(self, now: float) -> None:
         """End the watches that are over."""
         for key, watches in list(self._watches.items()):

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from google.protobuf.message import DecodeError
 
@@ -231,6 +231,7 @@ class TransactionsHandler(Service):
 
     # -- coordinators
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """Start a coordinator."""
         if leader.replica.descriptor.topic == TRANSACTIONS_TOPIC:
@@ -253,11 +254,13 @@ class TransactionsHandler(Service):
         )
         self._hosted[replica.group_id] = _Hosted(replica, TransactionCoordinator(state, host), leader)
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Send the producers to the next coordinator."""
         if (hosted := self._hosted.pop(leader.replica.group_id, None)) is not None:
             hosted.coordinator.close(self._not_coordinator(leader.replica.group_id, pb.OUTCOME_UNKNOWN))
 
+    @override
     def tick(self, now: float) -> None:
         """Run the coordinators' timeouts, and ask about old transactions."""
         for hosted in list(self._hosted.values()):
@@ -273,6 +276,7 @@ class TransactionsHandler(Service):
                 check = TransactionMessage(kind=TransactionMessage.CHECK, target=target.stored(), control=abort_of(one))
                 self._send_to(partition, check, resend=True)
 
+    @override
     def findings(self) -> Iterable[pb.Finding]:
         """Transactions that hold readers back."""
         return transaction_findings((one.replica for one in self._hosted.values()), self._clock.earlier_wall_ms())

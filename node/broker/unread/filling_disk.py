@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings.holds import DELETERS, reader_named
 from quorumlog.common.text import size
@@ -64,16 +64,19 @@ class FillingDisk(Service):
         self._soft_bytes = 0
         """What the last check has left of the soft holds."""
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """The last leader may have refused writes."""
         if leader.replica.partition is not None:
             self._uncounted.add(leader)
             self._refusals[leader.replica.group_id] = partial(self._refuse_uncounted, leader)
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._uncounted.discard(leader)
 
+    @override
     def tick(self, now: float) -> None:
         """Decide anew which holds give way, and which partitions refuse."""
         if now >= self._next_check:

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.node.broker.core.context import BrokerContext
@@ -60,15 +60,18 @@ class GroupExpiry(Service):
         self._next_look = 0.0
         self._is_sweeping = False
 
+    @override
     def on_leader(self, leader: LeaderTerm) -> None:
         """The first sweep follows the term's first hour."""
         if leader.replica.descriptor.topic == GROUPS_TOPIC:
             self._swept_hours[leader] = groups_of(leader.replica).hours
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """See `Service`."""
         self._swept_hours.pop(leader, None)
 
+    @override
     def tick(self, now: float) -> None:
         """Sweep the partitions of `__groups` in which an hour has ended."""
         if self._is_sweeping or now < self._next_look:

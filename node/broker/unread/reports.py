@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings import finding
 from quorumlog.common.findings.holds import DELETERS, reader_named
@@ -71,6 +71,7 @@ class HoldReports(Service):
                     holder.stops_writes |= stops_writes
         return sorted(found.values(), key=lambda one: (one.stops_writes, one.size_bytes), reverse=True)
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """See `Service`."""
         now_ms = self._context.clock.wall_ms()

@@ -1,7 +1,7 @@
 """The coordinator that a node runs: native groups, both of Kafka's group protocols, and Kafka's offset requests."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.groups.commits import forget_command
 from quorumlog.node.groups.group import CommittedOffset, Group, stored_offset
@@ -44,6 +44,7 @@ class KafkaCoordinator(MixedCoordinator):
         """Whether a member of the consumer protocol has sent a heartbeat after this time."""
         return self._liveness.has_answered(name, member_id, since)
 
+    @override
     def consumer_heartbeat(self, name: str, beat: Heartbeat, reply: Reply, now: float) -> None:
         """Takes ShareGroupHeartbeat too, whose members are given no partitions here."""
         if (group := self.state.groups.get(name)) is not None and group.share != bool(beat.share_timeout_ms):
@@ -52,6 +53,7 @@ class KafkaCoordinator(MixedCoordinator):
         else:
             super().consumer_heartbeat(name, beat, reply, now)
 
+    @override
     def join(self, name: str, join: Join, reply: Callable[[JoinResult], None], now: float) -> None:
         """See `MixedCoordinator`."""
         if self.is_share_group(name):

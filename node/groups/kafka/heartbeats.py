@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Final
+from typing import Final, override
 from weakref import WeakValueDictionary
 
 from quorumlog.node.groups.coordinator import GroupCoordinator
@@ -61,17 +61,20 @@ class HeartbeatCoordinator(GroupCoordinator):
     def _patterns(self) -> WeakValueDictionary[str, TopicPattern]:
         return WeakValueDictionary()
 
+    @override
     def on_leadership(self, is_leader: bool, now: float) -> None:
         """See `GroupCoordinator`."""
         if is_leader != self._leading:
             self._clients.clear()
         super().on_leadership(is_leader, now)
 
+    @override
     def on_catalogue_changed(self, now: float, topics: Collection[str] | None = None) -> None:
         """See `GroupCoordinator`."""
         self._catalogue_version += 1
         super().on_catalogue_changed(now, topics)
 
+    @override
     def _follow_up(self, group: str, result: Result) -> None:
         for member_id in () if isinstance(result, pb.Error) else result.removed:
             self._clients.pop((group, member_id), None)

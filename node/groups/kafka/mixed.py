@@ -7,7 +7,7 @@ Its generation is its member epoch. Once only classic members are left, they get
 
 from collections.abc import Callable
 from functools import cached_property
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.groups.group import Group, Member
 from quorumlog.node.groups.kafka import conversion, embedded
@@ -39,6 +39,7 @@ class MixedCoordinator(HeartbeatCoordinator):
         """The groups that use the classic protocol."""
         return ClassicGroups(self.state, self._propose_raw, self._rng, self._settings)
 
+    @override
     def on_leadership(self, is_leader: bool, now: float) -> None:
         """See `GroupCoordinator`."""
         changed = is_leader != self._leading
@@ -46,6 +47,7 @@ class MixedCoordinator(HeartbeatCoordinator):
         if changed:
             self.classic.on_leadership(is_leader, now)
 
+    @override
     def on_tick(self, now: float) -> None:
         """See `GroupCoordinator`."""
         super().on_tick(now)
@@ -56,6 +58,7 @@ class MixedCoordinator(HeartbeatCoordinator):
         """Groups whose change of protocol is being stored."""
         return set()
 
+    @override
     def consumer_heartbeat(self, name: str, beat: Heartbeat, reply: Reply, now: float) -> None:
         """See `HeartbeatCoordinator`."""
         self._now = now

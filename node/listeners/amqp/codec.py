@@ -4,7 +4,7 @@ import re
 import struct
 from collections.abc import Iterator
 from enum import Enum
-from typing import Any, Final
+from typing import Any, Final, override
 
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.message import AmqpMessage
@@ -101,6 +101,7 @@ class Method(Enum):
 
     __hash__ = object.__hash__  # that of Enum is slow
 
+    @override
     def __str__(self) -> str:
         return self.name.lower().replace("_", ".", 1).replace("_", "-")
 

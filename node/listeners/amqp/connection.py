@@ -5,7 +5,7 @@ from dataclasses import replace
 from enum import IntEnum
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.message import BODY_BYTES_MAX
@@ -214,6 +214,7 @@ class AmqpConnection(BaseConnection):
         """Whether its acks are committed, the messages that it held are back in their queues, and all is sent."""
         return not self._channels and self._unsent is None
 
+    @override
     def _work(self) -> bool:
         self._on_work()
         with self._api.working(self._context):

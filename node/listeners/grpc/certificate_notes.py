@@ -1,7 +1,7 @@
 """Reports the client certificate of each gRPC connection, so that the node can warn before it expires."""
 
 import ssl
-from typing import Any
+from typing import Any, override
 
 import grpc
 
@@ -28,6 +28,7 @@ class CertificateNotes(grpc.aio.ServerInterceptor):
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
+    @override
     async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Any:
         """Run `_note` before each call of quorumlog's own services."""
         handler = await continuation(details)

@@ -3,7 +3,7 @@
 The handshake must accept that CA, because consoles and `cluster init` connect with their node's certificate.
 """
 
-from typing import Any
+from typing import Any, override
 
 import grpc
 
@@ -23,6 +23,7 @@ class ClientCertificates(grpc.aio.ServerInterceptor):
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
 
+    @override
     async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Any:
         """See grpc.aio."""
         if (handler := await continuation(details)) is None or not details.method.startswith("/quorumlog."):

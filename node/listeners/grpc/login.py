@@ -7,7 +7,7 @@ from base64 import b64decode
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Any, Final
+from typing import Any, Final, override
 
 import grpc
 
@@ -34,6 +34,7 @@ class LoginInterceptor(grpc.aio.ServerInterceptor):
         self._key = secrets.token_bytes(32)
         self._verified: OrderedDict[tuple[str, bytes], RequestContext] = OrderedDict()
 
+    @override
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, override
 
 import grpc
 
@@ -17,6 +17,7 @@ class CallWatch(grpc.aio.ServerInterceptor):
     def __init__(self, observer: Observer) -> None:
         self._observer = observer
 
+    @override
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, override
 from urllib.parse import unquote
 
 import grpc
@@ -46,6 +46,7 @@ class ExternalCalls(grpc.aio.ServerInterceptor):
     def __init__(self, host: ApiHost) -> None:
         self._rewrite: Callable[[Any], Any] = partial(for_external_client, host)
 
+    @override
     async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Any:
         """See grpc.aio."""
         if (handler := await continuation(details)) is None or not details.method.startswith("/quorumlog."):
@@ -64,6 +65,7 @@ class ConsoleCalls(grpc.aio.ServerInterceptor):
     def __init__(self, keys: ConsoleKeys) -> None:
         self._keys = keys
 
+    @override
     async def intercept_service(self, continuation: Continuation, details: grpc.HandlerCallDetails) -> Any:
         """See grpc.aio."""
         handler = await continuation(details)

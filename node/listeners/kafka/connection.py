@@ -5,7 +5,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.api.activity.connections import ClientConnection, DescribedConsumer, shown
 from quorumlog.node.api.context import ITEM_BYTES, RequestContext, RequestRejected, Reservation
@@ -138,6 +138,7 @@ class KafkaConnection(BaseConnection):
         if self._client.overdue and not self._uses_leader:
             self.link.close(text_of(stale_view(self._node.api).error))
 
+    @override
     def _work(self) -> bool:
         try:
             self._split_frames()

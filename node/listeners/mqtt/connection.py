@@ -4,7 +4,7 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, override
 
 from quorumlog.node.api.activity.connections import ClientConnection, DescribedConsumer, shown
 from quorumlog.node.api.context import RequestContext, Reservation
@@ -216,11 +216,13 @@ class MqttConnection(BaseConnection):
     def _end_soon(self, reason: Reason, text: str) -> None:
         self.defer(partial(self._end, MqttError(reason, text)))
 
+    @override
     def wake(self) -> None:
         """Continue soon, even if this is called inside `_work`."""
         self._is_woken = True
         super().wake()
 
+    @override
     def _work(self) -> bool:
         """Run one time slice, and close the connection on any error. Returns whether to run again."""
         self._is_woken = False

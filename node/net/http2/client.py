@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, override
 from urllib.parse import unquote
 
 from quorumlog.common.addresses import host_of, port_of
@@ -31,6 +31,7 @@ class ClientCall(Http2Stream):
         """See `segments_of`."""
         return self.connection.segments()
 
+    @override
     def on_input_ended(self) -> None:
         """The server has sent its status, and reads no more."""
         super().on_input_ended()
@@ -88,21 +89,26 @@ class _ClientConnection(Http2Connection):
         self.settled = asyncio.Event()
         """Set when the connection is established or has failed."""
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Unlike a ping, TCP's acknowledgements do not wait behind entries.
         self._keepalive = Keepalive(transport, PING_SECONDS, partial(self.close, "keepalive timeout"))
         super().connection_made(transport)
 
+    @override
     def ping_timeout(self, seconds_max: float, ahead_bytes: int) -> float:
         return min(seconds_max, PING_TIMEOUT_SECONDS + ahead_bytes / SLOWEST_BYTES_PER_SECOND)
 
+    @override
     def on_connected(self) -> None:
         self.write(h2.PREFACE)
         self.send_settings({h2.ENABLE_PUSH: 0})
 
+    @override
     def on_established(self) -> None:
         self.settled.set()
 
+    @override
     def on_headers(self, number: int, headers: list[hpack.Header]) -> None:
         fields = dict(headers)
         if (status := fields.get(b"grpc-status", b"0")) != b"0":
@@ -110,9 +116,11 @@ class _ClientConnection(Http2Connection):
         elif (status := fields.get(b":status", b"200")) != b"200":
             self.close(f"HTTP status {unquote(status)}")
 
+    @override
     def on_refused(self, stream: Http2Stream, refusal: CallRefused) -> None:
         self.close(refusal.args[1])
 
+    @override
     def close(self, reason: str, code: int | None = None) -> None:
         super().close(reason)
         self._keepalive.cancel()

@@ -4,7 +4,7 @@ import asyncio
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import Final, cast
+from typing import Final, cast, override
 
 from quorumlog.node.net.http2.stream import CallRefused, Http2Stream
 from quorumlog.node.net.sockets import segments_of
@@ -95,6 +95,7 @@ class Http2Connection(asyncio.Protocol, ABC):
 
     # -- lifetime
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See asyncio."""
         self._transport = cast("asyncio.Transport", transport)
@@ -103,10 +104,12 @@ class Http2Connection(asyncio.Protocol, ABC):
         else:
             self._decrypt(self.tls, b"")
 
+    @override
     def eof_received(self) -> None:
         """See asyncio."""
         self.close("socket closed")
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         """See asyncio."""
         self.close(f"socket closed: {exc}" if exc else "socket closed")
@@ -238,10 +241,12 @@ class Http2Connection(asyncio.Protocol, ABC):
         elif buffers:
             self._transport.writelines(buffers)
 
+    @override
     def pause_writing(self) -> None:
         """See asyncio."""
         self._socket_full = True
 
+    @override
     def resume_writing(self) -> None:
         """See asyncio. It may be called from within a write."""
         self._socket_full = False
@@ -250,6 +255,7 @@ class Http2Connection(asyncio.Protocol, ABC):
 
     # -- input
 
+    @override
     def data_received(self, data: bytes) -> None:
         """See asyncio."""
         self._heard_bytes += len(data)

@@ -7,7 +7,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast, override
 
 import grpc
 from grpc import StatusCode
@@ -136,6 +136,7 @@ class _ServerConnection(Http2Connection):
         self._pinged_at = -math.inf
         self._early_pings = 0
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._idle_timer = self.loop.call_later(self._limits.handshake_seconds, self.close, "handshake timeout")
@@ -150,14 +151,17 @@ class _ServerConnection(Http2Connection):
         self._server.connections.add(self)
         super().connection_made(transport)
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._idle_timer.cancel()
         self._server.connections.discard(self)
 
+    @override
     def on_connected(self) -> None:
         self.send_settings({h2.MAX_CONCURRENT_STREAMS: self._limits.streams_max})
 
+    @override
     def on_established(self) -> None:
         self.keep_alive(self._limits.keepalive_seconds, self._limits.keepalive_seconds)
         self._idle_timer.cancel()
@@ -170,6 +174,7 @@ class _ServerConnection(Http2Connection):
         else:
             self.close("connection idle", h2.NO_ERROR)
 
+    @override
     def schedule_resume(self) -> None:
         self._server.schedule_resume(self)
 
@@ -179,20 +184,24 @@ class _ServerConnection(Http2Connection):
             self._going_away = True
             self.send_frame(h2.GOAWAY, 0, 0, self._last_number.to_bytes(4) + code.to_bytes(4) + reason.encode())
 
+    @override
     def close(self, reason: str, code: int | None = None) -> None:
         if code is not None:
             self.go_away(reason, code)
         super().close(reason)
 
+    @override
     def refuse(self, reason: str, message: str, code: int | None = None) -> None:
         host = host_of(remote_address(self._transport))
         self._server.on_connection_refused(host, reason, message)
         super().refuse(reason, message, code)
 
+    @override
     def close_stream(self, stream: Http2Stream, reason: str, code: int | None = None) -> None:
         super().close_stream(stream, reason, code)
         self._active_at = _CLOCK.now()
 
+    @override
     def on_ping(self, payload: bytes) -> None:
         now = _CLOCK.now()
         early = not self.has_sent and now - self._pinged_at < self._limits.ping_seconds_min
@@ -204,9 +213,11 @@ class _ServerConnection(Http2Connection):
         else:
             super().on_ping(payload)
 
+    @override
     def on_refused(self, stream: Http2Stream, refusal: CallRefused) -> None:
         cast("ServerCall", stream).end(*refusal.args)
 
+    @override
     def on_headers(self, number: int, headers: list[hpack.Header]) -> None:
         if number % 2 == 0:
             raise Http2Error("a client's stream ids are odd")

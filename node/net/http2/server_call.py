@@ -3,7 +3,7 @@
 import asyncio
 import base64
 import string
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, override
 from urllib.parse import quote
 
 import grpc
@@ -47,6 +47,7 @@ class ServerCall(Http2Stream):
             raise asyncio.CancelledError from None
         return grpc.aio.EOF if message is None else message
 
+    @override
     def send(self, *parts: bytes) -> None:
         """See Stream."""
         if self._unsent_headers and self.failure is None:
@@ -87,6 +88,7 @@ class ServerCall(Http2Stream):
         self.connection.close_stream(self, "the call has ended", None if self.input_ended else h2.NO_ERROR)
         self.connection.write()
 
+    @override
     def on_closed(self, reason: str) -> None:
         """See Stream."""
         super().on_closed(reason)

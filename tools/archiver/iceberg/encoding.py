@@ -7,7 +7,7 @@ pyiceberg only encodes here. The archive's `Store` does the IO, so the files get
 import io
 import secrets
 from collections.abc import Iterable, Sequence
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast, override
 from uuid import UUID
 
 from pyiceberg import manifest as avro
@@ -204,6 +204,7 @@ def _type(field: NestedField) -> PrimitiveType:
 
 
 class _Stream(io.BytesIO):
+    @override
     def close(self) -> None:
         """Stay open, as the bytes are taken afterwards."""
 
@@ -219,18 +220,23 @@ class _Buffer(InputFile, OutputFile):
     def data(self) -> bytes:
         return self._stream.getvalue()
 
+    @override
     def __len__(self) -> int:
         return len(self.data)
 
+    @override
     def exists(self) -> bool:
         return True
 
+    @override
     def open(self, seekable: bool = True) -> Any:
         return self._stream
 
+    @override
     def create(self, overwrite: bool = False) -> Any:
         return self._stream
 
+    @override
     def to_input_file(self) -> InputFile:
         return self
 
@@ -242,11 +248,14 @@ class _OneFile(FileIO):
         super().__init__()
         self._data = data
 
+    @override
     def new_input(self, location: str) -> InputFile:
         return _Buffer(location, self._data)
 
+    @override
     def new_output(self, location: str) -> OutputFile:
         raise io.UnsupportedOperation
 
+    @override
     def delete(self, location: str | InputFile | OutputFile) -> None:
         raise io.UnsupportedOperation

@@ -6,7 +6,7 @@ import re
 import warnings
 from collections.abc import Iterator
 from types import SimpleNamespace
-from typing import Any, Self
+from typing import Any, Self, override
 
 import avro.name
 import avro.schema
@@ -155,6 +155,7 @@ def _with_aliases(part: dict[str, Any], namespace: str) -> dict[str, Any]:
 
 
 class _Checker(compatibility.ReaderWriterCompatibilityChecker):
+    @override
     def calculate_compatibility(self, reader: Any, writer: Any, location: list[str]) -> Any:
         if "union" not in (reader.type, writer.type) and not keeps_meaning(reader, writer):
             return compatibility.type_mismatch(reader, writer, location)
@@ -162,6 +163,7 @@ class _Checker(compatibility.ReaderWriterCompatibilityChecker):
             return self.get_compatibility(branch, writer)  # the library would take any branch that fits
         return super().calculate_compatibility(reader, writer, location)
 
+    @override
     def check_reader_writer_record_fields(self, reader: Any, writer: Any, location: list[str]) -> Any:
         return super().check_reader_writer_record_fields(reader, _indexed(writer), location)
 

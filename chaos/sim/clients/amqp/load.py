@@ -4,7 +4,7 @@ Checked here: a confirm, `commit-ok` or `close-ok` follows the commit of what it
 their order; the prefetch limit holds; at most one delivery of a message lacks `redelivered`.
 """
 
-from typing import Final
+from typing import Final, override
 
 from quorumlog.chaos.sim.clients.amqp.client import NO_PROPERTIES, AmqpClient
 from quorumlog.chaos.sim.clients.queue_checks import QueueChecks, Sent
@@ -30,6 +30,7 @@ class AmqpLoad(Workload):
         self.spawn(self._start())
 
     @property
+    @override
     def settled(self) -> bool:
         return super().settled and self.checks.drained
 

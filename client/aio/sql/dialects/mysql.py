@@ -4,6 +4,7 @@ import re
 from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from typing import override
 
 from quorumlog.aio.sql.dialects.base import IDLE_SECONDS, LOCK_SECONDS, Connection, Dialect
 from quorumlog.aio.sql.failures import DENIED, NO_TABLE, code_of
@@ -51,15 +52,18 @@ class MySql(Dialect):
         "by_key": "FORCE INDEX (held_keys)",
     }
 
+    @override
     def binary(self, data: bytes | None) -> object:
         # mysqlclient sends bytes as if they were text, and aiomysql 0.3 cannot send any with PyMySQL 1.2.
         return None if data is None else b64encode(data).decode()
 
+    @override
     async def exists(self, database: Connection, name: str) -> bool:
         # information_schema would hide the tables on which the user has no privilege.
         return await _error_of(database, f"SHOW CREATE TABLE {name}", *NO_TABLE, *DENIED) not in NO_TABLE
 
     @asynccontextmanager
+    @override
     async def creating(self, database: Connection) -> AsyncIterator[None]:
         [(version,)] = await database.query("SELECT version()")
         if [int(part) for part in re.findall(r"\d+", version)[:2]] < ([10, 6] if "MariaDB" in version else [8, 0]):
@@ -70,6 +74,7 @@ class MySql(Dialect):
         yield  # each statement is atomic and can be repeated, so no lock is needed
 
     @asynccontextmanager
+    @override
     async def relay_transaction(self, database: Connection, *, writes: bool) -> AsyncIterator[None]:
         try:
             await database.query(_SET_LIMITS)

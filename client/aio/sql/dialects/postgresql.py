@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import override
 
 from quorumlog.aio.sql.dialects.base import IDLE_SECONDS, LOCK_SECONDS, Connection, Dialect
 
@@ -38,6 +39,7 @@ class PostgreSql(Dialect):
     }
 
     @asynccontextmanager
+    @override
     async def creating(self, database: Connection) -> AsyncIterator[None]:
         async with super().creating(database):
             # Concurrent IF NOT EXISTS statements collide.
@@ -45,6 +47,7 @@ class PostgreSql(Dialect):
             yield
 
     @asynccontextmanager
+    @override
     async def relay_transaction(self, database: Connection, *, writes: bool) -> AsyncIterator[None]:
         async with database.transaction():
             # At SERIALIZABLE, the relay's reads could make the application's commits fail.

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
+from typing import override
 
 from quorumlog.aio.sql.dialects.base import Connection, Dialect
 
@@ -20,11 +21,13 @@ class Sqlite(Dialect):
         "in_numbers": "IN (SELECT value FROM json_each(:numbers))",
     }
 
+    @override
     async def location(self, database: Connection) -> str:
         path = (await database.query("PRAGMA database_list"))[0][2]
         return _file_location(Path(path)) if path else "memory"
 
     @asynccontextmanager
+    @override
     async def relay_transaction(self, database: Connection, *, writes: bool) -> AsyncIterator[None]:
         async with database.transaction() if writes else nullcontext():
             yield

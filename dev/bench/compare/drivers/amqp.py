@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import cycle, product
 from time import monotonic
-from typing import Any
+from typing import Any, override
 
 import pika
 from pika.adapters.asyncio_connection import AsyncioConnection
@@ -95,6 +95,7 @@ class Amqp(Driver):
     def _declared_on(self, number: int) -> int:
         return (self.job.first_node + number) % REPLICAS
 
+    @override
     def create(self) -> None:
         arguments = {
             "x-queue-type": "quorum",
@@ -107,12 +108,14 @@ class Amqp(Driver):
                 for queue in self._queues[first::REPLICAS]:
                     channel.queue_declare(queue, durable=True, arguments=arguments)
 
+    @override
     def delete(self) -> None:
         with pika.BlockingConnection(self._parameters(0)) as connection:
             channel = connection.channel()
             for queue in self._queues:
                 channel.queue_delete(queue)
 
+    @override
     def leaders(self) -> list[int]:
         if self.job.grpc_address:
             from dev.bench.compare.drivers.native import leaders_of
@@ -120,11 +123,13 @@ class Amqp(Driver):
             return leaders_of(self.job, self._queues)
         return [self._declared_on(number) for number in range(self.job.partitions)]
 
+    @override
     def stored(self) -> int:
         with pika.BlockingConnection(self._parameters(0)) as connection:
             channel = connection.channel()
             return sum(channel.queue_declare(queue, passive=True).method.message_count or 0 for queue in self._queues)
 
+    @override
     def produce(self, feed: Feed) -> None:
         asyncio.run(self._produce(feed, self.leaders()))
 
@@ -148,6 +153,7 @@ class Amqp(Driver):
                 await publisher.drain()
             feed.acknowledged()
 
+    @override
     def trips(self, trips: Trips, nodes: list[int]) -> None:
         asyncio.run(self._trips(trips, nodes))
 
@@ -167,6 +173,7 @@ class Amqp(Driver):
             publishers = [await Publisher(channel).open() for channel in channels]
             await asyncio.gather(*(call(client, publisher) for client, publisher in enumerate(publishers)))
 
+    @override
     def handlers(self, trips: Trips) -> None:
         asyncio.run(self._handlers(trips, self.leaders()))
 
@@ -185,6 +192,7 @@ class Amqp(Driver):
             producers = [await stack.enter_async_context(self._publishers()) for _ in range(job.producers)]
             await asyncio.gather(*map(handle, range(job.clients), cycle(producers)))
 
+    @override
     def end_to_end(self, trips: EndToEnd) -> None:
         asyncio.run(self._end_to_end(trips, self.leaders()))
 
@@ -207,6 +215,7 @@ class Amqp(Driver):
                 await asyncio.sleep(trips.pause(sent_at))
                 await confirmed
 
+    @override
     def consume(self, records: int) -> float:
         return asyncio.run(self._consume(records, self.leaders()))
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import chain, cycle
 from time import monotonic
+from typing import override
 
 import nats
 from nats.aio.msg import Msg
@@ -67,14 +68,17 @@ class Nats(Driver):
 
         return asyncio.run(each())
 
+    @override
     def create(self) -> None:
         self._each_stream(
             lambda js, name: js.add_stream(name=name, subjects=[name], num_replicas=REPLICAS, storage=StorageType.FILE)
         )
 
+    @override
     def delete(self) -> None:
         self._each_stream(JetStreamContext.delete_stream)
 
+    @override
     def leaders(self) -> list[int]:
         async def leader(js: JetStreamContext, stream: str) -> int:
             cluster = (await js.stream_info(stream)).cluster
@@ -84,9 +88,11 @@ class Nats(Driver):
 
         return self._each_stream(leader)
 
+    @override
     def stored(self) -> int:
         return sum(info.state.messages for info in self._each_stream(JetStreamContext.stream_info))
 
+    @override
     def produce(self, feed: Feed) -> None:
         asyncio.run(self._produce(feed, self.leaders()))
 
@@ -100,6 +106,7 @@ class Nats(Driver):
                 await asyncio.wait_for(js.publish_async_completed(), TIMEOUT_SECONDS)
             feed.acknowledged()
 
+    @override
     def trips(self, trips: Trips, nodes: list[int]) -> None:
         asyncio.run(self._trips(trips, nodes))
 
@@ -125,6 +132,7 @@ class Nats(Driver):
             clients = [await stack.enter_async_context(self._connect(node)) for node in wanted]
             await asyncio.gather(*(call(client, js) for client, js in enumerate(clients)))
 
+    @override
     def handlers(self, trips: Trips) -> None:
         asyncio.run(self._handlers(trips, self.leaders()))
 
@@ -143,6 +151,7 @@ class Nats(Driver):
             producers = [await stack.enter_async_context(self._routes(leaders)) for _ in range(job.producers)]
             await asyncio.gather(*map(handle, range(job.clients), cycle(producers)))
 
+    @override
     def end_to_end(self, trips: EndToEnd) -> None:
         self._create_durables()
         asyncio.run(self._end_to_end(trips, self.leaders()[0]))
@@ -162,6 +171,7 @@ class Nats(Driver):
                 await asyncio.sleep(trips.pause(sent_at))
                 await acknowledged
 
+    @override
     def consume(self, records: int) -> float:
         self._create_durables()
         return asyncio.run(self._consume(records, self.leaders()))

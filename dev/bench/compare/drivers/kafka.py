@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
 from time import monotonic
+from typing import override
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]
@@ -75,6 +76,7 @@ class Kafka(Driver):
             }
         self._admin = AdminClient(self._common)
 
+    @override
     def create(self) -> None:
         config = {"min.insync.replicas": "2", **self.job.topic_config}
         for _ in range(TIMEOUT_SECONDS * 5):
@@ -102,18 +104,22 @@ class Kafka(Driver):
         if any(len(partitions[number].isrs) < REPLICAS for number in range(self.job.partitions)):
             raise LookupError("a replica is not in sync")
 
+    @override
     def delete(self) -> None:
         self._admin.delete_topics([self.job.topic])[self.job.topic].result(TIMEOUT_SECONDS)
 
+    @override
     def leaders(self) -> list[int]:
         partitions = self._admin.list_topics(self.job.topic, timeout=TIMEOUT_SECONDS).topics[self.job.topic].partitions
         return [partitions[number].leader - 1 for number in range(self.job.partitions)]
 
+    @override
     def stored(self) -> int:
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]
         wanted = {TopicPartition(self.job.topic, number): latest for number in range(self.job.partitions)}
         return sum(future.result(TIMEOUT_SECONDS).offset for future in self._admin.list_offsets(wanted).values())
 
+    @override
     def throughput(self) -> list[Figures]:
         return self._java_throughput() if self.job.bulk else super().throughput()
 
@@ -149,6 +155,7 @@ class Kafka(Driver):
             raise RuntimeError(f"the tool reported {records} records after its warm-up, {self.stored()} are stored")
         return measurements
 
+    @override
     def produce(self, feed: Feed) -> None:
         topic, events = self.job.topic, self.job.events
         producer = Producer(self._common | SAFE | IN_FLIGHT | {"compression.type": "zstd" if events else "none"})
@@ -171,6 +178,7 @@ class Kafka(Driver):
         producer.flush(TIMEOUT_SECONDS)
         feed.acknowledged()
 
+    @override
     def trips(self, trips: Trips, nodes: list[int]) -> None:
         with ThreadPoolExecutor(self.job.clients) as threads:
             list(threads.map(partial(self._trips_of_client, trips), range(self.job.clients)))
@@ -199,6 +207,7 @@ class Kafka(Driver):
         while again:
             producer.poll(1)
 
+    @override
     def handlers(self, trips: Trips) -> None:
         with ThreadPoolExecutor(self.job.producers) as threads:
             list(threads.map(partial(self._handlers_of_producer, trips), range(self.job.producers)))
@@ -234,6 +243,7 @@ class Kafka(Driver):
         consumer.list_topics(self.job.topic, timeout=TIMEOUT_SECONDS)
         return consumer
 
+    @override
     def end_to_end(self, trips: EndToEnd) -> None:
         producer, consumer, again = self._unbatched_producer(), self._consumer(), True
         consumer.assign([TopicPartition(self.job.topic, number, 0) for number in range(self.job.partitions)])
@@ -248,6 +258,7 @@ class Kafka(Driver):
             producer.flush(TIMEOUT_SECONDS)
         consumer.close()
 
+    @override
     def consume(self, records: int) -> float:
         job, consumer = self.job, self._consumer()
         begin = monotonic()

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterable
 from contextlib import AsyncExitStack
 from itertools import cycle
 from time import monotonic, sleep
-from typing import Any
+from typing import Any, override
 
 import quorumlog
 from dev.bench.compare.drivers.base import Driver, main
@@ -31,6 +31,7 @@ def leaders_of(job: Job, topics: list[str]) -> list[int]:
 class Quorumlog(Driver):
     """Nodes 1 to 3."""
 
+    @override
     def create(self) -> None:
         with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
             options: dict[str, Any] = {"ordered_by": "key"} if self.job.ordered else {}
@@ -39,17 +40,21 @@ class Quorumlog(Driver):
                 self.job.topic, partitions=self.job.partitions, replicas=REPLICAS, timeout=TIMEOUT_SECONDS, **options
             )
 
+    @override
     def delete(self) -> None:
         with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
             (client.queues if self.job.acks else client.topics).delete(self.job.topic)
 
+    @override
     def leaders(self) -> list[int]:
         return leaders_of(self.job, [self.job.topic])
 
+    @override
     def stored(self) -> int:
         with quorumlog.connect(self.job.bootstrap, tls=self.job.tls) as client:
             return sum(client.offsets(self.job.topic).values())
 
+    @override
     def produce(self, feed: Feed) -> None:
         asyncio.run(self._produce(feed))
 
@@ -85,6 +90,7 @@ class Quorumlog(Driver):
             await producer.flush()
             feed.acknowledged()
 
+    @override
     def trips(self, trips: Trips, nodes: list[int]) -> None:
         asyncio.run(self._trips(trips))
 
@@ -106,6 +112,7 @@ class Quorumlog(Driver):
             for once in True, False:  # connections and producer ids first
                 await asyncio.gather(*(call(client, producer, once) for client, producer in enumerate(producers)))
 
+    @override
     def handlers(self, trips: Trips) -> None:
         self.leaders()  # waits until every partition has one
         asyncio.run(self._handlers(trips))
@@ -127,6 +134,7 @@ class Quorumlog(Driver):
             producers = [await stack.enter_async_context(client.producer()) for client in clients]
             await asyncio.gather(*map(handle, range(job.clients), cycle(producers)))
 
+    @override
     def end_to_end(self, trips: EndToEnd) -> None:
         asyncio.run(self._end_to_end(trips))
 
@@ -152,6 +160,7 @@ class Quorumlog(Driver):
                 await asyncio.sleep(trips.pause(sent_at))
                 await acknowledged
 
+    @override
     def consume(self, records: int) -> float:
         if not self.job.acks:
             return asyncio.run(self._consume(records))

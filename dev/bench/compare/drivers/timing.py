@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 from time import monotonic
-from typing import Any
+from typing import Any, override
 
 from dev.bench.compare import procfs
 from dev.bench.compare.job import SCATTERED_PER_SECOND, Figures, Job
@@ -142,6 +142,7 @@ class EndToEnd(Trips):
             return max(0, sent_at + 1 / SCATTERED_PER_SECOND - monotonic())
         return self._job.pause
 
+    @override
     def _started(self) -> bool:
         return not self._job.scattered or self._records >= self._job.partitions
 
@@ -155,6 +156,7 @@ class Failover(Trips):
         self._moments: list[float] = []
         """Of the fault, and of each acknowledgement since."""
 
+    @override
     def _add(self, sent_at: float, now: float) -> bool:
         if self._moments:
             self._moments.append(now)
@@ -163,6 +165,7 @@ class Failover(Trips):
         self._moments.append(monotonic())
         return True
 
+    @override
     def figures(self) -> list[Figures]:
         """Return the longest time without an acknowledgement since the fault."""
         return [{"stall_ms": 1000 * max(later - earlier for earlier, later in pairwise(self._moments))}]

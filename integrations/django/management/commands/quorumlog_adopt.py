@@ -1,6 +1,7 @@
 """`manage.py quorumlog_adopt`."""
 
 import argparse
+from typing import override
 
 from django.db import connections
 from quorumlog.aio.sql.drivers import database_of, run_blocking
@@ -18,11 +19,13 @@ class Command(BackendCommand):
 
     help = "Give the backend's name to this database. Jobs of the one that had it become dead letters."
 
+    @override
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         super().add_arguments(parser)
         add_dry_run(parser, "only show which database has the name")
         add_bootstrap(parser)
 
+    @override
     def run(self, backends: list[Backend], arguments: argparse.Namespace) -> None:
         with connected(arguments) as client:
             for name, alias in {backend.name: backend.database for backend in backends}.items():

@@ -2,6 +2,7 @@
 
 import argparse
 from datetime import timedelta
+from typing import override
 
 from django.utils import timezone
 from quorumlog.cli.arguments import duration
@@ -15,11 +16,13 @@ class Command(BackendCommand):
 
     help = "Enqueue the tasks again that have failed because their jobs were gone, as after a restore."
 
+    @override
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("--queue", action="append", help="only this queue; repeatable (default: all)")
         parser.add_argument("--since", type=duration, help="only those that failed within this time, such as 2h")
 
+    @override
     def run(self, backends: list[Backend], arguments: argparse.Namespace) -> None:
         chosen_queues(backends, arguments.queue)
         now = timezone.now()

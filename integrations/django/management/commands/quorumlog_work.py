@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
+from typing import override
 
 from django.db import connections
 from django.tasks import task_backends
@@ -45,12 +46,14 @@ class Command(BackendCommand):
 
     help = "Create the task queues, relay the outbox, run tasks, and prune old results."
 
+    @override
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("--queue", action="append", help="only this queue; repeatable (default: all of QUEUES)")
         add_worker_options(parser)
         add_bootstrap(parser)
 
+    @override
     def run(self, backends: list[Backend], arguments: argparse.Namespace) -> None:
         set_up_logging()
         check_worker_options(arguments)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.acls import amqp_resource
 from quorumlog.common.findings import finding
@@ -224,12 +224,14 @@ class StreamServer(Service):
         for reader in [one for one in self._readers.values() if one.session is session]:
             self._remove(reader)
 
+    @override
     def on_resigned(self, leader: LeaderTerm) -> None:
         """Send the cursors to the next leader."""
         for reader in list(self._led.pop(leader).readers) if leader in self._led else ():
             self._reply(reader, _not_here())
             self._remove(reader)
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """AMQP has no way to tell a consumer that it has missed messages, so tell the operator."""
         for stream in self._led.values():

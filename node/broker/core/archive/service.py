@@ -1,7 +1,7 @@
 """Serves the archive: joins its parts, and reports why readers wait."""
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, override
 
 from quorumlog.common.findings import finding
 from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
@@ -94,6 +94,7 @@ class ServedArchive(Service):
             self.lookups.refresh_start(source, below)
         return min(self.lookups.known_start(source), below)
 
+    @override
     def tick(self, now: float) -> None:
         """See `Service`."""
         if now < self._upkeep_at:
@@ -123,6 +124,7 @@ class ServedArchive(Service):
             fix = "set it, and restart the node"
         return [Trouble(name, cause, fix, since=0.0) for name in served if served[name] != own_id] + found
 
+    @override
     def findings(self) -> Iterator[pb.Finding]:
         """See `Service`."""
         if troubles := self.troubles():

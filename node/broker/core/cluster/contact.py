@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Collection
 from math import inf
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.broker.core.cluster.metadata_group import CATCH_UP_SECONDS, MetadataGroup
 from quorumlog.node.broker.core.peers.liveness import SILENT_SECONDS, Liveness
@@ -73,6 +73,7 @@ class ClusterContact(Service):
         why = "is catching up with the cluster" if self.has_majority else "reaches no majority of the cluster"
         return f"node {self._config.node_id} {why}"
 
+    @override
     def tick(self, now: float) -> None:
         """Notice a change of contact, and catch up after it."""
         if self._doubted_at == inf:

@@ -7,7 +7,7 @@ requested move, and repeats them while partitions are moving. Otherwise nothing 
 from collections import deque
 from collections.abc import Callable
 from math import inf, isfinite
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.core.cluster.copy_progress import CopyProgress, copy_progress
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
@@ -147,6 +147,7 @@ class SpaceSurveys(Service):
         copied_bytes = first.left_bytes - last.left_bytes
         return last.left_bytes * (last.at - first.at) / copied_bytes if copied_bytes > 0 else None
 
+    @override
     def tick(self, now: float) -> None:
         """End a survey that has waited long enough, and begin one if partitions are moving."""
         if self._unanswered:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, override
 
 from quorumlog.node.broker.core.leader import Leaders
 from quorumlog.node.broker.core.peers.liveness import Liveness
@@ -175,6 +175,7 @@ class StoredBytes(Service):
             self._held[node_id] = Counter({Team("prefix", name): size for name, size in report.by_prefix.items()})
             self.totals.update(self._held[node_id])
 
+    @override
     def on_metadata(self, change: CatalogueChange) -> None:
         """Update the teams' totals after limits or ACLs have changed, or topics were deleted."""
         changed = [group.group_id for group in change.removed if group.group_id in self._sizes]
@@ -190,6 +191,7 @@ class StoredBytes(Service):
         for group_id in dict.fromkeys(changed):
             self._set(group_id, self._sizes[group_id][0])
 
+    @override
     def tick(self, now: float) -> None:
         """Measure and report the recently written partitions, and the next partitions of the periodic round."""
         # Limits that were loaded from a snapshot at startup have not been reported through `on_metadata`.

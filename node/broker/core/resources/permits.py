@@ -1,5 +1,7 @@
 """The scope of a client's request. `api/permits.py` decides whether the request is still permitted."""
 
+from typing import override
+
 from quorumlog.node.containment import Owner
 from quorumlog.proto.peer_pb2 import ForwardedPermit
 
@@ -14,6 +16,7 @@ class Permit(Owner):
     is_permit = True
     owner: Owner
 
+    @override
     def fail(self, error: Exception) -> None:
         self.owner.fail(error)
 

@@ -7,7 +7,7 @@ afterwards, and the limit can be exceeded by one request, or by the reads in fli
 import sys
 from collections.abc import Callable, Container
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, override
 
 from quorumlog.node.containment import Owner
 from quorumlog.node.tls.in_use import ClientCertificate
@@ -176,6 +176,7 @@ class Reservation(Owner):
             self.account.undelivered_bytes += size_bytes
             self._pool.undelivered_bytes += size_bytes
 
+    @override
     def fail(self, error: Exception) -> None:
         if not self._closed and (abort := self.abort or self.account.abort) is not None:
             abort()
