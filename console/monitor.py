@@ -13,6 +13,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.managing.groups import UNKNOWN_GROUPS, list_groups
 from quorumlog.common.text import first_few
 from quorumlog.console.arguments import Json
+from quorumlog.console.figures.queue_rates import CHART_SECONDS
 from quorumlog.console.figures.unknown import LastAnswers
 from quorumlog.descriptions import GroupSummary
 from quorumlog.errors import NotAuthorized
@@ -29,7 +30,6 @@ SECONDS_PER_REPLICA: Final = 0.005
 WAIT_SECONDS: Final = 0.6
 """A silent node delays a sample for seconds. After this long, the previous sample is shown instead."""
 STALE_SECONDS: Final = 30.0
-CHART_SECONDS: Final = 300
 
 
 @dataclass(frozen=True, slots=True)

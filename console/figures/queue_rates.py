@@ -5,9 +5,10 @@ from typing import Final, NamedTuple
 
 from quorumlog.aio.activity.admin import Activity
 from quorumlog.aio.activity.types import QueueActivity
-from quorumlog.console.monitor import CHART_SECONDS
 from quorumlog.util.clock import monotonic, wall_ms
 
+CHART_SECONDS: Final = 300
+"""How far back the charts reach."""
 STEP_SECONDS: Final = 5.0
 """The interval between the samples that are kept, and so the usual period of a rate."""
 PERIOD_SECONDS_MIN: Final = 0.5
