@@ -1,7 +1,8 @@
 """`--dry-run` and `--confirm` of the commands that destroy something."""
 
 import argparse
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from quorumlog.aio.managing.losses import Call, ask_losses
@@ -10,9 +11,9 @@ from quorumlog.common.text import printable
 from quorumlog.core.existing import without_units
 from quorumlog.sync import Client
 from quorumlog.tools.forms.descriptions import periods_text
-from quorumlog.tools.forms.losses import NotConfirmed, Preview, sentence
+from quorumlog.tools.operations.previews import NotConfirmed, Preview, sentence
 
-_OPTION = "--confirm {}"
+CONFIRM_OPTION = "--confirm {}"
 
 
 def add_dry_run(
@@ -42,17 +43,23 @@ def check_losses(client: Client, arguments: argparse.Namespace, call: Call) -> P
 
 
 def require_confirmed(arguments: argparse.Namespace, preview: Preview) -> None:
-    """The second half of `check_losses`."""
-    if arguments.dry_run:
-        return
+    """Unless this is a dry run, raises NotConfirmed if the preview shows more than the command may destroy."""
+    if not arguments.dry_run:
+        with showing_refusal(arguments):
+            preview.require(arguments.confirm, CONFIRM_OPTION)
+
+
+@contextmanager
+def showing_refusal(arguments: argparse.Namespace) -> Iterator[None]:
+    """Print all losses of a NotConfirmed, whose message has only the first few."""
     try:
-        preview.require(arguments.confirm, _OPTION)
+        yield
     except NotConfirmed as refusal:
         if arguments.output == "json":
             print_json(refusal.shown)
         else:
-            for row in preview.losses:
-                note(f"would destroy: {sentence(row)}")
+            for row in refusal.shown["losses"]:
+                note(f"would destroy: {row['text']}")
         raise
 
 
@@ -62,22 +69,24 @@ def note_periods(configs: Mapping[str, str]) -> None:
         note(f"--config is set on every topic{words}")
 
 
-def losses_json(arguments: argparse.Namespace, preview: Preview) -> dict[str, Any]:
+def losses_json(arguments: argparse.Namespace, preview: Preview | None) -> dict[str, Any]:
     """Return the keys that a dry run adds to a command's JSON."""
-    return {"dry_run": True} | preview.to_json() if arguments.dry_run else {}
-
-
-def print_losses(arguments: argparse.Namespace, preview: Preview) -> None:
-    """End the text of a dry run."""
     if not arguments.dry_run:
+        return {}
+    return {"dry_run": True} | (preview.to_json() if preview else {})
+
+
+def print_losses(arguments: argparse.Namespace, preview: Preview | None) -> None:
+    """End the text of a dry run."""
+    if not arguments.dry_run or preview is None:
         return
     for row in preview.losses:
         print(printable(f"would destroy: {sentence(row)}"))
     if preview.confirmation is not None:
-        print(f"that is more than the command names, so it needs {_OPTION.format(preview.confirmation)}")
+        print(f"that is more than the command names, so it needs {CONFIRM_OPTION.format(preview.confirmation)}")
 
 
-def report_losses(arguments: argparse.Namespace, preview: Preview, result: dict[str, Any], text: str) -> None:
+def report_losses(arguments: argparse.Namespace, preview: Preview | None, result: dict[str, Any], text: str) -> None:
     """Print a command's result as `--output` says, and in a dry run its losses."""
     if arguments.output == "json":
         print_json(result | losses_json(arguments, preview))

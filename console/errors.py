@@ -6,7 +6,7 @@ from typing import Final
 
 from quorumlog import errors
 from quorumlog.errors import QuorumlogError
-from quorumlog.tools.forms.losses import NotConfirmed, for_forms
+from quorumlog.tools.operations.previews import NotConfirmed, for_forms
 from quorumlog.tools.registry.errors import RegistryError
 
 

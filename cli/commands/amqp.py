@@ -18,7 +18,7 @@ from quorumlog.common.text import printable
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.tools.forms.descriptions import periods_text
 from quorumlog.tools.forms.effects import policy_remarks
-from quorumlog.tools.forms.losses import Preview
+from quorumlog.tools.operations.previews import Preview
 
 _LISTED = {"exchanges": AmqpExchange, "queues": AmqpQueue, "bindings": AmqpBinding, "policies": AmqpPolicy}
 _COLUMNS = {

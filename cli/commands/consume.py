@@ -13,11 +13,12 @@ from typing import NamedTuple
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.archived import ASKING_SECONDS, starts_for
 from quorumlog.aio.cluster import Deadline
-from quorumlog.cli.archive.offsets import add_archive_option, note_archived, offsets_with_archive
+from quorumlog.cli.archive.offsets import add_archive_option, note_archived
 from quorumlog.cli.arguments import add_bootstrap, open_client, position, positive, positive_32, whole_32
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.filters import add_filter, filter_parts, note_unreadable, reader_of
 from quorumlog.cli.formats import FORMAT_HELP
+from quorumlog.cli.operating import wait_for
 from quorumlog.cli.output import Progress, note, note_ignored
 from quorumlog.cli.record_output import parquet_file, printer
 from quorumlog.common.paths import path_argument
@@ -29,6 +30,7 @@ from quorumlog.schemas.reading import Reader
 from quorumlog.sync import Client, Consumer
 from quorumlog.tools.forms.positions import Position
 from quorumlog.tools.forms.text import counted
+from quorumlog.tools.operations.archived import offsets_with_archive
 from quorumlog.util.signals import exiting_on_sigterm
 
 RECORDS_AT_ONCE = 1000
@@ -291,7 +293,7 @@ def _start_offsets(client: Client, topic: str, arguments: argparse.Namespace, of
     starts = session.call(starts_for(session.client._cluster, topic, wanted, Deadline(DEFAULT_TIMEOUT)), None)
     short = [number for number in wanted if wanted[number] < starts[number]]
     if arguments.archive is not None:
-        starts = {**starts, **offsets_with_archive(client, arguments.archive, topic, short, "earliest", None)}
+        starts |= wait_for(client, offsets_with_archive, arguments.archive, topic, short, "earliest", None)
     elif any(starts[number] for number in short):
         with suppress(Retriable):  # the records can be read all the same
             note_archived(client, topic, ASKING_SECONDS)

@@ -22,8 +22,8 @@ from quorumlog.errors import AmqpRefused, LimitExceeded, QuorumlogError
 from quorumlog.tools.definitions.document import SECURITY_LISTS, DefinitionsInvalid, Entry, Json, parse
 from quorumlog.tools.definitions.plan import KINDS, Plan
 from quorumlog.tools.definitions.transfer import carry_out, export_definitions, plan_import
-from quorumlog.tools.forms.losses import Preview
 from quorumlog.tools.forms.text import counted, to_json
+from quorumlog.tools.operations.previews import Preview
 
 
 def add_import_options(parser: argparse.ArgumentParser) -> None:

@@ -1,28 +1,19 @@
 """`quorumlog group`."""
 
 import argparse
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from quorumlog.aio.admin import leaders_seconds
-from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.managing import losses
-from quorumlog.aio.managing.group_progress import Progress, progress_of
-from quorumlog.aio.managing.groups import UNKNOWN_GROUPS, describe_group, list_groups, member_of
-from quorumlog.archive.location import Location
-from quorumlog.cli.archive.offsets import add_archive_option, check_group_rewind, note_archived, offsets_with_archive
+from quorumlog.cli.archive.offsets import add_archive_option
 from quorumlog.cli.arguments import add_common, open_client, position, whole_32
-from quorumlog.cli.losses import add_guard, check_losses, losses_json, print_losses, report_losses
-from quorumlog.cli.output import note, note_unknown, or_unknown, print_json, print_table
+from quorumlog.cli.losses import add_guard, losses_json, print_losses, report_losses
+from quorumlog.cli.operating import perform
+from quorumlog.cli.output import or_unknown, print_json, print_table
 from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.common.text import printable
-from quorumlog.core.refusals import needing
-from quorumlog.errors import ArchiveDamaged, Retriable, UnknownGroup
-from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.names import ROCKETMQ_GROUP
 from quorumlog.records import TopicPartition
-from quorumlog.sync import Client
-from quorumlog.tools.forms.positions import Position, choose_offsets, look_up, lookup_for
+from quorumlog.tools.operations.action import Unknown
+from quorumlog.tools.operations.groups import DescribedGroup, delete_group, describe_group, list_groups, reset_group
 
 _LISTED: Final = ("group", "state", "members")
 
@@ -66,50 +57,37 @@ def group(parser: argparse.ArgumentParser) -> None:
 def run_list(arguments: argparse.Namespace) -> int:
     """List groups. If some may be missing, a last row stands for them, since a pipe drops the exit code."""
     with open_client(arguments) as client:
-        listing = list_groups(client._session.client._cluster, Deadline(arguments.timeout))
-        groups, failure = client._session.call(listing, None)
+        listed = perform(client, arguments, list_groups)
     rows: list[dict[str, Any]] = [
         {"group": one.group, "state": one.state, "members": one.members, "archiver": is_archive_group(one.group)}
-        for one in groups
+        for one in listed.value
     ]
-    if failure is not None:
-        note_unknown([UNKNOWN_GROUPS])
-        rows.append(dict.fromkeys((*_LISTED, "archiver")) | {"unknown": [UNKNOWN_GROUPS]})
+    if listed.unknown:
+        rows.append(dict.fromkeys((*_LISTED, "archiver")) | {"unknown": listed.unknown})
     if arguments.output == "json":
         print_json(rows)
     else:
         # An archiver commits without joining, so its group would look abandoned.
         rows = [row | {"state": "archiver", "members": ""} if row["archiver"] else row for row in rows]
         print_table(_LISTED, [[or_unknown(row[field]) for field in _LISTED] for row in rows])
-    if failure is not None:
-        raise failure
+    if listed.failure is not None:
+        raise listed.failure
     return 0
 
 
 def run_describe(arguments: argparse.Namespace) -> int:
     """Describe a group."""
     with open_client(arguments) as client:
-        cluster = client._session.client._cluster
-        try:
-            asking = describe_group(cluster, arguments.group, Deadline(arguments.timeout))
-            described = client._session.call(asking, None)
-        except Retriable:
-            _print_unknown_group(arguments)
-            raise  # even whether it exists is unknown, and scripts learn that from the exit code
-        # Waiting for a missing leader must not use up the time for asking the others.
-        waiting = leaders_seconds(arguments.timeout)
-        deadline = Deadline(waiting + arguments.timeout)
-        progress = client._session.call(progress_of(cluster, described, deadline, waiting), None)
-    for at in progress.known:
-        if at.offset is not None and at.offset > at.high_watermark and not at.lag:
-            note(f"warning: {at.topic}[{at.partition}] ends before the committed offset; see quorumlog doctor")
-    if archived := sum(at.archived for at in progress.known):
-        fix = "its consumers need archive= or --archive"
-        note(f"{archived:,} records of its lag are in an archive that the nodes do not serve; {fix}")
-    note_unknown(progress.unknown(arguments.group))
+        result = perform(client, arguments, describe_group, arguments.group)
+    if result.failure is not None:
+        _print_unknown_group(arguments, result.unknown)
+        raise result.failure  # even whether it exists is unknown, and scripts learn that from the exit code
+    described = result.value
+    assert described is not None
     if arguments.output == "json":
-        print_json(_group_json(arguments.group, described, progress))
+        print_json(_group_json(arguments.group, described) | {"unknown": result.unknown})
         return 0
+    progress = described.progress
     name = printable(arguments.group)
     rows = progress.rows()
     missed = sum(row["missed"] or 0 for row in rows)
@@ -117,12 +95,12 @@ def run_describe(arguments: argparse.Namespace) -> int:
     remark = f", missed {at_least}{missed} records that were deleted unread" if missed else ""
     lag = or_unknown(progress.total("lag"))
     state = "archiver" if is_archive_group(arguments.group) else described.state
-    print(f"group {name}, {state}, epoch {described.group_epoch}, lag {lag}{remark}\n")
+    print(f"group {name}, {state}, epoch {described.epoch}, lag {lag}{remark}\n")
     print_table(
         ("member", "client", "epoch", "partitions", "revoking"),
         [
             (member.member_id, member.client_id, member.member_epoch, _places(member.owned), _places(member.releasing))
-            for member in map(member_of, described.members)
+            for member in described.members
         ],
     )
     print()
@@ -138,9 +116,7 @@ def _position(row: Mapping[str, int | None]) -> int | str | None:
     return row["offset"] if row["start"] is None else f"{row['start']} (start)"
 
 
-def _print_unknown_group(arguments: argparse.Namespace) -> None:
-    unknown = [{"what": f"anything about {arguments.group}", "reason": "its coordinator does not answer"}]
-    note_unknown(unknown)
+def _print_unknown_group(arguments: argparse.Namespace, unknown: Sequence[Unknown]) -> None:
     if arguments.output == "json":
         fields = dict.fromkeys(("state", "group_epoch", "lag", "missed", "members", "offsets"))
         print_json({"group": arguments.group, **fields, "unknown": unknown})
@@ -151,17 +127,17 @@ def _print_unknown_group(arguments: argparse.Namespace) -> None:
 def run_reset(arguments: argparse.Namespace) -> int:
     """Set a group's offsets."""
     with open_client(arguments) as client:
-        with needing("read", arguments.group):
-            offsets = resolve_offsets(client, arguments, arguments.to, arguments.archive)
-            if arguments.archive is None and arguments.to.reaches_back:
-                check_group_rewind(client, arguments, offsets)
-        is_new = not _exists(client, arguments)
-        preview = check_losses(client, arguments, losses.reset_group(arguments.group, arguments.topic, offsets))
-        if not arguments.dry_run:
-            client.groups.reset(arguments.group, arguments.topic, to=offsets, timeout=arguments.timeout)
-    if is_new:
-        outcome = "does not exist and would be" if arguments.dry_run else "did not exist and was"
-        note(f"warning: group {arguments.group} {outcome} created; check the name with quorumlog group list")
+        result = perform(
+            client,
+            arguments,
+            reset_group,
+            arguments.group,
+            arguments.topic,
+            arguments.to,
+            partitions=arguments.partition or (),
+            archive=arguments.archive,
+        )
+    offsets = result.value.offsets
     if arguments.output == "json":
         print_json(
             {
@@ -169,52 +145,20 @@ def run_reset(arguments: argparse.Namespace) -> int:
                 "topic": arguments.topic,
                 "offsets": [{"partition": number, "offset": offset} for number, offset in offsets.items()],
                 "dry_run": arguments.dry_run,
-                "new_group": is_new,
-                **losses_json(arguments, preview),
+                "new_group": result.value.is_new,
+                **losses_json(arguments, result.preview),
             }
         )
     else:
         print_table(("topic", "partition", "offset"), [(arguments.topic, *entry) for entry in offsets.items()])
-        print_losses(arguments, preview)
+        print_losses(arguments, result.preview)
     return 0
-
-
-def _exists(client: Client, arguments: argparse.Namespace) -> bool:
-    try:
-        with needing("read"):
-            described = client.groups.describe(arguments.group, timeout=arguments.timeout)
-    except UnknownGroup:
-        return False
-    return described.state != ROCKETMQ_GROUP  # which has no offsets, so a reset creates another group of its name
-
-
-def resolve_offsets(
-    client: Client, arguments: argparse.Namespace, to: Position, archive: Location | None = None
-) -> dict[int, int]:
-    """Return the offset that a position means in each chosen partition of the topic."""
-    session = client._session
-    known = session.call(look_up(session.client._cluster, arguments.topic, to, Deadline(arguments.timeout)), None)
-    if archive is not None:
-        chosen = [number for number in known if number in (arguments.partition or known)]
-        try:
-            known |= offsets_with_archive(client, archive, arguments.topic, chosen, lookup_for(to), arguments.timeout)
-        except ArchiveDamaged:
-            if to.offset is None:
-                raise
-            known |= dict.fromkeys(chosen, 0)  # an offset is how a group gets past a damaged oldest file
-    ends = {} if to.offset is None else client.offsets(arguments.topic, at="latest", timeout=arguments.timeout)
-    if archive is None and to.offset is not None and to.offset < max(known.values()):
-        note_archived(client, arguments.topic, arguments.timeout)
-    return choose_offsets(arguments.topic, to, arguments.partition or (), known, ends)
 
 
 def run_delete(arguments: argparse.Namespace) -> int:
     """Delete a group."""
     with open_client(arguments) as client:
-        with needing("delete"):
-            preview = check_losses(client, arguments, losses.delete_group(arguments.group, arguments.topic))
-        if not arguments.dry_run:
-            client.groups.delete(arguments.group, topic=arguments.topic, timeout=arguments.timeout)
+        preview = perform(client, arguments, delete_group, arguments.group, arguments.topic).preview
     result = {"group": arguments.group, "deleted": not arguments.dry_run}
     what = f"group {arguments.group}"
     if arguments.topic is not None:
@@ -228,12 +172,13 @@ def _places(partitions: tuple[TopicPartition, ...]) -> str:
     return " ".join(str(place) for place in sorted(partitions))
 
 
-def _group_json(name: str, described: pb.DescribeGroupResponse, progress: Progress) -> dict[str, object]:
+def _group_json(name: str, described: DescribedGroup) -> dict[str, object]:
     """Return a group with stable keys; a null `offset` was never committed, unless its `missed` is unknown too."""
+    progress = described.progress
     return {
         "group": name,
         "state": described.state,
-        "group_epoch": described.group_epoch,
+        "group_epoch": described.epoch,
         "lag": progress.total("lag"),
         "missed": progress.total("missed"),
         "members": [
@@ -245,10 +190,9 @@ def _group_json(name: str, described: pb.DescribeGroupResponse, progress: Progre
                 "owned": [_place_json(place) for place in sorted(member.owned)],
                 "releasing": [_place_json(place) for place in sorted(member.releasing)],
             }
-            for member in map(member_of, described.members)
+            for member in described.members
         ],
         "offsets": progress.rows(),
-        "unknown": progress.unknown(name),
     }
 
 

@@ -30,8 +30,8 @@ from quorumlog.tools.forms.effects import (
     check_serving_ends,
     config_remarks,
 )
-from quorumlog.tools.forms.losses import Preview
 from quorumlog.tools.forms.positions import choose_offsets, look_up, lookup_for
+from quorumlog.tools.operations.previews import Preview
 from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"

@@ -7,25 +7,20 @@ from dataclasses import asdict
 from typing import Final, NamedTuple
 
 from quorumlog.aio.activity.admin import ask_activity
-from quorumlog.aio.admin import LEADERS_SECONDS
-from quorumlog.aio.archived import check_rewind
-from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.managing import losses
-from quorumlog.aio.managing.group_progress import progress_of
-from quorumlog.aio.managing.groups import describe_group, member_of
+from quorumlog.aio.managing.groups import member_of
 from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_number
 from quorumlog.console.errors import invalid
-from quorumlog.console.handlers.losses import check_losses
-from quorumlog.core.refusals import needing
+from quorumlog.console.handlers.operating import guard_of, preview_json, unknown_json
 from quorumlog.descriptions import MemberDescription
 from quorumlog.errors import NotAuthorized, OffsetOutOfRange, UnknownGroup
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.consumers import GroupProgress
 from quorumlog.tools.diagnosis.sample import Sample
-from quorumlog.tools.forms.positions import Position, choose_offsets, look_up
+from quorumlog.tools.operations.action import Guard
+from quorumlog.tools.operations.groups import delete_group, describe_group, reset_group
 
 CONCURRENT_GROUPS: Final = 32
 
@@ -80,15 +75,17 @@ async def standing_of(account: Account, name: str) -> GroupStanding:
                 missed=progress.missed,
                 unknown=account.monitor.unknown_lags(snapshot, [name]),
             )
-    deadline = Deadline(TIMEOUT)
-    group = await describe_group(account.cluster, name, deadline)
-    asked = await progress_of(account.cluster, group, deadline, LEADERS_SECONDS)
+    result = await describe_group(account.client, Guard(TIMEOUT), name)
+    if result.failure is not None:
+        raise result.failure
+    group = result.value
+    assert group is not None
     return GroupStanding(
         state=group.state,
-        members=[member_of(one) for one in group.members],
-        offsets=asked.rows(),
-        missed=asked.total("missed"),
-        unknown=[one | {"age_seconds": None} for one in asked.unknown(name)],
+        members=group.members,
+        offsets=group.progress.rows(),
+        missed=group.progress.total("missed"),
+        unknown=unknown_json(result.unknown),
     )
 
 
@@ -152,45 +149,35 @@ def _member(member: MemberDescription) -> Json:
 
 async def reset(account: Account, arguments: Arguments, name: str) -> Json:
     """Set the offsets in one topic: `to` a position, or to the exact `offsets` of a preview."""
-    client = account.client
     topic = arguments.text("topic")
-    dry_run = arguments.flag("dry_run")
-    if exact := arguments.mapping("offsets"):
-        targets = [
-            (Position(offset=whole_number("an offset", offset, 0, OFFSET_MAX)), [whole_number("a partition", number)])
-            for number, offset in exact.items()
-        ]
-    else:
-        only = arguments.number("partition")
-        targets = [(arguments.position("to"), [] if only is None else [only])]
-    group = await client.groups.describe(name, timeout=TIMEOUT)
-    known = await look_up(account.cluster, topic, targets[0][0], Deadline(TIMEOUT))
-    ends = await client.offsets(topic, at="latest", timeout=TIMEOUT)
-    offsets: dict[int, int] = {}
+    guard = guard_of(arguments)
+    exact = {
+        whole_number("a partition", number): whole_number("an offset", offset, 0, OFFSET_MAX)
+        for number, offset in arguments.mapping("offsets").items()
+    }
+    to = exact or arguments.position("to")
+    only = arguments.number("partition")
+    await account.client.groups.describe(name, timeout=TIMEOUT)
     try:
-        for to, partitions in targets:
-            offsets |= choose_offsets(topic, to, partitions, known, ends)
+        result = await reset_group(account.client, guard, name, topic, to, partitions=[] if only is None else [only])
     except OffsetOutOfRange as error:
         raise invalid(error.message, "choose an offset in that range, or a single partition") from None
-    remark = ""
-    if arguments.has("to") and arguments.position("to").reaches_back:
-        remark = await check_rewind(account.cluster, name, topic, offsets, Deadline(TIMEOUT))
-    previewed = await check_losses(account, arguments, losses.reset_group(name, topic, offsets))
-    if not dry_run:
-        await client.groups.reset(name, topic, to=offsets, timeout=TIMEOUT)
-    before = {one.partition: one.offset for one in group.offsets if one.topic == topic}
+    moved = result.value
     changes = [
-        {"partition": number, "before": before.get(number), "after": offset, "lag_after": ends[number] - offset}
-        for number, offset in offsets.items()
+        {
+            "partition": number,
+            "before": moved.before.get(number),
+            "after": offset,
+            "lag_after": moved.ends[number] - offset,
+        }
+        for number, offset in moved.offsets.items()
     ]
-    result = {"group": name, "topic": topic, "dry_run": dry_run, "offsets": offsets, "changes": changes}
-    return result | previewed | {"warnings": [remark] if remark else []}
+    shown = {"group": name, "topic": topic, "dry_run": guard.dry_run, "offsets": moved.offsets, "changes": changes}
+    return shown | preview_json(guard, result) | {"warnings": result.warnings}
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:
     """Delete a group that has no members."""
-    with needing("delete"):
-        if previewed := await check_losses(account, arguments, losses.delete_group(name)):
-            return {"group": name, "deleted": False} | previewed
-    await account.client.groups.delete(name, timeout=TIMEOUT)
-    return {"group": name, "deleted": True}
+    guard = guard_of(arguments)
+    result = await delete_group(account.client, guard, name)
+    return {"group": name, "deleted": not guard.dry_run} | preview_json(guard, result)

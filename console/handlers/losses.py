@@ -5,7 +5,7 @@ from typing import Final
 from quorumlog.aio.managing.losses import Call, ask_losses
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
-from quorumlog.tools.forms.losses import Preview, for_forms
+from quorumlog.tools.operations.previews import Preview, for_forms
 
 PARAMETERS: Final = "dry_run confirm"
 

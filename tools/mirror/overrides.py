@@ -13,8 +13,8 @@ from quorumlog.core.existing import without_units
 from quorumlog.errors import QuorumlogError
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.names import SCHEMAS_TOPIC
-from quorumlog.tools.forms.losses import Loss, Preview
 from quorumlog.tools.mirror.target import Target
+from quorumlog.tools.operations.previews import Loss, Preview
 
 TOPICS_AT_ONCE: Final = 16
 """A node waits some seconds for each topic that lacks a leader."""

@@ -14,10 +14,10 @@ from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.records import TopicPartition
 from quorumlog.tools.backup.remote import for_each
-from quorumlog.tools.forms.losses import Loss, Preview
 from quorumlog.tools.mirror.reports import differences_in
 from quorumlog.tools.mirror.source import MirrorError, Note
 from quorumlog.tools.mirror.target import Target
+from quorumlog.tools.operations.previews import Loss, Preview
 
 QUIET_SECONDS: Final = 2.0
 """For how long the source must not change."""

@@ -18,7 +18,6 @@ from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport, UpdateMirror
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.records import TopicPartition
-from quorumlog.tools.forms.losses import Preview
 from quorumlog.tools.mirror.commits import CommitCopier
 from quorumlog.tools.mirror.comparison import Comparison
 from quorumlog.tools.mirror.copier import Copier
@@ -38,6 +37,7 @@ from quorumlog.tools.mirror.tombstones import (
     tombstone_retention_ms,
 )
 from quorumlog.tools.mirror.topics import Options, Survey, TopicCopier
+from quorumlog.tools.operations.previews import Preview
 from quorumlog.util.clock import monotonic
 
 ROUND_SECONDS: Final = 3.0

@@ -1,7 +1,7 @@
 """Asks a simulated cluster what a call would destroy."""
 
 from quorumlog.node.api.activity.losses import preview_loss
-from quorumlog.tools.forms.losses import Preview
+from quorumlog.tools.operations.previews import Preview
 from tests.simulation.consumers import CALLER
 from tests.simulation.scenes import answer, leader, others
 

@@ -1,0 +1,32 @@
+"""Between a request and an operation of `tools/operations/`: its guard, and the common keys of its result."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from quorumlog.console.accounts import TIMEOUT
+from quorumlog.console.arguments import Arguments, Json
+from quorumlog.tools.operations.action import Guard, Result, Unknown
+from quorumlog.tools.operations.previews import for_forms
+
+
+def guard_of(arguments: Arguments) -> Guard:
+    """Read `dry_run` and `confirm`, of which a route may lack either."""
+    confirm = arguments.given.get("confirm")
+    return Guard(TIMEOUT, dry_run=arguments.flag("dry_run"), confirm=None if confirm is None else str(confirm))
+
+
+def preview_json(guard: Guard, result: Result[Any]) -> Json:
+    """Return the keys that a dry run adds; none for a real run."""
+    if not guard.dry_run:
+        return {}
+    return {"dry_run": True} | (for_forms(result.preview.to_json()) if result.preview else {})
+
+
+def warnings_json(result: Result[Any]) -> Json:
+    """Return the key `warnings`, if there are any."""
+    return {"warnings": list(result.warnings)} if result.warnings else {}
+
+
+def unknown_json(unknown: Sequence[Unknown]) -> list[Json]:
+    """Return the entries of `unknown`. Unlike a sample, an operation remembers no earlier answer."""
+    return [{**entry, "age_seconds": None} for entry in unknown]

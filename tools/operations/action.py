@@ -1,0 +1,51 @@
+"""What every operation takes and returns."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from quorumlog.aio.client import Client
+from quorumlog.aio.managing.losses import Call, ask_losses
+from quorumlog.errors import QuorumlogError
+from quorumlog.tools.operations.previews import Preview
+
+type Unknown = Mapping[str, str]
+"""`what` could not be found out, and the `reason`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """How far an operation may go."""
+
+    timeout: float
+    """Seconds for each call to the cluster."""
+    dry_run: bool = False
+    """Check and preview, but change nothing."""
+    confirm: str | None = None
+    """The code of a preview or refusal, which allows the losses that it has shown."""
+    confirm_option: str = "confirm={}"
+    """How the user gives that code, for hints."""
+
+
+@dataclass(frozen=True, slots=True)
+class Result[T]:
+    """What an operation has found or done; in a dry run, what it would do."""
+
+    value: T
+    preview: Preview | None = None
+    """What it destroys. None for an operation that cannot destroy more than it names."""
+    warnings: Sequence[str] = ()
+    """What the user probably does not intend, or should act on."""
+    notes: Sequence[str] = ()
+    """What explains the value, and needs no action."""
+    unknown: Sequence[Unknown] = ()
+    """What is missing from the value, so that a gap never passes for zero."""
+    failure: QuorumlogError | None = None
+    """Set if so much is unknown that a script must not go on. A command shows the value, and then fails with this."""
+
+
+async def check_losses(client: Client, guard: Guard, call: Call) -> Preview:
+    """Ask what a call would destroy. Unless this is a dry run, raises NotConfirmed if that is more than it may."""
+    preview = Preview(call, await ask_losses(client._cluster, call, guard.timeout))
+    if not guard.dry_run:
+        preview.require(guard.confirm, guard.confirm_option)
+    return preview
