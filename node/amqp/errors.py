@@ -64,6 +64,11 @@ def not_found(kind: str, vhost: str, name: str) -> AmqpError:
     return AmqpError(ReplyCode.NOT_FOUND, f"no {kind} {name!r} in vhost {vhost!r}")
 
 
+def unavailable(what: str) -> AmqpError:
+    """After a long time without a leader. It closes the connection, so that the client can try another node."""
+    return AmqpError(ReplyCode.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
+
+
 def from_rejection(error: pb.Error) -> AmqpError:
     """Pass on a failed permission check. A login that has ended closes the connection."""
     logged_out = error.code in (pb.UNAUTHENTICATED, pb.TOKEN_EXPIRED)

@@ -13,11 +13,12 @@ from quorumlog.node.listeners.amqp.codec import CONTENT_HEADER, Method, frame, m
 from quorumlog.node.listeners.amqp.connection import amqp_connections
 from quorumlog.node.metadata.catalogue import Catalogue
 from quorumlog.node.net.connection import ListenerContext
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_properties, encode_table, long_string
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp import CLOSE, FAULTS, NUMBERS, limit_transient, with_queue
-from tests.simulation.helpers.queues import stats
-from tests.simulation.scenes import isolate, leader, replica_of, restart, values_on
+from tests.simulation.helpers.queues import call, stats
+from tests.simulation.scenes import isolate, leader, others, replica_of, restart, values_on
 
 pytestmark = pytest.mark.slow
 
@@ -129,6 +130,23 @@ def test_a_node_that_is_cut_off_tells_its_clients():
     hasty.publish(b"b")
     assert (hasty.call(*CLOSE).reply_code, careful.next().reply_code, reader.next().reply_code) == (541, 320, 320)
     assert not careful.confirmed
+
+
+def test_a_consumer_is_told_of_an_exclusive_one_and_of_a_lost_leader():
+    world, client, _ = with_queue()
+    call(world, client.node, "change_queue", pb.CreateQueueRequest(name="lone", replicas=1))
+    owner = leader(world, topic="lone")
+    world.run(0.3)
+    first, second = (AmqpClient(world, node).open() for node in others(world, owner))
+    exclusively = Method.BASIC_CONSUME, "lone", b"tag", False, False, True, False, b""
+    first.call(*exclusively)
+    refusal = second.call(*exclusively)
+    assert (refusal.reply_code, refusal.reply_text) == (403, "ACCESS_REFUSED - queue 'lone' in exclusive use")
+    owner.crash()
+    world.run(35.0)
+    closed = first.next()
+    assert closed.reply_code == 541
+    assert closed.reply_text.startswith("INTERNAL_ERROR - queue 'lone' has no leader")
 
 
 def test_backpressure_heartbeats_and_the_consumer_timeout():

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.api.activity.connections import DescribedConsumer, holder_name, shown
 from quorumlog.node.api.authorization import StreamGuard
@@ -21,7 +20,7 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.messaging import rejecting, source
 from quorumlog.node.api.messaging.responses import numbers_of, response_for
 from quorumlog.node.api.quotas import limiter_of
-from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, LeaderUnreachable
 from quorumlog.node.broker.consuming.subscription import Action, Subscription
 from quorumlog.node.broker.consuming.window import Window
 from quorumlog.node.broker.core.resources.request_memory import no_room
@@ -263,7 +262,7 @@ class ConsumeStream:
                 raise Refused(make_error(pb.NOT_YET_AVAILABLE, "an exclusive AMQP consumer has the queue"))
             try:
                 partition.check_available()
-            except AmqpError:
+            except LeaderUnreachable:
                 message = f"this node reaches no leader of partition {partition.partition} of {self._first.topic!r}"
                 raise Refused(make_error(pb.NO_LEADER, message, hint="run quorumlog doctor")) from None
 

@@ -8,9 +8,9 @@ from math import inf
 from typing import Final
 
 from quorumlog.node.amqp.decisions import is_declared
-from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection, unavailable
 from quorumlog.node.amqp.routing import Queue
-from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, unavailable
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator
 from quorumlog.node.broker.core.cluster.propagation import PROPAGATION_SECONDS
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.peers.leader_calls import UNKNOWN_GROUP

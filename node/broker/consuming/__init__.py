@@ -4,10 +4,10 @@ The client's node has a `Subscription` for each partition. For `Consume` and MQT
 Their requests go over the relay to the leader's `ConsumerServer`, which has a `ServedConsumer` for each.
 
 All protocols can read the same queue, and must then obey the same rules, such as an exclusive consumer. AMQP has the
-most of those, so three of its parts serve them all:
+most of those, so two of its parts serve them all:
 
-- `amqp.routing.Queue` describes every queue. One that AMQP has not declared appears in the default virtual host.
-- A failure is an `AmqpError`, whose reply code only AMQP passes on. `Consume` and MQTT report errors of their own.
+- `amqp.routing.Queue` describes every queue, since its arguments bind all consumers, and it also covers transient ones.
+  A queue that AMQP has not declared appears in the default virtual host.
 - `AmqpService`, which every node has, creates the `ConsumerServer`. That needs the service's transient queues, and the
   service's `AmqpServer` needs it in turn, to describe, purge and delete queues.
 """

@@ -6,7 +6,6 @@ An unreplicated one lives on a single node, `queue.node_id`, which is 0 for all 
 
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, ReplyCode
 from quorumlog.node.amqp.routing import Queue, Routes
 from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.proto import client_pb2 as pb
@@ -15,9 +14,12 @@ TIMEOUT_SECONDS: Final = 30.0
 """How long an operation waits for a leader."""
 
 
-def unavailable(what: str) -> AmqpError:
-    """The error after TIMEOUT_SECONDS. It closes an AMQP connection, so that the client can try another node."""
-    return AmqpError(ReplyCode.INTERNAL_ERROR, f"{what} has no leader that this node can reach: run quorumlog doctor")
+class LeaderUnreachable(Exception):
+    """No leader of a queue's partition has answered for TIMEOUT_SECONDS. Each protocol tells that in its own words."""
+
+    def __init__(self, queue_name: str) -> None:
+        super().__init__(queue_name)
+        self.queue_name = queue_name
 
 
 class QueueLocator:

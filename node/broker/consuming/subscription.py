@@ -18,17 +18,17 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
-from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.broker.consuming.leader_link import LeaderLink
-from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, QueueLocator, unavailable
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, LeaderUnreachable, QueueLocator
 from quorumlog.node.broker.core.peers.relay import RelaySession
 from quorumlog.node.broker.core.resources.permits import Permit
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.queues.memory import PREFETCH_SHARE
 from quorumlog.node.timers import Timer
-from quorumlog.node.util.tasks import Callback
+from quorumlog.node.util.tasks import Callback, check
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.proto.errors import make_error
 from quorumlog.proto.relay_pb2 import Consume, Request, Response
 
 CREDIT_MAX: Final = 1024
@@ -137,7 +137,7 @@ class Subscription:
         """It has finished after `cancel`, was refused, has lost its queue, has waited TIMEOUT_SECONDS for a leader, or
         was stopped with `end`. This is final.
         """
-        self.refusal: AmqpError | None = None
+        self.refusal: pb.Error | None = None
         """Why it has ended, if it lacks a permission or an exclusive consumer has the queue."""
         self.crashed = False
         """Its client has gone without closing the connection. False again once the leader is told."""
@@ -319,7 +319,7 @@ class Subscription:
             self.settle(delivery, pb.Settlement.RELEASE)
 
     async def flush(self) -> None:
-        """Wait until its requests and settlements so far are committed. Raises AmqpError."""
+        """Wait until its requests and settlements so far are committed. Raises Refused or LeaderUnreachable."""
         awaited_count = self._settlement_count
         if self._unsent or (self._uncommitted_requests and self._lingers):
             self._needs_commit = True
@@ -329,11 +329,10 @@ class Subscription:
         await self._until_committed(last_sequence)
         while self._committed_count < awaited_count and not self.ended:
             await self._until_committed(self._committed_sequence + 1)
-        if self.refusal:
-            raise self.refusal
+        check(self.refusal)
 
     async def get(self) -> tuple[QueueDelivery, pb.Record] | None:
-        """Lease the next message, if one is ready. Raises AmqpError."""
+        """Lease the next message, if one is ready. Raises LeaderUnreachable."""
         self._getting = True
         self._get_sent = False
         self._send_soon()
@@ -350,7 +349,7 @@ class Subscription:
         in_time = await Callback[bool](lambda done: self._waiters.append(_ResponseWaiter(condition, done)))
         timer.cancel()
         if not in_time:
-            raise unavailable(f"queue {self.queue.name!r}")
+            raise LeaderUnreachable(self.queue.name)
 
     def _send_soon(self, seconds: float = 0) -> None:
         if not self._scheduled:
@@ -367,7 +366,7 @@ class Subscription:
             self.end()
         elif is_opening and self._permit and (lost := self._permit.refusal()):
             # Even without deliveries, a consumer would lock others out, and make an auto-delete queue go.
-            self.refusal = from_rejection(lost)
+            self.refusal = lost
             self.end()
         if self.ended:
             return
@@ -504,7 +503,7 @@ class Subscription:
     def _on_error(self, error: pb.Error) -> None:
         self._detach()
         if error.code == pb.NOT_AUTHORIZED:
-            self.refusal = AmqpError(ReplyCode.ACCESS_REFUSED, error.message)
+            self.refusal = make_error(pb.NOT_AUTHORIZED, error.message, hint="")  # no grant would help
             self.end()
         else:
             self._send_soon(max(self._link.count_failure(), len(self._to_claim) / CLAIMS_PER_SECOND_MAX))
@@ -529,10 +528,10 @@ class Subscription:
         self._notify(self)
 
     def check_available(self) -> None:
-        """Raise AmqpError after a long time without a leader. Otherwise a node that is cut off would starve clients."""
+        """Raise LeaderUnreachable after a long time without one, or a node that is cut off would starve clients."""
         if self._link.has_timed_out and not self.ended:
             self.end(orderly=False)
-            raise unavailable(f"queue {self.queue.name!r}")
+            raise LeaderUnreachable(self.queue.name)
 
     def check_partitions(self) -> None:
         """Notify if the queue has new partitions."""

@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
-from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, from_rejection, unavailable
+from quorumlog.node.api.amqp import LeaderUnreachable
 from quorumlog.node.api.quotas import Ticket
 from quorumlog.node.listeners.amqp.client import AmqpClientState
 from quorumlog.node.listeners.amqp.codec import METHOD, Method, close_frame, decode_method
@@ -28,11 +29,13 @@ Handler = Callable[..., Task | None]
 
 
 def as_amqp_error(client: AmqpClientState, error: Exception) -> AmqpError:
-    """A bug closes one connection, not the node."""
+    """Translate a failure of the node. A bug closes one connection, not the node."""
     if isinstance(error, AmqpError):
         return error
     if isinstance(error, tasks.Refused):
         return from_rejection(error.error)
+    if isinstance(error, LeaderUnreachable):
+        return unavailable(f"queue {error.queue_name!r}")
     log.error("internal error on an AMQP connection", exc_info=error)
     client.count_bug()
     return AmqpError(ReplyCode.INTERNAL_ERROR, "see the node's log")
@@ -191,8 +194,8 @@ class Channel:
         try:
             if not self._closing:
                 self.consuming.tick(now)
-        except AmqpError as error:
-            self._refuse(error, None)
+        except (AmqpError, LeaderUnreachable) as error:
+            self._refuse(as_amqp_error(self._client, error), None)
 
     def finish(self) -> None:
         """The connection ends. The commands that have arrived still run."""

@@ -391,7 +391,7 @@ class Consuming:
             self.transaction.clear()
 
     async def flush(self) -> None:
-        """Wait until the acknowledgements so far are committed. Raises AmqpError."""
+        """Wait until the acknowledgements so far are committed. Raises what `as_amqp_error` translates."""
         for subscription in list(self._subscriptions):
             if not subscription.is_flushed:
                 await subscription.flush()
@@ -434,7 +434,7 @@ class Consuming:
         return bool(self._unacked or self.transaction)
 
     def tick(self, now: float) -> None:
-        """Follow added partitions, and enforce permissions and the consumer timeout. Raises AmqpError."""
+        """Follow added partitions, and enforce permissions and the consumer timeout. Raises like `flush`."""
         for consumer in self._consumers.values():
             self._session.check_consumer(consumer.queue)
             self._subscribe(consumer)
@@ -454,7 +454,7 @@ class Consuming:
             self._getters.pop(subscription.queue.definition.queue_id, None)
 
     async def close(self) -> None:
-        """Cancel all consumers, and requeue what is unacknowledged. Raises AmqpError."""
+        """Cancel all consumers, and requeue what is unacknowledged. Raises like `flush`."""
         consumers, self._consumers = self._consumers, {}
         for consumer in consumers.values():
             consumer.active = False

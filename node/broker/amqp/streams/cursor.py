@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from quorumlog.node.amqp.errors import AmqpError, ReplyCode
+from quorumlog.node.amqp.errors import AmqpError, ReplyCode, unavailable
 from quorumlog.node.amqp.message import SharedMessage
 from quorumlog.node.amqp.routing import Queue
 from quorumlog.node.amqp.stream_consumers import StreamOptions
@@ -17,7 +17,7 @@ from quorumlog.node.broker.amqp.streams.buffer import ReadBuffer
 from quorumlog.node.broker.amqp.streams.server import MEMORY_WAIT_SECONDS
 from quorumlog.node.broker.amqp.streams.shared_fetch import ReadPosition, Shared, SharedFetch
 from quorumlog.node.broker.consuming.leader_link import LeaderLink
-from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS, unavailable
+from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.broker.consuming.subscription import CREDIT_MAX, Action, QueueDelivery
 from quorumlog.node.broker.core.resources.request_memory import Reservation
 from quorumlog.node.queues.memory import PREFETCH_SHARE, SMALL_SHARE
