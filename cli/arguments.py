@@ -15,10 +15,10 @@ from quorumlog.cli.errors import UsageError
 from quorumlog.cli.login import add_login
 from quorumlog.cli.parser import utf8
 from quorumlog.cli.waiting import Waiting
+from quorumlog.common.numbers import parse_positive_duration, parse_positive_period, parse_whole
 from quorumlog.common.paths import path_argument
 from quorumlog.common.units import parse_size
 from quorumlog.sync import Client, connect
-from quorumlog.tools.forms.numbers import parse_positive_duration, parse_positive_period, parse_whole
 from quorumlog.tools.forms.positions import parse_deletion_position, parse_position, parse_time
 
 CONNECT_SECONDS = 10.0

@@ -13,10 +13,10 @@ from quorumlog.cli.arguments import add_output, argument_type
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_dry_run
 from quorumlog.cli.output import print_json, print_table
+from quorumlog.common.numbers import parse_whole
 from quorumlog.tools.archiver.continuation import Choice, Continuation, plan_continuation, store_link
 from quorumlog.tools.archiver.identity import read_identity
 from quorumlog.tools.archiver.progress import ArchiveGroup
-from quorumlog.tools.forms.numbers import parse_whole
 
 
 def add_continue(verbs: Any) -> None:

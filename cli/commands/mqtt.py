@@ -12,12 +12,12 @@ from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_dry_run
 from quorumlog.cli.output import Cell, print_json, print_table
 from quorumlog.cli.parser import utf8
+from quorumlog.common.numbers import parse_whole
 from quorumlog.common.text import and_more, size
 from quorumlog.common.units import in_words
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.sync import Client
 from quorumlog.tools.forms.mqtt import parse_user, retained_json
-from quorumlog.tools.forms.numbers import parse_whole
 from quorumlog.tools.forms.text import counted, shortened
 from quorumlog.util.clock import wall_seconds
 

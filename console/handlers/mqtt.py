@@ -5,13 +5,13 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
+from quorumlog.common.numbers import parse_positive_duration, parse_positive_period
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.matches import act_on_matches, fingerprint
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.tools.forms.mqtt import parse_user, retained_json
-from quorumlog.tools.forms.numbers import parse_positive_duration, parse_positive_period
 from quorumlog.tools.forms.text import shortened
 from quorumlog.util.clock import wall_ms
 from quorumlog.util.durations import Duration

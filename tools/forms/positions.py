@@ -9,10 +9,10 @@ from typing import Literal
 
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
+from quorumlog.common.numbers import parse_positive_duration, parse_whole
 from quorumlog.common.units import parse_period
 from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.errors import OffsetOutOfRange, UnknownPartition
-from quorumlog.tools.forms.numbers import parse_positive_duration, parse_whole
 from quorumlog.util.clock import wall_seconds
 
 _DATE = re.compile(r"(\d{8}|\d{4}-\d\d-\d\d|\d{4}-?W\d\d(-?\d)?)([Tt _].+)?")
