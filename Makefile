@@ -23,22 +23,14 @@ NEEDED_LOCK := $(if $(filter-out demo shop setup-demo,$(MAKECMDGOALS))$(wildcard
 LOCKED := $(call stamp,$(NEEDED_LOCK))
 INSTALLED := .venv/.installed-$(TREE_HASH)
 
-# Tests of real processes mostly wait and have time limits, so they run together, apart from CPU-bound tests.
-PROCESSES := tests/node/listeners/amqp tests/integrations/celery tests/compat tests/console tests/tools/definitions tests/integrations/django tests/docs \
-	tests/node/listeners/kafka tests/packaging tests/client/queues tests/node/security tests/node/setup tests/client/sql
-# Tests under virtual time cannot tell how busy the machine is: they run on the CPU time that the others leave idle.
-SIMULATED := tests/outages $(patsubst %,tests/chaos/test_%.py,detection outrun search stories) tests/simulation tests/raft
-
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-demo demo shop test test-slow test-long test-oldest test-newest lint lint-ci sim sim-quick sim-long search outages fuzz fuzz-quick hostile chaos chaos-long planted judge convict mutants deploy-check docs proto bench compare compare-docs growth lock release
+.PHONY: help setup setup-demo demo shop test test-slow test-long test-oldest test-newest lint lint-ci sim sim-long search outages fuzz fuzz-quick hostile chaos chaos-long planted judge convict mutants deploy-check docs proto bench compare compare-docs growth lock release
 
 # For `make sim` and `make outages`. Without FIRST, a random first seed is used and printed.
 SEEDS ?= 200
 FIRST ?=
-# For `make chaos` and `make fuzz`. If unset, a random seed is used and printed.
+# For `make chaos` and `make fuzz`. Without it, the fuzzer draws a seed and prints it.
 SEED ?=
-# For `make chaos`: the length of its first run.
-LOG_SECONDS ?= 135
 # For `make fuzz`. If unset, all targets are fuzzed.
 TARGETS ?=
 # For `make chaos-long`: total runs, and parallel runs. `make convict` uses AT_ONCE too.
@@ -106,20 +98,21 @@ test-long: ## both, with all seeds of the randomized tests
 test test-slow test-long: setup
 	$(MAKE) --assume-old=setup $(PARTS) SELECT="$(SELECT)"
 
-# The parts of a suite. By default, files with few tests would start last, and some of those take longest.
+# The parts of a suite: see tests/harness/parts.py. By default, files with few tests would start last,
+# and some of those take longest.
 .PHONY: test-simulated test-in-real-time test-units test-processes test-alone
 # Without bytecode, each worker would compile all tests again.
-PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder --durations=40 $(SELECT)
+PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder --costs 30 $(SELECT)
 # Captures in memory, so that a worker that waits for a core holds no lock of the file system.
 test-simulated: setup
-	$(PYTEST) -n 2 --background --capture=sys -o faulthandler_timeout=0 $(SIMULATED)
+	$(PYTEST) -n 2 --part simulated --capture=sys -o faulthandler_timeout=0
 test-units: setup
-	$(PYTEST) -n 3 $(addprefix --ignore=,$(SIMULATED) $(PROCESSES)) tests
+	$(PYTEST) -n 2 --part units
+# These often wait, so three fill two cores.
 test-processes: setup
-	$(PYTEST) -n 3 -k 'not needs_free_core' $(PROCESSES)
+	$(PYTEST) -n 3 --part processes
 test-alone: setup
-	$(PYTEST) -n 1 -k needs_free_core $$(grep -rl --include='*.py' mark.needs_free_core $(PROCESSES)) \
-		|| test $$? = 5 # none is selected
+	$(PYTEST) --part alone || test $$? = 5 # none is selected
 test-in-real-time: setup
 	$(MAKE) --assume-old=setup --output-sync=none test-units
 	$(MAKE) --assume-old=setup --output-sync=none test-processes
@@ -176,9 +169,6 @@ lint: setup ## ruff and mypy
 sim: setup ## SEEDS=n FIRST=k: whole clusters under virtual time and faults; a seed is two simulated minutes
 	$(SIM) --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --keep-going
 
-sim-quick: setup ## the same for one minute, from seed FIRST or a random one
-	$(SIM) --seeds 100000 $(if $(FIRST),--first $(FIRST)) --for-seconds 60
-
 sim-long: setup ## 10,000 seeds; resumable, since seeds that passed on the same code are skipped
 	seeds=$$(((9999 + $(SHARDS)) / $(SHARDS))); \
 		$(SIM) --seeds $$seeds --first $$((($(SHARD) - 1) * seeds + 1)) --record chaos-runs/long-run.txt --keep-going
@@ -209,15 +199,13 @@ fuzz fuzz-quick: setup
 hostile: setup ## a node with 512 MiB, alone and as one of three, under each attack and under all at once; ten minutes
 	QUORUMLOG_HOSTILE_LONG=1 $(BIN)/pytest -s -o faulthandler_timeout=0 tests/node/net/test_hostile.py
 
-# A run that is invalid (exit code 4) proves nothing, as when the machine was busy: another one is made, with the next seed.
+# The schedules are fixed, because a real run that fails cannot be repeated by its seed. `make chaos-long` draws new ones.
 # `mixed` runs apart: the topics that `metadata` deletes would slow its backups down.
-chaos: setup ## two runs of real processes under a mix of all faults; SEED=k repeats their schedules
-	for run in "$(LOG_SECONDS) --workloads log,groups,metadata,pipeline" "100 --workloads mixed"; do \
-		for try in 0 1 2; do \
-			$(BIN)/quorumlog chaos run --faults all --seconds $$run $(if $(SEED),--seed $$(($(SEED) + try))); \
-			code=$$?; test $$code = 4 || break; \
-		done; test $$code = 0 || exit $$code; \
-	done
+CHAOS := $(BIN)/quorumlog chaos run --faults all --seed $(or $(SEED),1)
+chaos: setup ## two runs of real processes under a mix of all faults, kept in chaos-runs/; SEED=k takes other schedules
+	rm -rf chaos-runs/log chaos-runs/mixed
+	$(CHAOS) --directory chaos-runs/log --seconds 60 --workloads log,groups,metadata,pipeline
+	$(CHAOS) --directory chaos-runs/mixed --seconds 100 --workloads mixed
 
 chaos-long: setup ## RUNS=n AT_ONCE=k: runs of two minutes, each fault alone and in pairs; resumable
 	$(BIN)/python -m quorumlog.chaos.long --runs $(RUNS) --at-once $(AT_ONCE)

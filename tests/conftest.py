@@ -15,7 +15,7 @@ from hypothesis.internal.entropy import deterministic_PRNG
 
 # Helpers are imported as tests.*. Last, so that the top-level folders hide no installed package.
 sys.path.append(str(Path(__file__).parents[1]))
-pytest_plugins = ["tests.harness.fixtures", "tests.harness.relayed_logs", "tests.harness.socket_leaks"]
+pytest_plugins = [f"tests.harness.{name}" for name in ("costs", "fixtures", "parts", "relayed_logs", "socket_leaks")]
 pytest.register_assert_rewrite("tests.simulation.helpers")
 
 # How long an example takes says how busy the machine is, not whether the code is right.
@@ -46,7 +46,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--rewrite", action="store_true", help="write what the scripts of tests/raft print into their files"
     )
     parser.addoption("--quick", action="store_true", help="run only the first cases of each sweep, and fewer examples")
-    parser.addoption("--background", action="store_true", help="use only idle CPU; for tests under virtual time")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -103,13 +102,10 @@ def pytest_sessionstart() -> None:
         pass
 
 
-def pytest_collection_finish(session: pytest.Session) -> None:
+def pytest_collection_finish() -> None:
     # The tests and their modules stay to the end: each full collection would walk over all of them again.
     gc.collect()
     gc.freeze()
-    # No sooner: starting an xdist worker has time limits.
-    if session.config.getoption("background") and hasattr(os, "SCHED_IDLE"):
-        os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
@@ -118,17 +114,6 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
         lines = [line for line in report.longreprtext.splitlines() if re.match(r"E  |tests/\S+\.py:\d+", line)]
         with open(path, "a") as failures:
             print("failed:", report.nodeid, *[f"| {line[:200]}" for line in lines[:6]], file=failures)
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_timeout_set_timer(item, settings):
-    """A test in the background may wait minutes for a core, so its limit counts CPU time."""
-    if not item.config.getoption("background"):
-        return None
-    signal.signal(signal.SIGPROF, lambda *_: pytest.fail(f"no end after {settings.timeout:g} s of CPU time"))
-    signal.setitimer(signal.ITIMER_PROF, settings.timeout)
-    item.cancel_timeout = lambda: signal.setitimer(signal.ITIMER_PROF, 0)
-    return True
 
 
 @pytest.fixture

@@ -57,3 +57,9 @@ jobs:
           micromamba create -q -y -p /opt/tools -c conda-forge "python=$(cat .python-version)" gcc=16
           echo /opt/tools/bin >> "$GITHUB_PATH"
       - run: ${{ inputs.command }}
+      - name: Keep the evidence of chaos runs
+        if: failure() && contains(inputs.command, 'chaos')
+        uses: actions/upload-artifact@v7
+        with:
+          name: chaos-runs
+          path: chaos-runs

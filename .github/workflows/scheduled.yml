@@ -20,7 +20,7 @@ jobs:
           - make mutants SHARD=3 SHARDS=3
           - make hostile
           - make fuzz
-          - make chaos
+          - make chaos-long RUNS=20
           # The parts of `make test-long`, with the servers that they need.
           - SELECT= .ci/run units
           - SELECT= .ci/run processes

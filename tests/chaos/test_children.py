@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 RUN = """
 import pathlib, signal, sys, time

@@ -43,7 +43,7 @@ from tests.simulation.helpers.moving import world_of
 from tests.simulation.helpers.recovering import admitted, go_on_from, moved_back
 from tests.simulation.scenes import acked, batch, create_topic, leader, others, produce, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SECONDS = 30.0
 TRIMMING = Job(1, 3, 60.0, ())

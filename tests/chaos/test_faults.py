@@ -26,7 +26,7 @@ from quorumlog.node.net.binding import stop_listening
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.testing.proxy import CLIENTS, Proxy
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 WAIT_SECONDS = 20.0
 LAYOUT = Layout(nodes=3, replicas=2, victims=(2,), topic="orders", partitions=4, workloads=("log",))

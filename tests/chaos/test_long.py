@@ -13,7 +13,7 @@ from quorumlog.chaos.long import Job, Outcome, jobs, main
 from quorumlog.chaos.run.schedule import check_kinds
 from quorumlog.chaos.workloads.catalogue import check_workloads
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 KINDS = without_workers()
 PAIRS = len(KINDS) * (len(KINDS) - 1) // 2

@@ -12,7 +12,7 @@ from quorumlog.chaos.run import schedule
 from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.errors import InvalidRequest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PORT = 7070
 ECHO = (

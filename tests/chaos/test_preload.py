@@ -17,7 +17,7 @@ from quorumlog.chaos.cluster.preload import CompilerMissing, Preload, compile_li
 from quorumlog.chaos.faults.power import lose_unsynced
 from quorumlog.chaos.run.setup import SETTINGS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 DIES = "\nimport os, signal; os.kill(os.getpid(), signal.SIGKILL)"
 

@@ -27,7 +27,7 @@ from quorumlog.cli.main import main
 from quorumlog.errors import InvalidRequest
 from tests.harness.waiting import WAIT, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 
 # Uses all four protocols, and fails once the fault has begun.
 PROGRAM = """

@@ -12,7 +12,7 @@ import pytest
 
 from quorumlog.chaos.history.reading import read
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 RUN_SECONDS = 110.0
 SECONDS = 16

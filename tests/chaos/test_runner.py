@@ -19,7 +19,7 @@ from quorumlog.chaos.run.runner import Orders, Run
 from quorumlog.chaos.workloads.catalogue import WORKLOADS
 from quorumlog.errors import InvalidRequest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def orders(directory: Path, replay: Path | None = None) -> Orders:

@@ -11,7 +11,7 @@ from quorumlog.chaos.cluster.observer import CALL_SECONDS, ClusterObserver
 from quorumlog.chaos.run.sampler import Sampler
 from tests.harness.cluster import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class WithoutOneReport(ClusterObserver):

@@ -12,7 +12,7 @@ from quorumlog.raft.quorum import VoteResult
 from quorumlog.raft.types import Entry
 from tests.raft.script import run_script
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from quorumlog.chaos.cluster.supervisor import NodeFailed
 from quorumlog.chaos.run import setup
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_nodes_that_end_at_once_are_named_with_their_last_words(

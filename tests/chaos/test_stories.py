@@ -8,7 +8,7 @@ from quorumlog.chaos.sim.disaster.rescue import Rescue
 from quorumlog.chaos.sim.stories import Story, main, play
 from tests.simulation.helpers.moving import decider, drain, group_of, settled
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.sweep(quick=2)

@@ -10,7 +10,7 @@ import pytest
 from quorumlog.chaos.cluster.supervisor import Node, NodeFailed, Supervisor
 from tests.harness.waiting import until_async
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SERVES = "import signal; signal.pause()"
 STOPS = (

@@ -9,7 +9,7 @@ from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.chaos.sim.faults.catalogue import KINDS
 from quorumlog.chaos.sim.tally import ALWAYS, ENOUGH_SEEDS, MUST_HAPPEN, Outcome, Tally
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def outcome(

@@ -20,7 +20,7 @@ from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.programs import SECONDS, Program, command
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

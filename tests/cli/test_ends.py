@@ -10,7 +10,7 @@ import quorumlog
 from tests.cli.command_line import PROGRAM, SECONDS
 from tests.harness.fake_cluster import FakeCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 HELP = ["-m", "quorumlog", "--help"]
 

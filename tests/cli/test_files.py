@@ -17,7 +17,7 @@ from quorumlog.cli.main import main
 from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

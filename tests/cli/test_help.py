@@ -10,6 +10,8 @@ from quorumlog.cli.examples import EXAMPLES
 from quorumlog.cli.main import main
 from quorumlog.cli.program import full_parser
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.slow
 def test_every_example_parses_and_is_in_the_help_of_its_command(capsys):

@@ -5,7 +5,7 @@ from pyarrow import parquet
 
 from quorumlog.cli.main import main
 
-pytestmark = [pytest.mark.slow, pytest.mark.quorumlog(nodes=1)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.quorumlog(nodes=1)]
 
 
 @pytest.mark.parametrize("columns", [[], ["--columns"]])

@@ -13,6 +13,8 @@ from quorumlog.node.config.settings import ConfigError
 from quorumlog.node.config.sources import load_config
 from tests.harness.cluster import Cluster
 
+pytestmark = pytest.mark.processes
+
 UNCLEAR = ["30", "12m"]
 
 

@@ -22,7 +22,7 @@ from tests.console.web import Http, console_address
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 BY_TOPIC = {"subject.name.strategy": topic_subject_name_strategy}
 PATIENT = {"timeout": WAIT}

@@ -16,6 +16,8 @@ from tests.cli.command_line import PROGRAM, SECONDS
 from tests.client.reading import fill
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 
 @contextmanager
 def piped(data, *options):

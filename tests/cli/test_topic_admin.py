@@ -13,7 +13,7 @@ from quorumlog.core.consumer.fetcher import FetchCore
 from quorumlog.node.metadata.features import NEWEST
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 RECORDS = 200
 

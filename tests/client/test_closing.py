@@ -24,6 +24,8 @@ from tests.client.reading import fill
 from tests.harness.fake_cluster import FakeCluster
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 PARTS = {"Consumer", "Dispatcher", "Fetcher", "Membership", "ProduceStream", "Producer"}
 
 

@@ -18,6 +18,8 @@ from quorumlog import errors
 from quorumlog.codecs import codec_for
 from quorumlog.proto import client_pb2 as pb
 
+pytestmark = pytest.mark.processes
+
 
 class State(enum.Enum):
     PAID = "paid"

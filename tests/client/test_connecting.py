@@ -22,6 +22,8 @@ from quorumlog.waiting import Wait
 from tests.harness.fake_cluster import FakeCluster
 from tests.harness.ports import free_ports
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def garbage_port() -> Iterator[int]:

@@ -16,6 +16,8 @@ import quorumlog
 from quorumlog.aio.producing import failure_log
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def client(fake):

@@ -7,7 +7,7 @@ import pytest
 from quorumlog import QueueExists, TopicExists
 from quorumlog.cli.main import main
 
-pytestmark = [pytest.mark.slow, pytest.mark.quorumlog(nodes=1)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.quorumlog(nodes=1)]
 
 
 def test_only_given_settings_that_differ_are_logged_and_only_once(quorumlog_client, caplog):

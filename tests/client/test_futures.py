@@ -18,6 +18,8 @@ from quorumlog.futures import BatchCompletion, BulkFuture, SendFuture
 from tests.client.signals import signal_at
 from tests.harness.fake_cluster import FakeCluster
 
+pytestmark = pytest.mark.processes
+
 
 def finished(batch: BatchCompletion) -> BatchCompletion:
     batch.timestamps_ms = [1500]

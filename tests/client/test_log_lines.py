@@ -18,6 +18,8 @@ import quorumlog
 from quorumlog.proto.queue_headers import TAG
 from quorumlog.sync.log_format import JsonLineFormatter
 
+pytestmark = pytest.mark.processes
+
 
 def parsed(line):
     """Parse as strictly as PostgreSQL does."""

@@ -8,7 +8,7 @@ from quorumlog.errors import InvalidRequest
 from tests.harness.cluster import Cluster
 from tests.harness.programs import Program
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from quorumlog.cli.main import main
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 COMPACT = {"cleanup.policy": "compact"}
 

@@ -13,7 +13,7 @@ import pytest
 
 import quorumlog
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PRELUDE = """
 import os, sys, warnings, quorumlog

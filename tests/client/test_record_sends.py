@@ -18,6 +18,8 @@ from quorumlog.aio.consuming import membership
 from tests.client.send_target import SendTarget
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 VALUES = [b"%d" % number for number in range(10)]
 READERS = {
     "for": lambda consumer: (record.value for record in consumer),

@@ -15,6 +15,8 @@ from quorumlog.s3.errors import StoreError
 from quorumlog.s3.settings import BucketUrl
 from tests.harness.s3 import log_in
 
+pytestmark = pytest.mark.processes
+
 LISTING = (
     b"<ListBucketResult><Contents><Key>d/f</Key><Size>4</Size>"
     b"<LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>"

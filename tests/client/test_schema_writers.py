@@ -16,6 +16,8 @@ pytest.importorskip("confluent_kafka")
 
 from quorumlog.schemas.serializers import writer_for
 
+pytestmark = pytest.mark.processes
+
 
 def record(name="R", /, **fields):
     return {"type": "record", "name": name, "fields": [{"name": key, "type": kind} for key, kind in fields.items()]}

@@ -7,7 +7,7 @@ import pytest
 import quorumlog
 from tests.harness.cluster import Cluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 LIMIT = 2048
 VALUES = [b"%05d" % number + bytes(200) for number in range(300)]

@@ -6,7 +6,7 @@ import pytest
 
 import quorumlog
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from quorumlog.aio.telemetry.otel_consumer import TracedConsumer
 from tests.harness.cluster import Cluster
 from tests.harness.collector import Collector, attributes
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class Program:

@@ -14,6 +14,8 @@ from tests.compat import sample_archive as sample
 from tests.compat.nodes import unpack
 from tests.tools.archiver.model_cluster import Entry, ModelCluster, ModelLog
 
+pytestmark = pytest.mark.processes
+
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 VERSIONS = ("format-1", "0.7", "0.8")
 LOST = "lost"

@@ -7,6 +7,8 @@ from tests.compat.documented import NAMES, SURFACE_DATA
 from tests.compat.nodes import start_on_recorded_data
 from tests.compat.surface import surface
 
+pytestmark = pytest.mark.processes
+
 LINES = NAMES.read_text().splitlines()
 IMPORTS = [line for line in LINES if line.startswith(("from ", "import "))]
 

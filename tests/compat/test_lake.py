@@ -11,7 +11,7 @@ from tests.compat.sample_schemas import Schemas
 from tests.tools.archiver.archivers import Archive
 from tests.tools.archiver.tables import queried_rows
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 NEW_DAY = 3
 

@@ -35,7 +35,7 @@ from tests.compat.sample_data import LOGIN
 from tests.harness.ports import free_dev_port
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 needs_history = pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")
 
 

@@ -7,6 +7,8 @@ import pytest
 
 import quorumlog
 
+pytestmark = pytest.mark.processes
+
 
 def test_a_mock_of_a_blocking_method_is_not_async_and_checks_its_arguments():
     assert not inspect.iscoroutinefunction(inspect.unwrap(quorumlog.Producer.flush))  # what mock asks

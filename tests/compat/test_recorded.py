@@ -30,6 +30,8 @@ from tests.compat.sample_setup import CHOICES, manifest_in, nodes_in
 from tests.harness.waiting import until
 from tests.node.setup.machines import use_no_index
 
+pytestmark = pytest.mark.processes
+
 SAMPLES = ("flushed", "unflushed")
 SINGLE_NODES = [version for version in reversed(RELEASES) if version not in WITH_SAMPLES]
 WITH_BACKUPS = [version for version in reversed(RELEASES) if RELEASES[version].has_backups]

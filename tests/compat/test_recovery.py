@@ -17,7 +17,7 @@ from tests.compat.sample_mqtt import CONTENT_TYPE, RETAIN, RawDevice
 from tests.compat.sample_part import PASSWORD, USER
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(500)]
 
 MIRRORED_PARTS = (
     sample_data.AlteredTopic,

@@ -25,7 +25,11 @@ from tests.node.listeners.kafka.wire import Wire
 from tests.node.security.site import PASSWORD, acl_of
 from tests.tools.archiver.archivers import Archive, read, send
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.processes,
+    pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow"),
+]
 
 LISTENERS = set(SAMPLE_LISTENERS)
 TOPIC_WORKLOADS = {"log", "kafka"}

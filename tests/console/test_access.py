@@ -20,7 +20,7 @@ from tests.harness.ports import free_ports
 from tests.harness.programs import Program
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

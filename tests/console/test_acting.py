@@ -17,7 +17,7 @@ from tests.harness.programs import Program
 from tests.harness.waiting import until
 from tests.node.mqtt.clients import Device
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 ESCAPE = "\ue00c"
 """WebDriver's code of that key."""

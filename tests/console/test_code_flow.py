@@ -14,7 +14,7 @@ from quorumlog.console.errors import HttpError
 from tests.harness.forking import run_cli
 from tests.node.security.oidc import Key
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class Handler(BaseHTTPRequestHandler):

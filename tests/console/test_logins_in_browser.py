@@ -29,7 +29,7 @@ from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.node.security.oidc import HOST, SECRET, TokenSite, running_provider
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 PASSWORD = "a long password"
 
 

@@ -10,7 +10,7 @@ from starlette.responses import StreamingResponse
 
 from quorumlog.console import server
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 LIMIT_SECONDS = 0.5
 CHUNKS = 30

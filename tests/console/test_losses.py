@@ -9,7 +9,7 @@ from quorumlog.node.metadata.mqtt_topics import NEW_CONFIGS
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from tests.console.web import Http, console_address
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 DURABLE = {"durable": "true"}
 EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
 READINESS = "is-in-service", "virtual-hosts", "ready-to-serve-clients", "metadata-store/initialized"

@@ -13,6 +13,8 @@ from quorumlog.console.rabbitmq.health import _alarms
 from quorumlog.console.rabbitmq.listing import arrange
 from quorumlog.proto import activity_pb2 as ap
 
+pytestmark = pytest.mark.processes
+
 
 def answer(node_id, *led, index=1):
     queue = {"definition": {"name": "q", "queue_id": 1}, "partitions": 1, "led": led}

@@ -9,7 +9,7 @@ from tests.console.web import HTML
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from tests.harness.programs import Program
 from tests.harness.waiting import until
 from tests.node.mqtt.clients import Device
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,8 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.errors import ConfigError
 from quorumlog.records import Record
 
+pytestmark = pytest.mark.processes
+
 PAGING = ("page", "per_page", "sort", "csv")
 ENTRIES = st.lists(st.tuples(st.integers(0, 9), st.sampled_from([b"hit", b"miss", None])), max_size=12)
 

@@ -36,7 +36,7 @@ from tests.harness.forking import run_cli
 from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -27,7 +27,7 @@ from tests.harness.avro_types import logical
 from tests.harness.cluster import Cluster
 from tests.harness.schema_registry import schema_registry
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 AT = datetime(2026, 1, 31, tzinfo=UTC)
 BY_TOPIC = {"subject.name.strategy": topic_subject_name_strategy}

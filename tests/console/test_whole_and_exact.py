@@ -18,7 +18,7 @@ from quorumlog.console.search import RECORDS_MAX
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -36,6 +36,8 @@ from tests.deploy.source import start_source
 from tests.deploy.tools import ROOT, run
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 POD_NAME = "statefulset.kubernetes.io/pod-name"
 LOAD_KAFKA_KEY = """
 from quorumlog.tools.mirror.properties import login_of

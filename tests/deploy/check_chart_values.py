@@ -7,10 +7,13 @@ import pytest
 from tests.deploy.chart import CHART, DIGEST, EVERYTHING, NAMES, PROGRAMS, VALUES, rendered, templates
 from tests.deploy.tools import run
 
-pytestmark = pytest.mark.checks(
-    "linted: optional values are rendered",
-    *templates("_network", "_schedule", "certificates", "external", "network-policy"),
-)
+pytestmark = [
+    pytest.mark.checks(
+        "linted: optional values are rendered",
+        *templates("_network", "_schedule", "certificates", "external", "network-policy"),
+    ),
+    pytest.mark.processes,
+]
 
 
 @pytest.fixture(scope="module")

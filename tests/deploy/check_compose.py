@@ -20,6 +20,8 @@ from tests.deploy.tools import DEPLOY, ROOT, run, tool
 from tests.harness.collector import Collector, get
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 NODES = "node-1", "node-2", "node-3"
 
 

@@ -10,6 +10,8 @@ from tests.deploy.kubernetes import NAMESPACE, create, get, start_controllers
 from tests.deploy.tools import run
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 ZONES = "aaaabbcc"
 OUTSIDE = "--set-json=external=" + json.dumps({"enabled": True, "type": "NodePort", "host": "example.org"})
 

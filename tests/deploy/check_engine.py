@@ -15,6 +15,8 @@ from tests.deploy.engine import private_engine
 from tests.deploy.tools import DEPLOY
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 TAG = f"quorumlog:{version('quorumlog')}"
 NODES = "node-1", "node-2", "node-3"
 BUILD_TOOLS = {"setuptools", "mypy", "mypy_extensions", "librt", "pathspec", "ast_serialize"}

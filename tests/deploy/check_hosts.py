@@ -33,7 +33,7 @@ from tests.harness.waiting import until
 from tests.node.setup.console import console_status
 from tests.node.setup.wheels import with_version
 
-pytestmark = [pytest.mark.usefixtures("own_network"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.usefixtures("own_network"), pytest.mark.processes, pytest.mark.timeout(1800)]
 BOOTSTRAP = "10.0.0.1:7070,10.0.0.2:7070,10.0.0.3:7070"
 CRYPTOGRAPHY_VERSION = 'version("cryptography")'
 

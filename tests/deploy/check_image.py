@@ -10,6 +10,8 @@ from tests.deploy import image
 from tests.deploy.containers import Containers, Mount
 from tests.deploy.tools import ROOT, run
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -12,6 +12,8 @@ from tests.deploy.queries import ALERTS, DASHBOARD
 from tests.deploy.tools import DEPLOY, ROOT, run
 from tests.tidy.test_manual import dead_links
 
+pytestmark = pytest.mark.processes
+
 RUNBOOKS = sorted((DEPLOY / "runbooks").glob("*.md"))
 
 

@@ -16,6 +16,8 @@ from tests.deploy.tools import DEPLOY, run
 from tests.deploy.unit_files import settings
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 UNIT = DEPLOY / "systemd/quorumlog.service"
 SETTINGS = dict(line.split("=", 1) for line in UNIT.read_text().splitlines() if line[:1].isalpha())
 

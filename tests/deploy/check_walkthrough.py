@@ -11,6 +11,8 @@ import pytest
 from tests.deploy.tools import DEPLOY, ROOT, run, tool
 from tests.harness.collector import Collector
 
+pytestmark = pytest.mark.processes
+
 TRANSCRIPT = Path(__file__).with_name("transcript.txt")
 
 

@@ -21,6 +21,8 @@ from dev.bench.compare.runner import Runner, Settings
 from dev.bench.compare.summary import summary
 from dev.bench.compare.tables import report
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def results():

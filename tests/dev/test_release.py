@@ -3,10 +3,13 @@
 import re
 import shutil
 
+import pytest
 import yaml
 
 import quorumlog
 from dev.release import NEWEST, ROOT, UPGRADING, VERSIONS, problems
+
+pytestmark = pytest.mark.processes
 
 
 def test_a_release_needs_one_version_a_date_and_upgrade_notes(tmp_path):

@@ -9,7 +9,7 @@ from dev.docs.markdown import ROOT, files
 from quorumlog.proto.names import SCHEMAS_DELETABLE, SCHEMAS_TOPIC
 from tests.docs.examples import examples_in, run_page
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 # The first node's port in `quorumlog dev`, by the setting that holds the address.
 DEV_PORTS = {"client_address": 7070, "kafka_address": 9092, "amqp_address": 5672, "console_address": 7370}

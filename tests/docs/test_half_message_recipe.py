@@ -15,6 +15,8 @@ from tests.docs.examples import examples_in
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 PAGE = Path(__file__).parents[2] / "docs/messaging/scheduling.md"
 RECIPE = next(example.code for example in examples_in(PAGE.read_text()) if "def was_saved" in example.code)
 BUYER = """

@@ -23,6 +23,8 @@ from tests.client.sql.postgres import Postgres
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 PAGE = (ROOT / "docs/applications/log-pipeline.md").read_text()
 QUIX = "quixstreams[postgresql]==3.28.1"
 LINES = 200

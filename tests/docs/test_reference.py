@@ -9,6 +9,8 @@ import quorumlog
 from dev.docs import blocking_docstrings, reference
 from dev.docs.markdown import FENCE, REFERENCE
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(scope="module")
 def pages():

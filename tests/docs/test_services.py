@@ -16,7 +16,7 @@ import quorumlog
 from dev.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def block(page, word):

@@ -8,6 +8,8 @@ import pytest
 
 from dev.docs.markdown import ROOT
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.slow
 def test_the_site_builds_and_stands_alone(tmp_path):

@@ -9,6 +9,8 @@ import pytest
 from dev.docs.markdown import ROOT, files
 from tests.docs.examples import examples_in
 
+pytestmark = pytest.mark.processes
+
 
 def module_of(page):
     """The page's examples on their own line numbers."""

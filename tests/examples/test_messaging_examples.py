@@ -19,7 +19,11 @@ import quorumlog
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]  # the first run downloads and compiles gRPC for Go
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.processes,
+    pytest.mark.timeout(900),
+]  # the first run downloads and compiles gRPC for Go
 
 ROOT = Path(__file__).parents[2]
 PATH = os.pathsep.join([os.environ["PATH"], "/usr/sbin", *map(str, ROOT.glob(".tools/buf-*/bin"))])

@@ -15,7 +15,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.node import COMMAND, NodeProcess
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

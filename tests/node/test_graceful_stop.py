@@ -7,7 +7,7 @@ import pytest
 from tests.harness.cluster import Cluster
 from tests.harness.stream import Stream, check_everywhere
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PARTITIONS = 6
 SOME = 50

@@ -14,7 +14,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 NODE = """
 import os, runpy, zlib, cronsim

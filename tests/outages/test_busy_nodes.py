@@ -14,7 +14,7 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.raft import NodeId, RawNode
 from tests.outages.scenes import Scene, broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 HANDED_OVER_SECONDS = 30.0
 LATELY_SECONDS = REMEMBERED_ROUNDS * BALANCE_SECONDS

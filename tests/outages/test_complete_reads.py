@@ -7,7 +7,7 @@ import pytest
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import assigned, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 async def numbers(consumer):

@@ -12,7 +12,7 @@ from quorumlog.node.api.client_api import ClientApi
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 ROUND_TRIP_SECONDS = 0.2
 

@@ -10,7 +10,7 @@ from quorumlog.node.broker.fetch.partition_reader import PartitionReader
 from quorumlog.records import TopicPartition
 from tests.outages.scenes import broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 async def values(consumer):

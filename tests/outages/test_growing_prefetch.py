@@ -18,7 +18,7 @@ from quorumlog.util.clock import monotonic
 from tests.outages.scenes import broker_of, play
 from tests.simulation.helpers.costs import calls_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SHORT_SECONDS = 0.0001
 

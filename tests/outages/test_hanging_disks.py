@@ -12,7 +12,7 @@ from quorumlog.node.server import LAST_SYNC_SECONDS
 from quorumlog.node.storage.datadir.opened import Opened
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize("threads", [{"sync"}, {"votes"}, set()], ids=["a sync", "a vote", "closing"])

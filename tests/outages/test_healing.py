@@ -10,7 +10,7 @@ from quorumlog.node.metadata.topics import Partition
 from tests.harness.waiting import until_async
 from tests.outages.scenes import Scene, broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 until = partial(until_async, pause=0.01, seconds=None)
 

@@ -7,7 +7,7 @@ import pytest
 from quorumlog.node.broker.broker import Broker
 from tests.outages.scenes import Scene, broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_idle_nodes_rarely_run_and_still_spread_leader_hints(monkeypatch):

@@ -6,7 +6,7 @@ import pytest
 
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_a_client_puts_together_what_each_node_knows(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from quorumlog.node.peer.links import RECONNECT_SECONDS_MAX
 from quorumlog.records import TopicPartition
 from tests.outages.scenes import Scene, broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 async def wipe(*machines: Machine) -> None:

@@ -11,7 +11,7 @@ from quorumlog.chaos.outages.outcomes import play
 from quorumlog.chaos.sim.cluster.failures import Verdict
 from quorumlog.proto import client_pb2 as pb
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def first_failure(fault: str) -> Verdict | None:
@@ -20,6 +20,7 @@ def first_failure(fault: str) -> Verdict | None:
 
 
 @pytest.mark.sweep(quick=0)
+@pytest.mark.processes
 def test_a_seed_has_the_same_trace_whatever_the_hashes_of_strings() -> None:
     command = [sys.executable, "-m", "quorumlog.chaos.outages", "--seed", "6", "--fault", "crashing"]
     environments = ({**os.environ, "PYTHONHASHSEED": hash_seed} for hash_seed in ("1", "2"))

@@ -18,7 +18,7 @@ from quorumlog.tools.bridges.rocketmq.subscriptions import Subscriptions, queue_
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 PARTITIONS = 24
 

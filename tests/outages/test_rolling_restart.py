@@ -11,7 +11,7 @@ from quorumlog.core.consumer.fetcher import IDLE_POLLS_MAX
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 STALL_SECONDS_MAX = 0.2
 

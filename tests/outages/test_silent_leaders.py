@@ -17,7 +17,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.waiting import Wait
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, broker_of, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 silences = pytest.mark.parametrize("fault", ["blocked", "powerless"])
 

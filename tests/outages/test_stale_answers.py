@@ -8,7 +8,7 @@ from quorumlog.aio import Client
 from quorumlog.errors import NoLeader
 from tests.outages.scenes import SOON_SECONDS, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.sweep(quick=1)

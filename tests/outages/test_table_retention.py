@@ -8,7 +8,7 @@ from tests.outages.keyed import KEYS, looked_up, write
 from tests.outages.scenes import play
 from tests.simulation.helpers.compaction import EAGER
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize(("first_count", "total"), [(1, 1), (2, 5)])

@@ -8,7 +8,7 @@ import pytest
 from quorumlog.cli.top.command import watch
 from tests.outages.scenes import SOON_SECONDS, Scene, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 INTERVAL_SECONDS = 2.0
 

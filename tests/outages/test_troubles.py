@@ -14,7 +14,7 @@ from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, Scene, assigned, play
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 async def troubles(asked: Machine) -> list[Diagnosis]:

@@ -5,7 +5,10 @@ import tomllib
 from importlib.metadata import requires
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
+
+pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
 # The newest releases that Quix Streams 3.28.1 allows, with its extra for Protobuf.

@@ -7,7 +7,7 @@ import pytest
 
 import quorumlog
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.mark.quorumlog(nodes=1)

@@ -20,7 +20,7 @@ from tests.docs.examples import run_page
 ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]  # environments are made from nothing
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]  # environments are made from nothing
 
 
 def run(*command: object, folder: Path, stdin: str = "", check: bool = True) -> subprocess.CompletedProcess[str]:

@@ -17,6 +17,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import deflate, inflate
 from quorumlog.proto.invalid import BatchInvalid
 
+pytestmark = pytest.mark.processes
+
 CODECS = [pb.NONE, pb.GZIP, pb.SNAPPY, pb.LZ4, pb.ZSTD]
 REAL_CODECS = CODECS[1:]
 names = pb.Compression.Name

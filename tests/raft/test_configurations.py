@@ -1,5 +1,6 @@
 """The configurations of a log against a list of all its entries, and sequences of changes against their wishes."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -7,6 +8,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from quorumlog.raft import Config, Configuration, ConfigurationRefused, ConfigurationRow, LogIndex, NodeId
 from quorumlog.raft.configurations import Configurations
 from tests.raft.memory_shell import Shell, SteadyRandom, configuration
+
+pytestmark = pytest.mark.simulated
 
 KNOWN = st.sets(st.integers(1, 5), min_size=1, max_size=3).map(lambda voters: configuration(*voters))
 

@@ -28,6 +28,8 @@ from quorumlog.raft.validation import CHECKS
 from tests.raft.conftest import Expect
 from tests.raft.memory_shell import MemoryLog, Shell, SteadyRandom, configuration, entry
 
+pytestmark = pytest.mark.simulated
+
 TABLE = Path(__file__).parent / "dispatch_table.md"
 CELLS = list(product(Role, MessageType))
 OLDER, PRESENT, LATER = 2, 3, 4

@@ -23,6 +23,8 @@ from quorumlog.raft import (
 from quorumlog.raft.validation import TERM_JUMP_MAX
 from tests.raft.memory_shell import MemoryLog, Shell, SteadyRandom, configuration, entry
 
+pytestmark = pytest.mark.simulated
+
 SMALL = st.integers(0, 9)
 ANY = st.one_of(SMALL, SMALL, SMALL, st.sampled_from([-1, 2**32, 2**63, 2**64 - 1]))
 ENTRIES = st.builds(Entry, ANY.map(LogIndex), ANY.map(Term), st.sampled_from(EntryKind), st.binary(max_size=3))

@@ -3,6 +3,8 @@ import pytest
 from quorumlog.raft import LogIndex
 from quorumlog.raft.inflights import Inflights
 
+pytestmark = pytest.mark.simulated
+
 
 def has_room(window: Inflights) -> bool:
     return not window.full

@@ -5,6 +5,8 @@ import pytest
 from quorumlog.raft import Config, Configuration, LogIndex, Message, MessageType, NodeId, Role, Term
 from tests.raft.memory_shell import Shell, SteadyRandom
 
+pytestmark = pytest.mark.simulated
+
 
 class Pair:
     """Voter 1 alone, with learner 2; messages go where they belong, syncs finish at once."""

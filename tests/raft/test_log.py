@@ -9,6 +9,8 @@ from quorumlog.raft.log import RaftLog
 from quorumlog.raft.ready import Persisted, Ready
 from tests.raft.memory_shell import MemoryLog, entry
 
+pytestmark = pytest.mark.simulated
+
 
 class Model:
     """The same log as plain lists: what is in it, what the disk holds, and the writes on their way there."""

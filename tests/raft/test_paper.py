@@ -19,6 +19,8 @@ from quorumlog.raft import (
 )
 from tests.raft.memory_shell import MemoryLog, Shell, SteadyRandom, configuration, entry
 
+pytestmark = pytest.mark.simulated
+
 
 def make(
     *terms: int, voters: tuple[int, ...] = (1, 2, 3), term: int | None = None, vote: int = 0, commit: int = 0

@@ -6,6 +6,8 @@ from quorumlog.raft import ConfigurationRefused, Message, MessageType, NodeId, R
 from tests.raft.memory_shell import Shell
 from tests.raft.script import Script
 
+pytestmark = pytest.mark.simulated
+
 
 def three_and(*learners: int) -> Script:
     """Leader 1 of voters 1, 2 and 3, which all hold and know everything; the learners too."""

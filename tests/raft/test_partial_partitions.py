@@ -15,6 +15,8 @@ import pytest
 from quorumlog.raft import Config, HardState, Message, NodeId, NotLeader, Term
 from tests.raft.memory_shell import MemoryLog, Shell, configuration, entry
 
+pytestmark = pytest.mark.simulated
+
 Links = frozenset[tuple[int, int]]
 ELECTION_TICKS = 10
 TICKS = 10 * ELECTION_TICKS

@@ -1,5 +1,6 @@
 """A leader's view of a peer against a model that remembers everything and works it out anew each time."""
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
@@ -7,6 +8,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from quorumlog.raft import LogIndex, ProgressState
 from quorumlog.raft.inflights import Inflights
 from quorumlog.raft.progress import Progress
+
+pytestmark = pytest.mark.simulated
 
 MESSAGES_MAX, SIZE_BYTES_MAX = 3, 20
 INDEXES = st.integers(0, 12).map(LogIndex)

@@ -2,11 +2,14 @@
 
 from itertools import combinations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from quorumlog.raft import Configuration, NodeId
 from quorumlog.raft.quorum import VoteResult, has_quorum, quorum_index, vote_result
+
+pytestmark = pytest.mark.simulated
 
 NODES = st.integers(1, 9).map(NodeId)
 SETS = st.sets(NODES, max_size=5)

@@ -11,7 +11,7 @@ from tests.raft.echoing_cluster import EchoingCluster
 from tests.raft.interrupted_cluster import InterruptedCluster
 from tests.raft.random_cluster import NOBODY, RandomCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SEEDS = 200
 STEPS = 3000

@@ -11,6 +11,8 @@ from tests.raft.conftest import Expect
 from tests.raft.node_script import NodeScript
 from tests.raft.script import run_script
 
+pytestmark = pytest.mark.simulated
+
 HERE = Path(__file__).parent
 CORE_SCRIPTS = sorted((HERE / "testdata").glob("*.txt"))
 NODE_SCRIPTS = sorted((HERE / "testdata" / "node").glob("*.txt"))

@@ -13,7 +13,7 @@ from tests.simulation.helpers.amqp import CLOSE, NUMBERS
 from tests.simulation.helpers.queues import SOURCE, Worker, call, stats, transfer, with_queue, work
 from tests.simulation.scenes import FAST, acked, founded, leader, others, produce, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SOON = 0.1
 

@@ -20,7 +20,7 @@ from tests.simulation.helpers.amqp import CLOSE, FAULTS, NUMBERS, limit_transien
 from tests.simulation.helpers.queues import call, stats
 from tests.simulation.scenes import isolate, leader, others, replica_of, restart, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -15,7 +15,7 @@ from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp import NUMBERS
 from tests.simulation.scenes import founded, isolate, leader, others, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.fixture

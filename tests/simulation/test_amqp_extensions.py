@@ -16,7 +16,7 @@ from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp import NUMBERS, change, set_policy, with_queue
 from tests.simulation.scenes import founded, leader, others
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 QUORUM = {"x-queue-type": "quorum"}
 

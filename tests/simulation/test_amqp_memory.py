@@ -22,7 +22,7 @@ from tests.simulation.helpers.amqp import (
 )
 from tests.simulation.scenes import leader
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def with_transient(**arguments):

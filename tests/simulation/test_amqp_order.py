@@ -8,7 +8,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from quorumlog.proto.amqp_fields import encode_properties
 from tests.simulation.helpers.amqp import with_queue
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 QUORUM = {"x-queue-type": "quorum"}
 UNLIMITED = QUORUM | {"x-delivery-limit": -1}

@@ -6,7 +6,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from tests.simulation.helpers.amqp import with_queue
 from tests.simulation.scenes import isolate
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def bind(client, queue):

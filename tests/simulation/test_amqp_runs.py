@@ -35,7 +35,7 @@ from tests.simulation.helpers.security import change_security
 from tests.simulation.permission_scene import Scene
 from tests.simulation.scenes import answer, fetch, fetched, founded, leader
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 CHANNELS = 1, 2, 3
 TX_CHANNEL = 3

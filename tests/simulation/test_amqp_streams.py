@@ -31,7 +31,7 @@ from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.unread import commit
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 STREAM = {"x-queue-type": "stream"}
 FIRST = {"x-stream-offset": "first"}

@@ -10,7 +10,7 @@ from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import answer, founded
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def change(world, node_id, **fields):

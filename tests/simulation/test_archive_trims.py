@@ -9,7 +9,7 @@ from tests.simulation.helpers.recovering import recovered
 from tests.simulation.helpers.unread import commit, log_start
 from tests.simulation.scenes import acked, batch, leader, others, produce, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 OWN = "quorumlog-archive-own"
 OTHER = "quorumlog-archive-other"

@@ -15,7 +15,7 @@ from tests.simulation.helpers.findings import reported
 from tests.simulation.helpers.scheduling import call, set_clocks
 from tests.simulation.scenes import answer, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 GROUP = f"{GROUP_PREFIX}lake"
 MINUTE = 60

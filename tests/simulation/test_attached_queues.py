@@ -21,7 +21,7 @@ from tests.simulation.helpers.held_messages import ack, ask, churn, copies, free
 from tests.simulation.helpers.queues import SOURCE, Worker, call, small, with_queue, work  # noqa: F401
 from tests.simulation.scenes import answer, founded, leader, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def retag(world, name, *tags):

@@ -21,7 +21,7 @@ from tests.simulation.helpers.queues import SOURCE, with_queue
 from tests.simulation.helpers.security import change_security, log_in_by_token, recorded_groups
 from tests.simulation.scenes import acked, batch, founded, leader, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_a_failed_watcher_ends_only_its_own_client():

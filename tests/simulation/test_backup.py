@@ -21,7 +21,7 @@ from tests.simulation.helpers.compaction import (
 )
 from tests.simulation.scenes import acked, answer, founded, leader, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -8,7 +8,7 @@ from tests.simulation.helpers import queues as native
 from tests.simulation.helpers.amqp import with_queue
 from tests.simulation.scenes import founded, leader
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 JOBS = [b"bad", b"a", b"b", b"c"]
 

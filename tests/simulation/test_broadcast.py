@@ -17,7 +17,7 @@ from tests.simulation.helpers.broadcast import AUTO_DELETE, DURABLE, EXCLUSIVE, 
 from tests.simulation.helpers.costs import calls_in, calls_of
 from tests.simulation.scenes import founded
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 CELERY = {"x-message-ttl": 2000, "x-expires": 60_000}
 BODY = b"a heartbeat"

@@ -17,7 +17,7 @@ from quorumlog.node.containment import Containment
 from quorumlog.node.timers import Timers
 from tests.simulation.scenes import batch, leaders, produce
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SHARDS = 4
 TURN_SECONDS = 0.2

@@ -10,7 +10,7 @@ from quorumlog.node.broker.core.cluster.contact import ClusterContact
 from quorumlog.node.broker.leadership.slowness import Slowness
 from quorumlog.node.replica.copy_window import CopyWindow
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.sweep(quick=2)

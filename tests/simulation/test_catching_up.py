@@ -10,7 +10,7 @@ from quorumlog.node.storage.kv.keys import log_key
 from quorumlog.node.storage.log import view
 from tests.simulation.scenes import acked, batch, isolate, leader, others, produce, replica_of, values_on, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 VALUES = [b"%d" % number for number in range(20)]
 

@@ -16,7 +16,7 @@ from tests.simulation.helpers.amqp import with_queue
 from tests.simulation.helpers.amqp_methods import queue_delete
 from tests.simulation.scenes import with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def expect_violation(world, pattern):

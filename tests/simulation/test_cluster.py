@@ -16,7 +16,7 @@ from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import OPTION_WORK, Tally
 from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SEEDS = 16
 SECONDS = 12.0
@@ -27,7 +27,7 @@ def outcome_of(seed):
     return perform(Job(seed, seconds=SECONDS))
 
 
-@pytest.mark.sweep(quick=0)  # CI has `make sim-quick`, with new seeds
+@pytest.mark.sweep(quick=0)  # CI runs `make sim`, with new seeds
 @pytest.mark.parametrize("first", range(0, SEEDS, 4))
 def test_every_acknowledged_record_is_there_once_and_in_order_on_every_replica(first: int) -> None:
     tally = Tally()
@@ -55,6 +55,7 @@ def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> Non
 
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [1, 12])
+@pytest.mark.processes
 def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) -> None:
     here = outcome_of(seed).trace
     command = [sys.executable, "-m", "quorumlog.chaos.sim", "--seed", str(seed), "--seconds", str(SECONDS)]

@@ -41,7 +41,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize(("seed", "keys_max"), [(1, 1), (2, 7), (3, 1000)])

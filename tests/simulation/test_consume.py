@@ -24,7 +24,7 @@ from tests.simulation.consumers import (
 from tests.simulation.helpers.costs import calls_of
 from tests.simulation.scenes import isolate, leader, others, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -7,7 +7,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.consumers import Reader, change_queue, numbered, store, with_topic
 from tests.simulation.helpers.costs import calls_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 class ListReader(Reader):

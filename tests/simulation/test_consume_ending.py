@@ -10,7 +10,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.consumers import QUEUE, Reader, change_queue, describe, numbered, store, with_topic
 from tests.simulation.scenes import leader, others
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def alter(world, **policy):

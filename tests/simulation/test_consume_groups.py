@@ -12,7 +12,7 @@ from quorumlog.proto import messaging_pb2 as mp
 from tests.simulation.consumers import QUEUE, Reader, call, change_queue, coordinator, describe, store, with_topic
 from tests.simulation.helpers.security import change_security
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def dead_letters(world, count, **options):

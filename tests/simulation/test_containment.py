@@ -44,7 +44,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def stays_contained(world, caplog, seconds=20):

@@ -13,7 +13,7 @@ from quorumlog.node.coordination.view import CoordinationView, LeaderHint, NoCoo
 from quorumlog.raft import NodeId, Term
 from tests.simulation.scenes import founded, leader, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 class LyingCoordination:

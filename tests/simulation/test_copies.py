@@ -8,7 +8,7 @@ from quorumlog.node.replica.snapshots import StoredSnapshot
 from tests.simulation.helpers.dead_letters import delete_topic
 from tests.simulation.scenes import acked, batch, find_replica, leader, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 PARTITIONS = 6
 BATCH_BYTES = 200_000

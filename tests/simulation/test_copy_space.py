@@ -18,7 +18,7 @@ from tests.simulation.helpers.moving import (
 )
 from tests.simulation.scenes import acked, answer, batch, find_replica, leader, others, produce, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 FLOOR_BYTES = 10_000_000
 """The free disk space below which a node takes no copy of a partition."""

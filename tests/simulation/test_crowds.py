@@ -20,7 +20,7 @@ from quorumlog.proto.scram import from_salted_password
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.scenes import founded
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def shop(password):

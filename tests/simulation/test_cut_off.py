@@ -23,7 +23,7 @@ from tests.simulation.helpers.moving import decider
 from tests.simulation.scenes import answer, isolate, leader, others, with_topic
 from tests.simulation.share_client import ShareClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 NOTICED_SECONDS = CUT_OFF_SECONDS + 2
 T = [{"name": "t"}]

@@ -19,7 +19,7 @@ from tests.simulation.helpers.findings import find
 from tests.simulation.helpers.queues import SOURCE, Worker, call, send, stats, with_queue, work
 from tests.simulation.scenes import acked, founded, leader, produce, replica_of, values_on, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 BODIES = [b"%02d" % number for number in range(20)]
 FAN_OUT = {"x-dead-letter-exchange": "amq.fanout"}

@@ -13,6 +13,8 @@ from tests.simulation.helpers.held_messages import ack, churn, copies, freed, pe
 from tests.simulation.helpers.queues import Worker, call, small, stats, work  # noqa: F401
 from tests.simulation.scenes import founded, leader, others, restart
 
+pytestmark = pytest.mark.simulated
+
 
 def test_limits_and_a_delay_outlast_a_failover_and_a_restart():
     put(world := queue(max_running=2, rate="2/s"), *[record(b"x")] * 9)

@@ -24,7 +24,7 @@ from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import leader, restart, values_on, with_topic
 from tests.simulation.share_client import GROUP
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 ONE_ATTEMPT = {"x-queue-type": "quorum", "x-delivery-limit": 0}
 TWO_ATTEMPTS = EARLIEST | {shares.DELIVERY_LIMIT: "2"}

@@ -16,7 +16,7 @@ from quorumlog.node.storage.kv.keys import MetaRow, meta_key
 from quorumlog.raft import NO_NODE, HardState, Term
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 VALUES = [b"a", b"b", b"c"]
 

@@ -24,7 +24,7 @@ from tests.simulation.helpers.recovering import (
 )
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, others, produce, replica_of, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def moved_soon_after_birth() -> tuple[World, list[SimNode], list[SimNode]]:

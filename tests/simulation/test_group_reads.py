@@ -16,7 +16,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.murmur2 import partition_for_key
 from tests.simulation.scenes import answer, founded, isolate, leader, leaders, others
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 GROUP = "g"
 PARTITION = partition_for_key(GROUP.encode(), GROUPS_PARTITIONS)

@@ -18,7 +18,7 @@ from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import answer, leader, others, restart, with_topic
 from tests.simulation.share_client import ShareClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 LATEST, EARLIEST, NONE = -1, -2, -1
 

@@ -16,7 +16,7 @@ from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from tests.simulation.helpers.topics import delete_topic
 from tests.simulation.scenes import FAST, founded, leader, leaders
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 GROUP = "g"
 PARTITIONS = 6

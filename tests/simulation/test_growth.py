@@ -39,7 +39,7 @@ from tests.simulation.helpers.topics import controller, delete_topic
 from tests.simulation.scenes import answer, leader, with_topic
 from tests.simulation.visitors import Visitor
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 VISITORS_PER_ROUND = 6
 REPLICAS_PER_VISITOR = 5

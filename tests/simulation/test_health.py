@@ -19,7 +19,7 @@ from tests.simulation.helpers.scheduling import resolve, set_clocks, store
 from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import answer, founded, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 HOUR = 3600
 

@@ -38,7 +38,7 @@ from tests.simulation.helpers.scheduling import HOUR_MS, store
 from tests.simulation.helpers.transactions import Producer
 from tests.simulation.scenes import answer, fetch, fetched, founded, isolate, leader, others, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

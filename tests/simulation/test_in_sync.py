@@ -15,7 +15,7 @@ from quorumlog.node.broker.core.peers.outbox import Lane
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import acked, batch, find_replica, leader, others, produce, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 class Scene(World):

@@ -6,7 +6,7 @@ from quorumlog.node.listeners.kafka.metadata import LOST_BROKER_SECONDS
 from tests.simulation.helpers.kafka import listed, with_kafka
 from tests.simulation.scenes import isolate, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_a_dead_node_stays_listed_for_librdkafka_but_not_for_java():

@@ -7,7 +7,7 @@ from tests.simulation.helpers.kafka import with_kafka
 from tests.simulation.scenes import leader, others, replica_of, with_topic
 from tests.simulation.share_client import ShareClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_the_term_of_a_coordination_hint_is_not_given_as_an_epoch(monkeypatch):

@@ -10,7 +10,7 @@ from tests.simulation.helpers.kafka import with_kafka
 from tests.simulation.scenes import acked, batch, isolate, leader, others, produce, with_topic
 from tests.simulation.share_client import ShareClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_a_consumer_reads_from_its_rack_while_that_replica_can_serve_it(monkeypatch):

@@ -5,7 +5,7 @@ import pytest
 from quorumlog.node.storage.datadir.watermark import WATERMARK_NAME
 from tests.simulation.scenes import acked, batch, leader, others, produce, values_on, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize(

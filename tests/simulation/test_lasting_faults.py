@@ -15,7 +15,7 @@ from tests.simulation.helpers.links import WAYS, cut
 from tests.simulation.helpers.moving import decider, drain, group_of, reassign, settled, world_of, written
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def cluster_replica(world: World) -> Replica:

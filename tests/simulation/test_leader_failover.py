@@ -8,7 +8,7 @@ from quorumlog.node.broker.core.peers.liveness import SILENT_SECONDS
 from quorumlog.raft import Role
 from tests.simulation.scenes import acked, batch, find_replica, leader, leaders, others, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 PARTITIONS = 6
 

@@ -42,7 +42,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 KEYS = "abcdefghijklmnop"
 LAZY = {"cleanup.policy": "compact"}

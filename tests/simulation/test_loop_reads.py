@@ -16,7 +16,7 @@ from tests.simulation.helpers.leadership import behind
 from tests.simulation.helpers.stored_bytes import set_limit
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, values_on, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 DOCUMENTED = {"take_snapshot", "truncate", "repair_entries", "__init__", "start"}
 """The functions under which docs/contributors/storage.md lets the loop read."""

@@ -14,7 +14,7 @@ from tests.simulation.helpers.mirror import append, change, mirrored, sparse
 from tests.simulation.helpers.unread import commit, fill, log_start, pass_days
 from tests.simulation.scenes import founded, leader, others, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -15,7 +15,7 @@ from quorumlog.node.broker.core.peers import ticker
 from quorumlog.node.broker.core.peers.outbox import Lane, Packet
 from tests.simulation.scenes import founded, leaders, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 PARTITIONS = 100
 SCALE = 50

@@ -28,7 +28,7 @@ from quorumlog.proto.scram import hash_password
 from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import answer, isolate, others, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 CLIENTS = 4
 CREDENTIALS = hash_password(b"a long password")

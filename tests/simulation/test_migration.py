@@ -15,6 +15,8 @@ from tests.simulation.helpers.moving import decider
 from tests.simulation.helpers.recovering import recovered
 from tests.simulation.scenes import FAST, acked, answer, batch, leader, others, produce, values_on
 
+pytestmark = pytest.mark.simulated
+
 VALUES = [b"early", b"late"]
 
 

@@ -26,7 +26,7 @@ from tests.simulation.helpers.transactions import Producer, start
 from tests.simulation.helpers.unread import log_start, pass_days
 from tests.simulation.scenes import acked, answer, leader, others, produce, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -21,7 +21,7 @@ from tests.simulation.helpers.unread import at_coordinator, commit, log_start, p
 from tests.simulation.scenes import leader, replica_of, restart, with_topic
 from tests.simulation.share_client import GROUP
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 ONE_DAY = {"retention.ms": "86400000"}
 

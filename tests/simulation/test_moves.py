@@ -38,7 +38,7 @@ from tests.simulation.scenes import (
     values_on,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 BODIES = [b"%02d" % number for number in range(30)]
 SEEDS = pytest.mark.parametrize("seed", range(3))

@@ -34,7 +34,7 @@ from tests.simulation.helpers.moving import (
 )
 from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

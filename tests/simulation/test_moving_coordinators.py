@@ -11,7 +11,7 @@ from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import FAST, answer, leader
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def move(world: World, replicas: list[int]) -> None:

@@ -29,7 +29,7 @@ from tests.simulation.mqtt_client import (
 )
 from tests.simulation.scenes import answer, fetch, fetched, founded, isolate, others, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 DISCONNECT_WITH_WILL = b"\4"  # a reason code of DISCONNECT
 V3_IDENTIFIER_REJECTED = 2  # a code of CONNACK in MQTT 3

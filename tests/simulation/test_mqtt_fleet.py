@@ -22,7 +22,7 @@ from tests.simulation.mqtt_client import PacketTypes, disconnect_body, encode_pr
 from tests.simulation.mqtt_scene import limit_retained_memory, retained_record, subscribe_all
 from tests.simulation.scenes import leader, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 NEVER_EXPIRES = 0xFFFF_FFFF  # as a session's expiry interval
 

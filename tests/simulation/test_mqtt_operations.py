@@ -18,7 +18,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.mqtt_client import MqttClient, publish_packet
 from tests.simulation.scenes import founded
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_stalled_subscribers_do_not_fill_the_pool_and_lose_nothing(fleet):

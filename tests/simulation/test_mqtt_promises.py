@@ -14,7 +14,7 @@ from tests.simulation.mqtt_client import MqttClient, publish_packet
 from tests.simulation.mqtt_scene import subscribe_all, subscribe_packet
 from tests.simulation.scenes import others
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def numbers(count):

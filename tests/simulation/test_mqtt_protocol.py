@@ -18,7 +18,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.mqtt_client import encode_properties, publish_packet
 from tests.simulation.mqtt_scene import permit
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 BRIDGE = 0x80  # mosquitto adds this to the protocol level, to say that it is a broker
 

@@ -26,7 +26,7 @@ from tests.simulation.mqtt_client import publish_packet
 from tests.simulation.mqtt_scene import Fleet, retained_record
 from tests.simulation.scenes import leader, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 # `mqtt.retained` differs from the log on purpose: a subscriber's message shows which of the two was read.
 LOGS = {"mqtt.retained": [(b"a", b"copied")], "mqtt": [(b"a", b"logged"), (b"b", b"after the checkpoint")]}

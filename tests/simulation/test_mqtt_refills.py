@@ -4,6 +4,8 @@ import pytest
 
 from quorumlog.node.broker.mqtt import refills
 
+pytestmark = pytest.mark.simulated
+
 WINDOW = 20
 
 

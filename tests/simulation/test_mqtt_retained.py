@@ -17,7 +17,7 @@ from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.mqtt_scene import Fleet, limit_retained_memory, retained_record
 from tests.simulation.scenes import leader, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_large_payloads_stay_on_disk_and_outlive_the_log(fleet, monkeypatch):

@@ -24,7 +24,7 @@ from tests.simulation.mqtt_client import (
 from tests.simulation.mqtt_scene import permit
 from tests.simulation.scenes import others, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize("count", [3, 1500], ids=["listed", "scanned"])

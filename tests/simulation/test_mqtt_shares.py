@@ -13,7 +13,7 @@ from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def stats(fleet):

@@ -11,7 +11,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.scenes import others
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 WILL = Will(b"state", b"offline")
 

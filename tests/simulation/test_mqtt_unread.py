@@ -20,7 +20,7 @@ from tests.simulation.helpers.unread import DAY_SECONDS, commit, pass_days, set_
 from tests.simulation.mqtt_scene import subscribe_all
 from tests.simulation.scenes import fetch, fetched, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 MONTH = {"SessionExpiryInterval": 30 * DAY_SECONDS}
 RANDOM = "3f9a1c2e77d0"

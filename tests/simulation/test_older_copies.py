@@ -8,7 +8,7 @@ from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.storage.datadir.opened import NodeState
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, values_on, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def state_of(node: SimNode) -> NodeState | None:

@@ -8,7 +8,7 @@ from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.amqp import with_queue
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 PIECE = bytes(128 << 10)
 

@@ -13,7 +13,7 @@ from tests.simulation.helpers.scheduling import CANCELLED, HOUR_MS, call, send, 
 from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import acked, answer, leader, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 WRITE = {user: pb.Acl(principal=user, operation="write", resource_type="topic", name="t") for user in ("bank", "shop")}
 

@@ -9,7 +9,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import isolate, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 ANONYMOUS = RequestContext("grpc")
 

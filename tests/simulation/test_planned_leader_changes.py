@@ -17,7 +17,7 @@ from tests.simulation.helpers.queues import CONTEXT, Worker, send, transfer, wit
 from tests.simulation.scenes import acked, answer, founded, isolate, leader, others, produce, replica_of, restart
 from tests.simulation.share_client import ShareClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 JOBS = [b"%d" % number for number in range(300)]
 

@@ -10,6 +10,8 @@ from quorumlog.proto.internal_pb2 import Receipt
 from tests.simulation.helpers.stored_bytes import set_limit
 from tests.simulation.scenes import acked, answer, batch, leader, others, produce, with_topic
 
+pytestmark = pytest.mark.simulated
+
 DAY_MS = 86_400_000
 # Each reason, and the answer that it gives. The registered checks stand for those of mirrors, MQTT and queues.
 ORDER = {

@@ -32,7 +32,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def request_of(*values, request_id="id", topic="t", key=b""):

@@ -23,7 +23,7 @@ from tests.simulation.helpers.moving import decider, drain, group_of, hosts, rea
 from tests.simulation.helpers.recovering import recover
 from tests.simulation.scenes import FAST, answer, leader, leaders, others, replica_of, restart, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 FOLDER = "quarantine/0001-wiped"
 

@@ -17,7 +17,7 @@ from tests.simulation.helpers.costs import calls_of
 from tests.simulation.helpers.queues import call, stats, transfer
 from tests.simulation.scenes import acked, batch, founded, leader, produce, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_backlogs_whose_batches_exceed_the_cache_decode_each_job_about_once(monkeypatch):

@@ -16,7 +16,7 @@ from tests.simulation.helpers.scheduling import set_clocks
 from tests.simulation.helpers.topics import controller
 from tests.simulation.scenes import founded, leader, others, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def findings(world):

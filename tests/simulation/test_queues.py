@@ -27,7 +27,7 @@ from tests.simulation.scenes import (
     values_on,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

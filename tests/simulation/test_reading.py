@@ -18,7 +18,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_a_replica_that_hears_no_leader_sends_its_readers_to_another_one() -> None:

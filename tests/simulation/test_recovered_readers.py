@@ -22,7 +22,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize("position", [2, 3, 4])

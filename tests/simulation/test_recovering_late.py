@@ -8,7 +8,7 @@ from tests.simulation.helpers.moving import group_of, hosts, reassign, settled, 
 from tests.simulation.helpers.recovering import recover, recovered
 from tests.simulation.scenes import acked, batch, leader, others, produce, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def left_unawares(staying: int) -> tuple[World, SimNode]:

@@ -22,7 +22,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_the_later_of_two_recoveries_that_do_not_know_of_each_other_stands() -> None:

@@ -10,7 +10,7 @@ from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS
 from quorumlog.raft import NodeId, Role
 from tests.simulation.scenes import acked, batch, leader, others, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def waits_for(node: SimNode) -> str | None:

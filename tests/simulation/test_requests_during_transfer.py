@@ -11,7 +11,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import NodeId
 from tests.simulation.scenes import answer, batch, leader, others, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 REASSIGNED = pb.ReassignRequest(placements=[pb.PartitionPlacement(topic="t", partition=0, replicas=[1, 2])])
 REQUESTS: dict[str, Callable[[Broker, Callable[[Any], None]], None]] = {

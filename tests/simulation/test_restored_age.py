@@ -11,7 +11,7 @@ from tests.simulation.helpers.backup import ask, import_all, import_cluster
 from tests.simulation.helpers.unread import log_start, pass_days
 from tests.simulation.scenes import founded, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def restored_after(days, source, configs):

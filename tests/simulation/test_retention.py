@@ -31,7 +31,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 CONFIGS = {"retention.bytes": "4000", "max.message.bytes": "3000"}
 

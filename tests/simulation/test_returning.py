@@ -10,7 +10,7 @@ from quorumlog.raft import NodeId
 from tests.simulation.helpers.moving import decider, group_of, reassign, settled, world_of
 from tests.simulation.scenes import acked, batch, leader, produce, replica_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def taken_back() -> tuple[World, SimNode, SimNode, SimNode]:

@@ -40,7 +40,7 @@ ACTS_AT_ONCE = """
 FURTHER_CHECKS = "describe_exchange consume_exchange handle_any_timer route_to_any_topic alter_queue_tags share_session"
 """Operations without a wait of their own: other requests check them on the way."""
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 TOPIC = {"topic": "t"}
 QUEUE = {"queue": "t"}

@@ -11,7 +11,7 @@ from tests.simulation.amqp_client import AmqpClient
 from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import founded
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_the_first_report_on_many_teams_is_complete_or_says_that_it_is_not(monkeypatch):

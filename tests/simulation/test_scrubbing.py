@@ -16,7 +16,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.disks import RECORDS, flip
 from tests.simulation.scenes import FAST, acked, batch, leader, others, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 OFTEN = replace(FAST, scrub_period_seconds=2.0)
 

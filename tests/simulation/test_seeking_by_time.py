@@ -10,7 +10,7 @@ from tests.node.broker.lone_broker import batch
 from tests.simulation.helpers.disks import flip
 from tests.simulation.scenes import acked, answer, isolate, leader, produce, replica_of, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 FUTURE_MS = 10**15
 """A wrong timestamp, far ahead of all others."""

@@ -29,7 +29,7 @@ from tests.simulation.helpers.unread import HOUR_SECONDS, RETENTION_SECONDS, com
 from tests.simulation.scenes import answer, leader, leaders, others, replica_of, restart
 from tests.simulation.share_client import ShareClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 AS_KAFKA = {"gaps": pb.GAP_READ_ON, "skips_lost": True, "waits_for_archive": True}
 CACHE_BYTES = 8 << 10

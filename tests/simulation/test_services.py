@@ -11,7 +11,7 @@ from quorumlog.raft import EntryKind
 from tests.simulation.helpers.leadership import transfer
 from tests.simulation.scenes import answer, isolate, leader, others, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 class Terms(Service):

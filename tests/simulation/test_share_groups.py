@@ -40,7 +40,7 @@ from tests.simulation.helpers.security import change_security
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, restart, values_on, with_topic
 from tests.simulation.share_client import GROUP, ShareClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -6,7 +6,7 @@ from quorumlog.node.storage.kv.interface import Pressure
 from tests.simulation.helpers.links import under_load
 from tests.simulation.scenes import leader, others, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def loaded():

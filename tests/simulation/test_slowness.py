@@ -13,7 +13,7 @@ from tests.simulation.helpers.disks import lose_database
 from tests.simulation.helpers.links import under_load
 from tests.simulation.scenes import acked, answer, batch, leader, leaders, others, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 BATCH_SIZE_BYTES = 9000
 BATCHES_PER_SECOND = 1.5

@@ -15,7 +15,7 @@ from tests.simulation.helpers.costs import calls_of
 from tests.simulation.helpers.queues import SOURCE, Worker, call, transfer, with_queue, work
 from tests.simulation.scenes import FAST, acked, founded, leader, produce
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 ROW_BYTES = 240
 

@@ -13,7 +13,7 @@ from tests.simulation.helpers.disks import fail, on_disk
 from tests.simulation.helpers.stored_bytes import set_limit, totals, write
 from tests.simulation.scenes import founded, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 MEMORY_BYTES = 256 << 10
 BODIES = [(b"%d" % number).ljust(20_000) for number in range(60)]

@@ -13,7 +13,7 @@ from tests.simulation.helpers.scheduling import HOUR_MS, resolve, send, store, v
 from tests.simulation.helpers.stored_bytes import set_limit, totals, write
 from tests.simulation.scenes import acked, answer, leader, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize("seed", range(2))

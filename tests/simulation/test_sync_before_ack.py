@@ -6,7 +6,7 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from tests.simulation.scenes import FAST, acked, answer, batch, founded, leader, others, produce, values_on, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -17,6 +17,8 @@ from quorumlog.proto.internal_pb2 import TokenUse
 from tests.simulation.helpers.security import log_in_by_token, recorded_groups
 from tests.simulation.scenes import restart, with_topic
 
+pytestmark = pytest.mark.simulated
+
 
 @pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("seed", range(10))

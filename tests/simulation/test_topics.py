@@ -29,7 +29,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_a_leader_that_was_deposed_does_not_say_which_topics_and_nodes_there_are() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from dev.bench.costs import TRAFFIC, costs
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 BOUNDS = {
     "100 records/s, 1 partition": {"entries": 1, "messages": 4.2, "syncs": 3.05},

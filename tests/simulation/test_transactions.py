@@ -29,7 +29,7 @@ from tests.simulation.scenes import (
     with_topic,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def cluster(id_retention=3600, **configs):

@@ -11,7 +11,7 @@ from tests.simulation.helpers.leadership import transfer
 from tests.simulation.helpers.moving import decider, group_of, reassign, settled, world_of
 from tests.simulation.scenes import FAST, acked, answer, batch, isolate, leader, others, produce, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 ELECTION_SECONDS = 10 * FAST.tick_seconds
 

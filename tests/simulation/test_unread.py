@@ -18,7 +18,7 @@ from tests.simulation.helpers.queues import Worker, transfer, with_queue, work
 from tests.simulation.helpers.unread import at_coordinator, commit, delete_group, fill, log_start, pass_days
 from tests.simulation.scenes import founded, leader, replica_of, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path

@@ -46,7 +46,7 @@ from tests.simulation.helpers.unread import (
 from tests.simulation.permission_scene import ROLES
 from tests.simulation.scenes import answer, batch, founded, leader, others, produce, replica_of, restart, with_topic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 RANDOM = "report-3f2b8c1e-9d4a-4e6f-8a7b-5c0d1e2f3a4b"
 AWAY_SECONDS = RETENTION_SECONDS + 2

@@ -32,7 +32,7 @@ from tests.simulation.helpers.unread import pass_days, stored_offsets
 from tests.simulation.mqtt_client import MqttClient
 from tests.simulation.scenes import FAST, founded, leader, others, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 KINDS = (*reader_kinds.KINDS, ClassicGroup, ConsumerProtocolGroup, StuckGroup)
 THROW_AWAY_KINDS = [kind for kind in KINDS if kind.may_be_throw_away and kind not in (StuckGroup, GroupOnTombstones)]

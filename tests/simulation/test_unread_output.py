@@ -8,7 +8,7 @@ from quorumlog.node.listeners.amqp.codec import Method
 from tests.simulation.helpers.broadcast import Sender, Subscriber, one_node
 from tests.simulation.helpers.disks import fail, on_disk
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 POOL_BYTES = 16 << 20
 BODIES = [random.Random(seed).randbytes(1_000_000) for seed in range(2)]

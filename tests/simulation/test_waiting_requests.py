@@ -30,7 +30,7 @@ from tests.simulation.permission_scene import Scene
 from tests.simulation.scenes import acked, answer, batch, isolate, leader, produce, values_on
 from tests.simulation.share_client import GROUP
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from quorumlog.node.storage.kv.keys import group_range
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.scenes import acked, batch, founded, leader, produce, replica_of, restart
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 PARTITIONS = 8
 

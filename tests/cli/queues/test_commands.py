@@ -7,7 +7,7 @@ import pytest
 from tests.client.queues.jobs import dead_letters, send
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_exit_codes_settle_the_messages(run, client, tmp_path):

@@ -20,6 +20,8 @@ from tests.client.queues.jobs import errors, send
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 HERE = Path(__file__).parent
 TRACED = """
 from opentelemetry import trace

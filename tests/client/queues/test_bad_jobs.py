@@ -15,7 +15,7 @@ import quorumlog
 from quorumlog.cli import main as cli
 from tests.client.queues.jobs import dead_letters, errors, send, take
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def in_job_block(cluster, client, name, error):

@@ -8,7 +8,7 @@ import pytest
 
 import quorumlog.aio
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 async def cancel_others():

@@ -14,7 +14,7 @@ from quorumlog.tools.forms.records import exported_record
 from tests.client.queues.jobs import dead_letters
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def fill(client, name, count, **options):

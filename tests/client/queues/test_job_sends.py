@@ -21,6 +21,8 @@ import quorumlog.aio
 from tests.client.send_target import SendTarget
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 OTHER_WAYS = "threads", "with", "asyncio run", "asyncio with"
 
 

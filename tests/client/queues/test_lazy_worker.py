@@ -9,7 +9,7 @@ import quorumlog
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_it_waits_until_it_is_stopped_or_the_cluster_answers():

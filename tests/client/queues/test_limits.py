@@ -8,6 +8,8 @@ import quorumlog
 from quorumlog.cli.main import main
 from tests.harness.cluster import Cluster
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(scope="module")
 def cluster():

@@ -16,7 +16,7 @@ from quorumlog.cli.main import main
 from quorumlog.testing import LocalCluster
 from tests.harness.waiting import until_async
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @contextmanager

@@ -11,6 +11,8 @@ import pytest
 from quorumlog.util import signals
 from tests.client.queues.jobs import send
 
+pytestmark = pytest.mark.processes
+
 CONSUMERS = "consumer", "async consumer"
 WORKERS = "worker", "async worker", "worker thread"
 HANDLERS = "work", "work --processes 1"

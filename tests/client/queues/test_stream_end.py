@@ -4,10 +4,13 @@ import asyncio
 from unittest.mock import Mock
 
 import grpc
+import pytest
 
 from quorumlog.node.listeners.grpc import queues_service
 from quorumlog.node.listeners.grpc.service import Outgoing
 from quorumlog.proto import client_pb2 as pb
+
+pytestmark = pytest.mark.processes
 
 LAST = [pb.WorkResponse(deliveries={"attempts": [1]}), pb.WorkResponse(error={"code": pb.NOT_LEADER})]
 

@@ -14,7 +14,7 @@ import pytest
 import quorumlog
 from quorumlog.cli.main import main
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def read(client, topic, count):

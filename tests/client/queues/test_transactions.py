@@ -13,7 +13,7 @@ from quorumlog import DeliveryFailed, Fenced, InvalidRequest, TimedOut, Transact
 from quorumlog.cli.main import main
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def topic(client, *values, **options):

@@ -11,7 +11,7 @@ from quorumlog.core.queues.session import WorkSession
 from tests.client.queues.jobs import dead_letters, send, take
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.mark.main_path

@@ -18,6 +18,8 @@ from quorumlog.aio.sql.drivers import database_of, resolved
 from tests.client.sql.helpers import RECORD, records
 from tests.client.sql.libraries import LIBRARIES, SQLITE
 
+pytestmark = pytest.mark.processes
+
 AWKWARD = "'); drop table quorumlog_outbox; -- %s :id ? $1 {now} é"
 
 

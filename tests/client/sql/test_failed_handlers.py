@@ -17,6 +17,8 @@ from quorumlog.aio.sql.drivers import database_of, resolved
 from tests.client.sql.helpers import RECORD, path_of
 from tests.client.sql.libraries import LIBRARIES
 
+pytestmark = pytest.mark.processes
+
 on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 
 

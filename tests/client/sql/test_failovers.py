@@ -23,7 +23,7 @@ from tests.client.sql.helpers import gauges_of, on_servers, open_url, relaying, 
 from tests.client.sql.libraries import LIBRARIES
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 on_postgresql = pytest.mark.parametrize("url", ["postgresql"], indirect=True)
 RELAY = "quorumlog.aio.sql.relaying"
 

@@ -5,6 +5,8 @@ from sqlalchemy.exc import ProgrammingError
 
 from quorumlog.aio.sql.failures import code_of, is_mistake, is_outage
 
+pytestmark = pytest.mark.processes
+
 
 def of_pg8000(state):
     return Exception({"S": "ERROR", "C": state, "M": "text"})

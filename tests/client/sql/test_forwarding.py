@@ -7,6 +7,8 @@ from quorumlog.sql import first_time
 from tests.client.sql.helpers import records
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 VALUES = [b"debit", b"credit", b"credit"]
 
 

@@ -15,6 +15,8 @@ from tests.harness.cluster import Cluster
 from tests.harness.forking import ForkedProcess
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 COMMANDS = {
     "web": "services.py",
     "relay": "outbox relay shop --connect services:connect --batch-size 5",

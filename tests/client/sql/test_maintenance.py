@@ -8,7 +8,7 @@ import pytest
 
 from quorumlog import sql
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("url", ["mysql"], indirect=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.parametrize("url", ["mysql"], indirect=True)]
 GUIDE = Path(__file__).parents[3] / "docs/applications/outbox.md"
 
 

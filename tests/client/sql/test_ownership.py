@@ -17,6 +17,8 @@ from quorumlog.sql import create_tables, relay, status
 from tests.client.sql.helpers import on_servers, on_sqlite, open_url, relaying, send_all, values
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def connect_other(tmp_path):

@@ -21,6 +21,8 @@ from tests.client.sql.helpers import gauges_of, on_sqlite, path_of, records, rel
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 
 @on_sqlite
 @pytest.mark.parametrize("fault", ["lost commit", "lost answer", "takeover", "takeover under another name"])

@@ -8,6 +8,8 @@ from quorumlog.aio.sql.store import Store
 from quorumlog.sql import relay, resend
 from tests.client.sql.helpers import records, send, send_all, values
 
+pytestmark = pytest.mark.processes
+
 
 def test_kept_rows_are_sent_again_unchanged_and_before_waiting_ones(db, connect, client, topic):
     def run(**options):

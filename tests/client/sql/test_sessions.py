@@ -14,6 +14,8 @@ from quorumlog.sql import Outbox, first_time, relay, status
 from tests.client.sql.helpers import values
 from tests.client.sql.libraries import engine, orm_engine
 
+pytestmark = pytest.mark.processes
+
 on_sqlite = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
 
 

@@ -10,6 +10,8 @@ import pytest
 from dev.docs.markdown import FENCE, ROOT
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 SHOP = ROOT / "examples/shop"
 
 

@@ -17,7 +17,7 @@ from quorumlog.cli.main import main
 from tests.client.sql.helpers import on_servers, open_url, send, send_all, user_with, values
 from tests.client.sql.libraries import LIBRARIES, engine, orm_engine
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 on_mysql = pytest.mark.parametrize("url", ["mysql"], indirect=True)
 on_postgresql = pytest.mark.parametrize("url", ["postgresql"], indirect=True)
 RECORD = Record("orders", 0, 7, 1.5, None, b"", (), 1)

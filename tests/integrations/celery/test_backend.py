@@ -17,7 +17,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.waiting import WAIT, until
 from tests.integrations.celery.shop import WORKER, connect
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 ROLE = "--role admin --any /shop/* --any shop.*"
 

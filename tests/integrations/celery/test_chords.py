@@ -23,7 +23,7 @@ from tests.harness.waiting import WAIT
 from tests.integrations.celery.helpers import chord_body_of, new_chord, take_bodies
 from tests.integrations.celery.shop import WORKER
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class Killed(BaseException):

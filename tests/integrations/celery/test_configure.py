@@ -11,6 +11,8 @@ from celery.exceptions import ImproperlyConfigured
 from quorumlog.celery import configure
 from tests.integrations.celery.shop import add
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def app():

@@ -21,7 +21,7 @@ from tests.harness.waiting import WAIT, until
 from tests.integrations.celery.helpers import chord_body_of, lines, new_chord, take_bodies
 from tests.integrations.celery.shop import WORKER
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
 
 HOUR_MS = 3_600_000
 EXPIRES_IN_AN_HOUR = {"result_expires": 3600}

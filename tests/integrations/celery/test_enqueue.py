@@ -15,7 +15,7 @@ from quorumlog.sql import relay, status
 from tests.harness.waiting import WAIT, until
 from tests.integrations.celery.shop import WORKER, connect
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def canvases(app):

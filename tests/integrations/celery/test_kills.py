@@ -11,6 +11,8 @@ from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.integrations.celery.shop import WORKER
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture
 def cluster():

@@ -19,7 +19,7 @@ from tests.harness.waiting import WAIT, until
 from tests.integrations.celery.helpers import lines
 from tests.integrations.celery.shop import WORKER, create_app
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
 
 POOLS = ["gevent", "threads", "prefork", "solo"]
 

@@ -25,7 +25,7 @@ from tests.client.sql.postgres import Postgres
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 ALIASES = ("default", "postgres", "pooled", "mariadb")
 
 

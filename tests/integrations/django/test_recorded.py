@@ -11,6 +11,8 @@ from tests.client.sql.postgres import Postgres, programs
 from tests.compat.release import HERE
 from tests.harness.cluster import Cluster
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("archive", sorted(HERE.glob("recorded/sql-*")), ids=lambda path: path.name)

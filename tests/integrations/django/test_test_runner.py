@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.processes
+
 SETTINGS = """
 INSTALLED_APPS = ["quorumlog.django"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "TEST": {"MIGRATE": False}}}

@@ -16,7 +16,7 @@ from quorumlog.testing import LocalCluster
 from tests.harness.waiting import WAIT, until
 from tests.node.mqtt.clients import Device
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

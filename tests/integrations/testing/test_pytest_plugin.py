@@ -12,7 +12,7 @@ import quorumlog
 from tests.harness.fake_cluster import FakeCluster
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quorumlog_client):

@@ -19,7 +19,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.node import NodeProcess
 from tests.harness.refusals import error_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 TOPIC = "bad-requests"
 FUTURE_FIELD = b"\xfa\x3e\x03new"

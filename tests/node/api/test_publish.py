@@ -8,7 +8,7 @@ from quorumlog.proto.messaging_pb2_grpc import MessagingServiceStub
 from tests.harness.streams import consuming
 from tests.harness.waiting import WAIT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 Code = grpc.StatusCode
 

@@ -22,7 +22,7 @@ from tests.node.listeners.kafka.batches import batch_of, fetch_fields, produce_f
 from tests.node.listeners.kafka.cluster import KafkaCluster, fresh
 from tests.node.listeners.kafka.wire import Wire
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 LARGE = b"x" * 50_000
 

@@ -18,7 +18,7 @@ from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT, until
 from tests.node.listeners.kafka.cluster import LOG, fresh
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SIZE_LIMIT = 2000
 APPEND_TIME = {"message.timestamp.type": "LogAppendTime"}

@@ -10,7 +10,7 @@ from tests.harness.node import NodeProcess
 from tests.harness.refusals import error_of
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def init(node: NodeProcess, addresses: Mapping[int, str], cluster_id: bytes = b"") -> pb.InitClusterResponse:

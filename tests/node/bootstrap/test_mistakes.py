@@ -6,7 +6,7 @@ from tests.harness.cluster import MakeCluster
 from tests.harness.programs import quorumlog
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 AHEAD = """
 import runpy, time

@@ -15,6 +15,8 @@ from quorumlog.node.config.settings import NodeConfig
 from quorumlog.node.config.sources import load_config, misspelt_in
 from quorumlog.node.errors import ConfigError
 
+pytestmark = pytest.mark.processes
+
 GOOD = """
 node_id = 1
 data = "data"

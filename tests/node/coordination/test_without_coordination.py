@@ -8,7 +8,7 @@ from quorumlog import aio
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.stream import Stream, check_everywhere
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PARTITIONS = 3
 SOME = 50

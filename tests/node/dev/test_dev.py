@@ -22,7 +22,7 @@ from tests.harness.programs import runs
 from tests.harness.waiting import until
 from tests.node.listeners.kafka.wire import Wire
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 NODE_LINE = re.compile(r"node (\d) pid (\d+) (127\.0\.0\.1:\d+)")
 LINE_SECONDS = 60.0

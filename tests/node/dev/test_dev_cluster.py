@@ -13,7 +13,7 @@ import quorumlog
 from quorumlog.testing.cluster import DevCluster, DevClusterFailed
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SECONDS = 60.0
 

@@ -7,7 +7,7 @@ from quorumlog.node.storage.datadir.database import DATABASE_NAME
 from quorumlog.node.storage.datadir.votes import VOTES_NAME
 from quorumlog.testing.cluster import DevCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 MACOS = """
 import fcntl, os, pathlib, socket, sys

@@ -13,6 +13,8 @@ from quorumlog.node.dev import ports as dev_ports
 from quorumlog.node.errors import NodeError
 from tests.harness.ports import free_dev_port, free_ports
 
+pytestmark = pytest.mark.processes
+
 
 def test_a_worker_that_replaces_a_crashed_one_has_ports(monkeypatch):
     crash = "import os, tests.harness.ports as ports; print(*ports.free_ports(1), flush=True); os._exit(0)"

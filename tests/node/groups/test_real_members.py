@@ -16,7 +16,7 @@ from quorumlog.errors import GroupNotEmpty, UnknownGroup, UnknownPartition
 from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PARTITIONS = 6
 SOME = 40

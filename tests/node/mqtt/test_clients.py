@@ -16,7 +16,7 @@ from tests.harness.waiting import WAIT
 from tests.node.listeners.kafka.cluster import KafkaCluster
 from tests.node.mqtt.clients import Device
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

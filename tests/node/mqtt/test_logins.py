@@ -27,7 +27,7 @@ from tests.harness.ports import free_ports
 from tests.harness.programs import Program
 from tests.harness.waiting import WAIT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 LOGIN = b"app", b"long enough secret"
 

@@ -14,7 +14,7 @@ from tests.harness.ports import free_ports
 from tests.harness.waiting import WAIT, until
 from tests.node.mqtt.clients import Device
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 CONNECTIONS = 16
 
 

@@ -8,7 +8,7 @@ from dev.bench.memory import probe, running_site
 from quorumlog.chaos.sim.clients.kafka.client import request
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 CONNECTIONS = 200
 LEFT_BYTES_MAX = 12_000
 """For each connection. OpenSSL's state takes about 30 kB."""

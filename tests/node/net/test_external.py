@@ -17,7 +17,7 @@ from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 from tests.node.security.callers import http_status
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def addresses(count):

@@ -30,6 +30,7 @@ ALWAYS_ALONE = ("unfinished-messages", "pipelined-produce", "unread-fetches", "u
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.processes,
     pytest.mark.skipif(sys.platform != "linux", reason="needs /proc"),
     pytest.mark.timeout(900),
 ]

@@ -24,7 +24,7 @@ from tests.harness.refusals import error_of
 from tests.harness.waiting import until
 from tests.node.net.hostile_client import LOG, NOISE, PEER, produce, wire, with_headers
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 TIGHT: dict[str, object] = {
     "memory_bytes": 512 << 20,

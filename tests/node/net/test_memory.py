@@ -24,6 +24,8 @@ from quorumlog.proto import client_pb2 as pb
 from tests.node.broker.lone_broker import batch
 from tests.node.listeners.grpc.calls import Call, Host
 
+pytestmark = pytest.mark.processes
+
 LIMIT = 64 << 20
 
 

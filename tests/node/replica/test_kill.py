@@ -15,7 +15,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.stream import Stream, check_everywhere
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PARTITIONS = 3
 SOME = 50

@@ -10,7 +10,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.harness.cluster import Cluster, MakeCluster
 from tests.harness.node import NodeProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 HELD_SECONDS = 1.5
 """How long the acknowledgement is waited for in vain; many times as long as it takes otherwise."""

@@ -13,7 +13,7 @@ from quorumlog.cli.main import main
 from tests.harness.node import NodeProcess
 from tests.harness.waiting import WAIT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_sighup_reopens_the_audit_log_and_reloads_certificates(tmp_path):

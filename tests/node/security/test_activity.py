@@ -8,7 +8,7 @@ from quorumlog.errors import NotAuthorized
 from quorumlog.proto.activity_pb2 import ActivityRequest
 from tests.harness.waiting import WAIT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def ask(client, kind, **filters):

@@ -17,7 +17,7 @@ from tests.node.listeners.kafka.cluster import fresh
 from tests.node.security.callers import audited, connect_from, http_status
 from tests.node.security.site import PASSWORD, Site
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PROXY, STRANGER = "127.0.0.9", "127.0.0.5"
 V1 = b"PROXY TCP4 192.0.2.7 192.0.2.1 4000 9092\r\n"

@@ -21,7 +21,7 @@ from tests.harness.waiting import WAIT, until
 from tests.node.listeners.kafka.cluster import fresh
 from tests.node.security.site import PASSWORD, acl_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SECTION = (ROOT / "docs/messaging/archive.md").read_text().partition("\n## Permissions\n")[2].partition("\n## ")[0]
 # The section's four `quorumlog acl add` commands, in their order.

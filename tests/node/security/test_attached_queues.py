@@ -10,7 +10,7 @@ from tests.node.listeners.kafka.cluster import fresh
 from tests.node.security.site import acl_of
 from tests.node.security.teams import send, team
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def group_queue(site, user, group, topic, **policy):

@@ -13,7 +13,7 @@ from tests.harness.collector import Scrape
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def audit_codes(node):

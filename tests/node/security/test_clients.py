@@ -21,7 +21,7 @@ from tests.node.listeners.kafka.cluster import fresh
 from tests.node.listeners.kafka.wire import Wire, framed
 from tests.node.security.site import PASSWORD, acl_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def with_roles(site, prefix, *roles):

@@ -23,7 +23,7 @@ from tests.harness.waiting import until
 from tests.node.listeners.kafka.wire import Wire
 from tests.node.mqtt.clients import Device
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CLUSTER, SIGN_ON = "docs/cluster/cluster.md", "docs/security/single-sign-on.md"
 PASSWORD = "first password"

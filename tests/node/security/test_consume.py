@@ -9,7 +9,7 @@ from tests.harness.waiting import until
 from tests.node.listeners.kafka.cluster import fresh
 from tests.node.security.site import PASSWORD, acl_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.mark.parametrize("lost", ["group", "topic"])

@@ -9,6 +9,8 @@ from quorumlog.archive.disk import DiskStore
 from quorumlog.cli.main import main
 from tests.harness.cluster import Cluster
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.slow
 def test_a_copy_into_a_more_open_cluster_needs_confirming(tmp_path, monkeypatch, capsys):

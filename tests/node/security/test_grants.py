@@ -19,6 +19,8 @@ from quorumlog.proto.internal_pb2 import ChangeSecurity, ClusterSnapshot
 from quorumlog.tools.backup.plan import settings
 from tests.node.security.site import CREDENTIALS, acl_of
 
+pytestmark = pytest.mark.processes
+
 LONG_VHOST = "/" * 255
 
 

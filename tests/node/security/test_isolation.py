@@ -24,7 +24,7 @@ from tests.harness.waiting import WAIT, until
 from tests.node.security.operations import AMQP, GRPC, KAFKA, kafka_version, leaves
 from tests.node.security.site import METHODS, PASSWORD, Site
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
 
 SEED = int(os.environ.get("TEAMS_SEED", "1"))
 ROUNDS = 3

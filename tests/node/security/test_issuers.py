@@ -13,6 +13,8 @@ from quorumlog.node.errors import ConfigError
 from quorumlog.node.security.tokens import TokenInvalid, signing_keys, verify
 from tests.node.security.oidc import curve_key
 
+pytestmark = pytest.mark.processes
+
 GUIDE = (Path(__file__).parents[3] / "docs/security/identity-providers.md").read_text()
 SETTINGS = dict(re.findall(r"^## (\w+).*?```toml\n(.*?)```", GUIDE, re.DOTALL | re.MULTILINE))
 NODE = 'node_id = 1\ndata = "data"\nclient_address = "127.0.0.1:1"\npeer_address = "127.0.0.1:2"\n'

@@ -6,7 +6,7 @@ import pytest
 from tests.node.listeners.kafka.cluster import fresh
 from tests.node.security.teams import send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_a_preview_names_only_what_its_user_may_describe(site):

@@ -20,7 +20,7 @@ from tests.node.security.operations import AMQP, GRPC, KAFKA, TO_CONNECT, VIEW, 
 from tests.node.security.site import METHODS, PASSWORD
 from tests.tidy.sources import SOURCES, calls
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PUBLIC = {"Hello", "WhoAmI", "ApiVersions", "SaslHandshake", "SaslAuthenticate"}
 # These filter instead of refusing: what only a permitted caller sees.

@@ -17,7 +17,7 @@ from tests.node.security.rabbitmq_table import check_table, declare, is_allowed
 from tests.node.security.site import PASSWORD, acl_of
 from tests.tools.definitions.sample import user as hashed_user
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 EVERYTHING = dict.fromkeys(("configure", "write", "read"), ".*")
 STREAM = {"x-queue-type": "stream"}
 

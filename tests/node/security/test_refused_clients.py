@@ -18,7 +18,7 @@ from tests.node.listeners.kafka.batches import batch_of, produce, produce_fields
 from tests.node.listeners.kafka.wire import Wire
 from tests.node.security.site import PASSWORD, Site
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

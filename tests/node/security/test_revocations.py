@@ -13,6 +13,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import encode_table
 from quorumlog.proto.internal_pb2 import ChangeAmqp, ChangeSecurity
 
+pytestmark = pytest.mark.processes
+
 
 def sharing_an_exchange(count, exchange):
     catalogue, put = Catalogue(), pb.AmqpTopology()

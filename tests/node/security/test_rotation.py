@@ -22,6 +22,8 @@ from tests.node.listeners.kafka.wire import Wire
 from tests.node.security.callers import audited, http_status
 from tests.node.security.site import PASSWORD
 
+pytestmark = pytest.mark.processes
+
 
 def by_grpc(site, user, password):
     try:

@@ -18,6 +18,8 @@ from quorumlog.proto.internal_pb2 import ClusterCommand, Founding
 from quorumlog.proto.scram import from_salted_password
 from tests.node.security.site import CREDENTIALS, acl_of
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.mark.parametrize(
     ("acls", "question", "allowed"),

@@ -28,7 +28,7 @@ from tests.node.security.logins import is_accepted, ports
 from tests.node.security.oidc import HOST, SECRET, Key, TokenSite, forged, running_provider, sasl
 from tests.node.security.site import PASSWORD, acl_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 SHORT = 5
 
 

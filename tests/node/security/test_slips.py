@@ -10,7 +10,7 @@ from quorumlog.common.acls import Acl
 from tests.console.web import Http, console_address
 from tests.node.security.site import PASSWORD
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from tests.node.listeners.kafka.cluster import fresh
 from tests.node.listeners.kafka.wire import Wire
 from tests.node.security.site import PASSWORD
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 POLICY_VIOLATION = 44
 

@@ -21,7 +21,7 @@ from tests.node.listeners.kafka.cluster import fresh
 from tests.node.security.site import PASSWORD, Site, acl_of
 from tests.node.security.teams import send, team
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 DLX, KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
 

@@ -20,6 +20,8 @@ from tests.harness.waiting import WAIT
 from tests.node.security.oidc import CONFIG, curve_key
 from tests.node.tls.company import Company
 
+pytestmark = pytest.mark.processes
+
 
 class Documents(BaseHTTPRequestHandler):
     def do_GET(self):

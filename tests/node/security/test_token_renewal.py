@@ -17,7 +17,7 @@ from tests.harness.waiting import WAIT, until
 from tests.node.listeners.kafka.cluster import LOG, fresh
 from tests.node.security.oidc import Key, TokenSite, running_provider
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 LIFETIME = 4
 BURST, PAUSE = 50, 0.5
 

@@ -22,7 +22,7 @@ from tests.node.security.logins import is_accepted, ports
 from tests.node.security.oidc import TokenSite, curve_key
 from tests.node.security.site import PASSWORD, acl_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 PEOPLE, PODS, JOBS = curve_key(), curve_key(), curve_key()
 
 

@@ -38,6 +38,8 @@ from quorumlog.tools.diagnosis.oidc import oidc_findings
 from tests.node.security.oidc import CONFIG, ISSUER, Key, curve_key, forged
 from tests.node.security.site import acl_of
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(scope="module")
 def key():

@@ -8,6 +8,8 @@ import pytest
 from quorumlog.node.setup.archive_keys import read_keys
 from quorumlog.node.setup.host.machine import SetupFailed
 
+pytestmark = pytest.mark.processes
+
 KEYS = {"AWS_ACCESS_KEY_ID": "reader", "AWS_SECRET_ACCESS_KEY": "se/cr+et"}
 
 

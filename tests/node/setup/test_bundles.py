@@ -26,6 +26,8 @@ from quorumlog.node.setup.plan import PORTS
 from tests.harness.unreadable import fail_stat
 from tests.node.tls.pki import YEAR, Pki, trust
 
+pytestmark = pytest.mark.processes
+
 WHEEL = "quorumlog-1.0-py3-none-any.whl"
 each_installer = pytest.mark.parametrize(
     "program", ["prod/127.0.0.1.pyz", ROOT / "deploy/quorumlog-host"], ids=["bundle", "clone"]

@@ -7,6 +7,8 @@ import pytest
 from quorumlog.node.setup.host.dependencies import Dependencies, SoftwareChoice
 from tests.node.setup.machines import borrow_packages, create_environment, use_no_index
 
+pytestmark = pytest.mark.processes
+
 
 def write_wheel(folder, package, version, requires="", tested=""):
     """Write a wheel without code. `requires` are lines of its metadata, and `tested` is its list of tested versions."""

@@ -23,7 +23,7 @@ from tests.harness.waiting import WAIT
 from tests.node.setup.console import console_status
 from tests.node.setup.steps import administrator, assert_record_is_kept, copy_releases, write_record
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(500)]
 UNIT = "quorumlog.service"
 
 

@@ -8,6 +8,8 @@ from quorumlog.node.setup.members import Membership, correct, membership_in
 from quorumlog.node.setup.plan import Host, Plan
 from quorumlog.proto import client_pb2 as pb
 
+pytestmark = pytest.mark.processes
+
 
 def cluster(addresses, removed=(), *, is_from_leader=True):
     """What a cluster says of itself. `addresses` are those of its members, by node id."""

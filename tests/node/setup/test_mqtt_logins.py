@@ -10,7 +10,7 @@ from quorumlog.cli.main import main
 from quorumlog.node.setup.plan import PORTS
 from tests.node.mqtt.clients import Device
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def answer_to(*, user=None, password=None, certificate=None):

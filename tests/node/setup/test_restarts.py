@@ -6,6 +6,8 @@ from quorumlog.node.setup.host import readiness
 from quorumlog.node.setup.host.machine import Machine
 from quorumlog.node.setup.host.nodes import Node
 
+pytestmark = pytest.mark.processes
+
 
 class Restarting(Machine):
     """Its unit waits for an automatic restart. Each look shows the next of `counts` as NRestarts."""

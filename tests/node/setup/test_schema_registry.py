@@ -2,7 +2,11 @@
 
 import json
 
+import pytest
+
 from quorumlog.node.setup.plan import Host, Plan
+
+pytestmark = pytest.mark.processes
 
 
 def test_only_a_plan_that_asks_for_the_registry_takes_its_port():

@@ -22,7 +22,7 @@ from tests.harness.waiting import until
 from tests.node.setup.steps import administrator, assert_record_is_kept, copy_releases, write_record
 from tests.node.setup.wheels import with_version
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(500)]
 
 
 def members():

@@ -8,6 +8,8 @@ import pytest
 import quorumlog
 from tests.harness.waiting import until
 
+pytestmark = pytest.mark.processes
+
 MB = 1 << 20
 
 

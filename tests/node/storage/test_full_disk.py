@@ -22,7 +22,7 @@ from tests.harness.node import NodeProcess
 from tests.harness.stream import Stream, check_everywhere
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 ROOM_BYTES = 64 << 10
 """By which the longest file may still grow once growth is forbidden."""

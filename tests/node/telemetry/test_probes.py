@@ -11,7 +11,7 @@ from tests.harness.node import NodeProcess
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 WITHOUT_THE_EXTRA = (
     "-c",

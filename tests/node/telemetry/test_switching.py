@@ -12,6 +12,8 @@ import pytest
 from quorumlog.node.telemetry.names import OTHERS, Names
 from quorumlog.proto.telemetry import is_exportable, is_exported
 
+pytestmark = pytest.mark.processes
+
 ENDPOINT = {"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4317"}
 
 

@@ -23,7 +23,7 @@ from tests.harness.ports import free_ports
 from tests.harness.streams import consuming
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class Watched(NamedTuple):

@@ -16,7 +16,7 @@ from tests.node.security.callers import connect_from, http_status
 from tests.node.tls.company import Company
 from tests.node.tls.pki import Pki, running
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PROXY = "127.0.0.9"
 GREETINGS = {"kafka": request("ApiVersions", 0, 1), "amqp": b"AMQP\0\0\x09\x01"}

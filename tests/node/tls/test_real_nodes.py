@@ -19,7 +19,7 @@ from tests.harness.ports import free_ports
 from tests.harness.programs import Program
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 TAKEN = "reloaded its TLS files"
 

@@ -19,6 +19,8 @@ from quorumlog.s3 import objects
 from tests.harness.s3 import BUCKET, log_in, seaweedfs
 from tests.tools.archiver.files import CHAIN, next_file, write_chain
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(scope="module")
 def endpoint(tmp_path_factory):

@@ -25,7 +25,7 @@ from tests.harness.forking import run_cli
 from tests.harness.waiting import until
 from tests.tools.archiver.archived_topic import ArchivedTopic
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 EPOCH = ArchivedTopic.EPOCH
 LONG_AGO = 1.0
 """A time before all records."""

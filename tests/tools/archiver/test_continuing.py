@@ -14,7 +14,7 @@ from quorumlog.proto import client_pb2 as pb
 from tests.harness.waiting import until
 from tests.tools.archiver.archivers import Archive, read, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def run_continue(archive, *arguments):

@@ -10,7 +10,7 @@ from tests.harness.programs import Program
 from tests.harness.waiting import until
 from tests.tools.archiver.archivers import Archive, read, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def fill(client, archive):

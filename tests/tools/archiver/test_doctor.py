@@ -9,7 +9,7 @@ from quorumlog.cli.main import main
 from quorumlog.proto import client_pb2 as pb
 from tests.tools.archiver.archivers import Archive, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, capfd):

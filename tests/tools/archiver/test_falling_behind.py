@@ -16,6 +16,8 @@ from quorumlog.tools.archiver.run import ArchiveRun, Options
 from quorumlog.tools.archiver.source import Source
 from tests.harness.programs import Program
 
+pytestmark = pytest.mark.processes
+
 HOUR_MS = 3_600_000
 RECORD_BYTES = 100_000
 """Too large for a fetch to merge, so that a file ends after a known number of records."""

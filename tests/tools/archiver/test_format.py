@@ -24,6 +24,8 @@ from quorumlog.proto.batch import CONTROL
 from quorumlog.util.arrow import record_schema
 from tests.tools.archiver.files import CHAIN, batch, write_chain
 
+pytestmark = pytest.mark.processes
+
 
 def read_all(file):
     return [file.read_row_group(number) for number in range(len(file.footer.row_groups))]

@@ -279,6 +279,7 @@ def test_a_table_that_cannot_be_kept_is_withdrawn_and_expiry_goes_on(cause, stor
 
 
 @pytest.mark.sweep(quick=0)
+@pytest.mark.processes
 def test_the_command_keeps_a_table_in_s3(make_cluster, tmp_path, monkeypatch):
     place = f"s3://{BUCKET}/lake"
     cluster = make_cluster(1).up()

@@ -14,7 +14,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.archiver.identity import read_identity
 from tests.tools.archiver.archivers import read, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class Hosts:

@@ -22,7 +22,7 @@ from tests.harness.cluster import Cluster
 from tests.tools.archiver.archived_topic import ArchivedTopic
 from tests.tools.archiver.files import CHAIN
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 EPOCH = ArchivedTopic.EPOCH
 
 

@@ -23,7 +23,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.tools.archiver.archivers import Archive, read, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from tests.harness.programs import Program
 from tests.harness.s3 import BUCKET, log_in, seaweedfs
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PARTITIONS = 3
 URL = f"s3://{BUCKET}/lake"

@@ -12,7 +12,7 @@ from tests.harness.waiting import until
 from tests.tools.archiver.archivers import Archive
 from tests.tools.backup.schema_sites import Site
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tests.node.listeners.kafka.cluster import KafkaCluster
 from tests.node.security.site import PASSWORD, Site
 from tests.tools.archiver.archivers import Archive, drop_records, read, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 EPOCH = 1_700_000_000
 

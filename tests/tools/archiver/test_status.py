@@ -11,7 +11,7 @@ from quorumlog.tools.archiver.identity import read_identity
 from tests.node.security.site import PASSWORD, Site
 from tests.tools.archiver.archivers import send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

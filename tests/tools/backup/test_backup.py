@@ -20,7 +20,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.tools.backup.backups import backup, before_call, fail, records, values
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CONFIGS = {
     "plain": {"message.timestamp.type": "LogAppendTime", "min.insync.replicas": "2"},

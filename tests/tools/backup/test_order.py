@@ -12,6 +12,8 @@ from quorumlog.tools.backup.remote import Remote
 from tests.harness.cluster import Cluster
 from tests.tools.backup.backups import backup, values
 
+pytestmark = pytest.mark.processes
+
 JOBS = [b"%d" % number for number in range(400)]
 
 

@@ -22,7 +22,7 @@ from tests.harness.s3 import BUCKET, log_in, seaweedfs
 from tests.harness.waiting import until
 from tests.tools.backup.backups import backup, before_call, fail, records
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from tests.tools.backup.backups import backup
 from tests.tools.backup.schema_sites import Site
 from tests.tools.mirror.mirrors import Mirror
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ from tests.node.listeners.kafka.cluster import fresh
 from tests.node.security.site import PASSWORD, Site
 from tests.tools.bridges import bridge_metrics
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class Bridge:

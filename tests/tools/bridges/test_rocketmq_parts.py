@@ -23,6 +23,8 @@ from quorumlog.tools.bridges.rocketmq.logins import UsersFile, named_user, verif
 from quorumlog.tools.bridges.rocketmq.polling import Poller
 from quorumlog.tools.bridges.rocketmq.status import Refused, status_of
 
+pytestmark = pytest.mark.processes
+
 
 def test_a_broken_users_file_is_named_by_line_and_changes_nothing(tmp_path):
     (path := tmp_path / "users").write_text("# shop\r\n\r\n ann : a:#ü \r\n", "utf-16")

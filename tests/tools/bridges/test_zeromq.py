@@ -14,7 +14,7 @@ from quorumlog.cli.main import main
 from quorumlog.tools.bridges.zeromq import sockets
 from tests.tools.bridges import bridge_metrics
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SHAPES = [[b"value"], [b""], [b"key", b"\xff"], [b"", b"a", b"", b"z"]]
 TOO_LARGE = bytes(2 << 20)

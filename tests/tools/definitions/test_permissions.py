@@ -4,9 +4,13 @@ import random
 import re
 from itertools import product
 
+import pytest
+
 from quorumlog.common.acls import Acl, amqp_resource
 from quorumlog.node.security.policy import Policy
 from quorumlog.tools.definitions.permissions import RIGHTS, to_patterns
+
+pytestmark = pytest.mark.processes
 
 NAMES = ["".join(one) for size in (1, 2, 3) for one in product("ab./", repeat=size)] + ["*", "amq.default"]
 VHOSTS = ["/", "a", "a/b"]

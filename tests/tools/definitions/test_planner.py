@@ -16,6 +16,8 @@ from quorumlog.tools.definitions.plan import Present
 from quorumlog.tools.definitions.planner import make_plan
 from tests.tools.definitions.sample import sample, user
 
+pytestmark = pytest.mark.processes
+
 EMPTY = AmqpTopology(["/"], [], [], [], [], {"/": "classic"})
 
 

@@ -15,7 +15,7 @@ from tests.harness.waiting import WAIT
 from tests.node.security.site import PASSWORD, Site
 from tests.tools.definitions.sample import sample
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def check_logins(site):

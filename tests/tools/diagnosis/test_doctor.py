@@ -11,7 +11,7 @@ from tests.harness.node import NodeProcess
 from tests.harness.programs import quorumlog
 from tests.harness.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PARTITIONS = 6
 

@@ -10,7 +10,7 @@ import pytest
 from quorumlog.cli.main import main
 from tests.harness.waiting import WAIT, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_a_holder_is_shown_and_its_command_frees_the_records(make_cluster, capfd):

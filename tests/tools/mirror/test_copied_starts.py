@@ -11,7 +11,7 @@ from tests.node.listeners.kafka.cluster import fresh
 from tests.tools.backup.backups import backup
 from tests.tools.mirror.mirrors import Mirror
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def positions(client, group):

@@ -22,7 +22,7 @@ from tests.node.listeners.kafka.records import content, transact
 from tests.node.security import site
 from tests.tools.mirror.mirrors import Mirror
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 EAGER = {"cleanup_policy": "compact", "segment_ms": 1, "min_cleanable_dirty_ratio": 0}
 
 

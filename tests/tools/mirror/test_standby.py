@@ -32,7 +32,7 @@ from tests.node.listeners.kafka.cluster import KafkaCluster, fresh
 from tests.node.listeners.kafka.records import content, transact
 from tests.tools.mirror.mirrors import Mirror
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.tools.mirror.mirrors import Mirror
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
 COMPACT = {"cleanup.policy": "compact"}
 EAGER = COMPACT | {"segment.ms": "1", "min.cleanable.dirty.ratio": "0", "delete.retention.ms": "1"}

@@ -12,7 +12,7 @@ from quorumlog.cli.main import main
 from tests.harness.waiting import until
 from tests.node.broker.controller.membership import MOVE_SECONDS, until_settled
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 MIB = 1 << 20
 RESERVE_BYTES = 96 * MIB

@@ -19,7 +19,7 @@ from tests.harness.stream import Stream, check_everywhere
 from tests.harness.waiting import until
 from tests.node.broker.controller.membership import MOVE_SECONDS, until_member, until_settled
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 TOPIC = "orders"
 PARTITIONS = 3

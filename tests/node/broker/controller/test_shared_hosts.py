@@ -8,6 +8,8 @@ import quorumlog
 from tests.harness.waiting import until
 from tests.node.broker.controller.membership import MOVE_SECONDS, until_member, until_settled
 
+pytestmark = pytest.mark.processes
+
 HOSTS = dict(enumerate("aabcb", 1))
 
 

@@ -13,7 +13,7 @@ from tests.harness.programs import Program
 from tests.harness.waiting import WAIT, until
 from tests.node.listeners.amqp.site import counts, holds, numbers, refused, send, take
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from tests.node.listeners.amqp.site import (
     vanishes,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.mark.main_path

@@ -8,7 +8,7 @@ import quorumlog
 from quorumlog.node.util.drops import Drop
 from tests.node.listeners.amqp.site import counts, holds, send, take
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from tests.node.listeners.amqp.site import (
     take,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.mark.main_path

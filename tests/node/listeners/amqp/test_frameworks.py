@@ -12,7 +12,7 @@ from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 from tests.node.listeners.amqp.site import counts
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CELERY_APP = """
 import os, time

@@ -7,7 +7,7 @@ import pytest
 from tests.harness.waiting import until
 from tests.node.listeners.amqp.site import listen, private, pump, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_busy_workers_with_large_messages_keep_their_connections(site):

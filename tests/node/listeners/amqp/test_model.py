@@ -14,6 +14,8 @@ from quorumlog.node.listeners.amqp.codec import Method, decode_method, method_fr
 from quorumlog.node.util.patterns import matcher
 from quorumlog.proto.amqp_fields import Malformed, check_table, decode_table, encode_table, long_string
 
+pytestmark = pytest.mark.processes
+
 TYPES = {"B": "octet", "H": "short", "-": "short", "I": "long", "Q": "longlong", "b": "bit", "n": "shortstr"}
 TYPES |= {"s": "shortstr", "L": "longstr", "T": "table"}
 NAMES = st.text(max_size=4)

@@ -12,7 +12,7 @@ from pika import exceptions as errors
 
 from tests.node.listeners.amqp.site import QUIET, exactly, holds, listen, numbers, private, pump, refused, send, take
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.mark.main_path

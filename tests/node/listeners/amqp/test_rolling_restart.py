@@ -7,7 +7,7 @@ from pika.exceptions import AMQPError
 
 from tests.node.listeners.amqp.site import counts, exactly, listen, numbers, pump, send
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_only_jobs_that_a_consumer_held_are_marked_and_none_loses_its_only_attempt(site, cluster):

@@ -13,7 +13,7 @@ from tests.harness.programs import Program
 from tests.node.listeners.amqp.site import counts, exactly, listen, pump, refused, send
 from tests.node.listeners.kafka.cluster import KafkaCluster
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 STREAM = {"x-queue-type": "stream"}
 

@@ -7,10 +7,13 @@ import sys
 from collections import Counter
 from pathlib import Path
 
+import pytest
 from grpc_tools import protoc
 
 from quorumlog.proto import client_pb2, messaging_pb2
 from tests.harness.cluster import Cluster
+
+pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).resolve().parents[4]
 

@@ -9,6 +9,8 @@ import pytest
 
 import quorumlog
 
+pytestmark = pytest.mark.processes
+
 HERE = Path(__file__).parent
 
 

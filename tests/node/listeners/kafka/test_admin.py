@@ -14,7 +14,7 @@ from tests.harness.waiting import WAIT, until
 from tests.node.listeners.kafka.cluster import fresh
 from tests.node.listeners.kafka.wire import Wire, call
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def one(futures):

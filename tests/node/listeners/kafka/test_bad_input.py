@@ -13,7 +13,7 @@ from tests.harness.waiting import until
 from tests.node.listeners.kafka.batches import batch_of, produce, produce_fields, record_of
 from tests.node.listeners.kafka.wire import Wire, framed, request
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 METADATA_V1 = struct.pack(">hhih", 3, 1, 0, -1)
 BAD_REQUESTS = {

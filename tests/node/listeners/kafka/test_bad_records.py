@@ -8,7 +8,7 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 from quorumlog.node.listeners.kafka.errors import Code
 from tests.node.listeners.kafka.batches import produce_fields
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 DAY_MS = 86_400_000
 KEYLESS, RESERVED = {"key": None}, {"headers": [("ql.new", b"")]}

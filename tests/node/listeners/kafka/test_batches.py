@@ -19,6 +19,8 @@ from quorumlog.proto.kafka_records import inflate_records, validate_records
 from quorumlog.proto.rows import BatchRows, batch_to_rows
 from tests.node.listeners.kafka.batches import stored
 
+pytestmark = pytest.mark.processes
+
 BYTES = st.none() | st.binary() | st.sampled_from([63, 64, 8191, 8192]).map(bytes)
 HEADERS = st.lists(st.tuples(st.text("aé."), BYTES), max_size=2).map(tuple)
 

@@ -21,7 +21,7 @@ from tests.node.listeners.kafka.records import (
     read_natively,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 EAGER = {"cleanup_policy": "compact", "segment_ms": 100, "min_cleanable_dirty_ratio": 0}
 SENT = list(zip("abcdadacd", [b"1" * 100] * 4 + [b"2" * 100] * 2 + [b"3" * 100, None, b"3" * 100], strict=True))

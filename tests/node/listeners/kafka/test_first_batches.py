@@ -2,9 +2,13 @@
 
 import random
 
+import pytest
+
 from quorumlog.node.listeners.kafka.errors import Code
 from quorumlog.node.listeners.kafka.produce.first_batches import FirstBatches, Writer
 from quorumlog.proto.batch import SEQUENCES, header_for
+
+pytestmark = pytest.mark.processes
 
 WRITER = Writer(None, "t", 0, 7, 0)
 

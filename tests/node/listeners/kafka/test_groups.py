@@ -18,7 +18,7 @@ from tests.node.listeners.kafka.cluster import KafkaCluster, fresh
 from tests.node.listeners.kafka.members import PROTOCOLS, Group, result_of
 from tests.node.listeners.kafka.wire import Wire
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

@@ -23,6 +23,8 @@ from quorumlog.node.listeners.kafka.registry import APIS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import ERRORS, make_error
 
+pytestmark = pytest.mark.processes
+
 # From a number: kio's value and ours.
 SCALARS = {
     "bool": lambda n: (n % 2 == 1,) * 2,

@@ -8,6 +8,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import BatchLimits, open_batch, seal
 from quorumlog.proto.invalid import BatchInvalid
 
+pytestmark = pytest.mark.processes
+
 LIMITS = BatchLimits(size_bytes_max=1 << 20, inflated_size_bytes_max=100_000, ratio_max=1000, records_max=1000)
 
 

@@ -9,7 +9,7 @@ from tests.harness.waiting import WAIT
 from tests.node.listeners.kafka.cluster import fresh
 from tests.node.listeners.kafka.wire import Wire, request
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def test_a_client_finds_all_brokers_and_leaders(cluster):

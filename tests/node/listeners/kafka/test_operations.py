@@ -22,7 +22,7 @@ from tests.node.listeners.kafka.batches import batch_of, fetch, fetch_fields, pr
 from tests.node.listeners.kafka.cluster import LOG, KafkaCluster
 from tests.node.listeners.kafka.wire import Wire, request
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @pytest.fixture

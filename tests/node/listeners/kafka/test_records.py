@@ -23,7 +23,7 @@ from tests.node.listeners.kafka.records import (
 )
 from tests.node.listeners.kafka.wire import Wire
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
 RECORDS = [(None, b"v" * 999, HEADERS, 5000), (b"", b"", [], 1), (b"k", None, [], 2**41), (None, None, [("", b"x")], 7)]

@@ -13,7 +13,7 @@ from tests.node.listeners.kafka.batches import batch_of, produce
 from tests.node.listeners.kafka.cluster import fresh
 from tests.node.listeners.kafka.wire import call
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def transactional(cluster, name=None, **more):

@@ -14,6 +14,8 @@ from tests.node.listeners.kafka.batches import batch_of, produce
 from tests.node.listeners.kafka.cluster import KafkaCluster, fresh
 from tests.node.listeners.kafka.wire import call
 
+pytestmark = pytest.mark.processes
+
 RELEASES = [release for release in BROKER_API_VERSIONS if release >= (0, 10)]
 
 

@@ -14,6 +14,8 @@ from quorumlog.node.storage.datadir.files import DataFolder, FileSystem
 from quorumlog.node.storage.datadir.memory_files import MemoryFileSystem, SimulatedCrash
 from tests.harness.unreadable import fail_stat
 
+pytestmark = pytest.mark.processes
+
 
 @pytest.fixture(params=["disk", "memory"])
 def files(request: pytest.FixtureRequest, tmp_path: Path) -> FileSystem:

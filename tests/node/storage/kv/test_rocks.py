@@ -13,6 +13,8 @@ from quorumlog.node.storage.kv.interface import Family, RecoveryMode
 from quorumlog.node.storage.kv.rocks import RocksStorage
 from quorumlog.node.storage.kv.rocks_options import MemoryBudget
 
+pytestmark = pytest.mark.processes
+
 KEYS = 2000
 
 

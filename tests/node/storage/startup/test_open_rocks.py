@@ -26,7 +26,7 @@ from quorumlog.node.storage.kv.rocks_options import COMPACTION_OFF_OPTION
 from quorumlog.node.storage.startup.open import open_node
 from quorumlog.raft.types import HardState, NodeId, Term
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 GROUP = 7
 SYNCED = 300

@@ -14,7 +14,7 @@ from quorumlog.tools.registry.formats.checker import Checker
 from quorumlog.tools.registry.formats.model import SCHEMA_BYTES_MAX, InvalidSchema, Source
 from tests.harness.waiting import WAIT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 INT, LONG, STRING = (Source("AVRO", f'"{name}"') for name in ("int", "long", "string"))
 # Matching the one against the other backtracks for ever.

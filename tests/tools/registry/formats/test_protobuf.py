@@ -16,6 +16,8 @@ from quorumlog.tools.registry.formats.model import InvalidSchema, Source
 from quorumlog.tools.registry.formats.proto_schema import protoc_in_this_process
 from quorumlog.tools.registry.formats.rules import incompatibilities, parse
 
+pytestmark = pytest.mark.processes
+
 OPTIONS = """
 syntax = "proto2"; package o; import "google/protobuf/descriptor.proto";
 message Rule { optional string text = 1; repeated double limits = 2; map<string, int32> counts = 3; }
