@@ -432,7 +432,7 @@ class _Collector:
                 targets=list(told.get("targets") or ()),
                 parameters=told.get("params") or {},
                 effect=told.get("bit") or {},
-                met=bool(told.get("met", told.get("bit"))),  # 0.6 recorded only the effect
+                met=bool(told.get("met")),
             )
         )
 

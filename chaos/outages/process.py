@@ -47,7 +47,7 @@ class Process(asyncio.BaseEventLoop):
         self.stopped = False
         """As by SIGSTOP: nothing of it runs."""
         self.blocked = False
-        """The loop is in a call that does not return. Pings are still answered, as by a proxy or a 0.1 node."""
+        """The loop is in a call that does not return. Pings are still answered, as by a proxy."""
         self.turn_seconds = 0.0
         """Extra time that each loop iteration takes. If set, a `call_soon` callback waits for the next iteration."""
         self._due: deque[asyncio.Handle] = deque()

@@ -255,7 +255,7 @@ def run_transfer(arguments: argparse.Namespace) -> int:
         leads = "would lead" if arguments.dry_run else "leads"
         print(f"node {arguments.to} {leads} {name}")
     if not arguments.temporary:
-        note(transfer_outlook(arguments.to, stays=stays))
+        note(transfer_outlook(arguments.to))
     return 0
 
 

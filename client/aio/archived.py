@@ -22,24 +22,16 @@ TOPICS_AT_ONCE: Final = 8
 
 
 async def archive_reports(cluster: Cluster, topic: str, deadline: Deadline) -> list[pb.ArchivedOffsets]:
-    """Return what archivers have reported of a topic's partitions. Nodes of 0.7 tell nothing."""
+    """Return what archivers have reported of a topic's partitions."""
     request = pb.DescribeReadersRequest(topic=topic, archived=True)
-    try:
-        answer: pb.DescribeReadersResponse = await cluster.ask_anyone(
-            lambda to, t: to.admin.DescribeReaders(request, timeout=t), deadline.left()
-        )
-    except QuorumlogError as error:
-        if error.code != "UNSUPPORTED_VERSION":
-            raise
-        return []
+    answer: pb.DescribeReadersResponse = await cluster.ask_anyone(
+        lambda to, t: to.admin.DescribeReaders(request, timeout=t), deadline.left()
+    )
     return list(answer.archived)
 
 
 async def archived_offsets(cluster: Cluster, topic: Topic, deadline: Deadline) -> dict[int, range]:
-    """Return, by partition, the offsets before the log's start that an archive has. Others are left out.
-
-    Nodes of 0.7 cannot tell, so with them it finds nothing.
-    """
+    """Return, by partition, the offsets before the log's start that an archive has. Others are left out."""
     trimmed = await trimmed_offsets(cluster, topic, deadline)
     if not any(trimmed.values()):
         return {}

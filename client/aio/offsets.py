@@ -84,7 +84,7 @@ async def _listed(
         question = question_for(partition)
 
         async def call(connection: Connection, seconds: float) -> pb.ListedOffset:
-            request = connection.adapt(pb.ListOffsetsRequest(partitions=[question]))
+            request = pb.ListOffsetsRequest(partitions=[question])
             answer = await connection.log.ListOffsets(request, timeout=seconds)
             listed: pb.ListedOffset = answer.offsets[0]
             if listed.HasField("error") and listed.error.code != pb.OK:
@@ -122,7 +122,7 @@ async def _in_batches(
         request = pb.ListOffsetsRequest(partitions=map(question_for, led))
         seconds = deadline.remaining(2 * BATCH_SECONDS) / 2
         with suppress(QuorumlogError):
-            answer = await cluster.ask(address, lambda to, t: to.log.ListOffsets(to.adapt(request), timeout=t), seconds)
+            answer = await cluster.ask(address, lambda to, t: to.log.ListOffsets(request, timeout=t), seconds)
             answers = zip(led, answer.offsets, strict=False)
             found.update({partition: listed for partition, listed in answers if listed.error.code == pb.OK})
 
@@ -149,7 +149,7 @@ async def parting_offset(
     )
 
     async def call(connection: Connection, seconds: float) -> pb.FetchResponse:
-        request = connection.adapt(pb.FetchRequest(partitions=[wanted], max_bytes=1))
+        request = pb.FetchRequest(partitions=[wanted], max_bytes=1)
         answer = await connection.log.Fetch(request, timeout=seconds)
         for fetched in answer.partitions:
             if fetched.error.code != pb.OK:

@@ -324,16 +324,8 @@ class Queues:
         else:
             partitions = range(found.partitions)
             cancelled = sum([await found.purge_delayed(partition, deadline) for partition in partitions if delayed])
-            purged = 0
+            purged = sum([await found.purge(partition, deadline, spare_retrying=spares) for partition in partitions])
             last = None
-            try:
-                for partition in partitions:
-                    purged += await found.purge(partition, deadline, spare_retrying=spares)
-            except QuorumlogError as error:
-                if error.code != "UNSUPPORTED_VERSION":
-                    raise
-                with scan:  # a node of 0.7 can purge only all that waits, or messages by their offsets
-                    purged += await selection.apply(Redrive(found, deadline.timeout))
         if purged:
             await give_notice(found, last, on_notice)
         return cancelled + purged

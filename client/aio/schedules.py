@@ -107,7 +107,7 @@ class Schedules:
             await self._delete(stale, deadline)
 
     async def _revise(self, old: Schedule, row: pb.Record, cron: str, zone: str, deadline: Deadline) -> None:
-        """Replace a listed schedule. Raises InvalidRequest if it was put or deleted since, unless the node is 0.7."""
+        """Replace a listed schedule. Raises InvalidRequest if it was put or deleted since."""
         assert isinstance(old, ListedSchedule)
         schedule = pb.Schedule(name=old.name, cron=standard_rule(cron), zone=zone_name(zone))
         schedule.skip_if_pending = old.skip_if_pending
@@ -141,7 +141,7 @@ class Schedules:
         label_run(row, one.name, wall_ms())
         batch = pb.PartitionBatch(topic=one.topic, partition=one.partition, rows=pb.Rows(records=[row]))
         await self._produce(batch, deadline)
-        # The record is sent, so an error now would only invite a second run. Below feature level 14 this is refused.
+        # The record is sent, so an error now would only invite a second run.
         with suppress(QuorumlogError):
             noting = pb.ResolveRequest(topic=one.topic, partition=one.partition, note_run_of_schedule=one.name)
             await resolve(self._cluster, noting, deadline.left())
@@ -216,7 +216,7 @@ class Schedules:
             return await connection.scheduling.FindSchedules(pb.FindSchedulesRequest(name=name), timeout=seconds)
 
         async def ask(address: str) -> pb.FindSchedulesResponse:
-            with suppress(QuorumlogError):  # it is down, or too old for this call
+            with suppress(QuorumlogError):  # it is down
                 return await cluster.ask(address, call, deadline.remaining(2 * METADATA_SECONDS) / 2, awaited=False)
             return pb.FindSchedulesResponse()
 

@@ -35,7 +35,7 @@ def without_units(configs: Mapping[str, str]) -> dict[str, str]:
 
 
 def check_periods(configs: Mapping[str, str]) -> None:
-    """Raise InvalidRequest for a period without a clear unit. A node of 0.7 would take `12m` for minutes."""
+    """Raise InvalidRequest for a period without a clear unit. A node does not check if the topic exists already."""
     for name in PERIOD_CONFIGS:
         if not (text := configs.get(name, "0").strip()).startswith("-"):
             try:

@@ -5,10 +5,10 @@ from typing import Final
 
 from quorumlog.errors import Fatal
 
-OLDEST_RELEASE: Final = (0, 7)
-OLDEST_LEVEL: Final = 13
+OLDEST_RELEASE: Final = (0, 8)  # until 0.10
+OLDEST_LEVEL: Final = 14  # until 0.10
 """The highest feature level of OLDEST_RELEASE."""
-GROUP_STARTS_LEVEL: Final = 15
+GROUP_STARTS_LEVEL: Final = 15  # until 0.10
 """From here on, a cluster stores a group's starts. Below it, a backup or a mirror stores them as commits."""
 
 

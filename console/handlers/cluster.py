@@ -152,7 +152,7 @@ async def transfer(account: Account, arguments: Arguments, name: str, partition:
     to = whole_number("to", arguments.given.get("to"), 1)
     dry_run = arguments.flag("dry_run")
     stays = await account.client.cluster.transfer(name, number, to, validate_only=dry_run, timeout=TIMEOUT)
-    effects = [transfer_outlook(to, stays=stays)]
+    effects = [transfer_outlook(to)]
     return {"topic": name, "partition": number, "leader": to, "stays": stays, "effects": effects}
 
 

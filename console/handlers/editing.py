@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import StaleEdit
-from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.errors import InvalidRequest
 
 SHOWN_CHARACTERS_MAX = 200
 
@@ -32,16 +32,14 @@ class Edit[State]:
         values = self.values_of(state)
         return {"expected": {name: values.get(name) for name in self.fields}}
 
-    async def apply[Result](self, write: Callable[[State, bool], Awaitable[Result]]) -> Result:
-        """Call `write(state, guard)`. With `guard`, it must ask the node to refuse unless that is still the state."""
+    async def apply[Result](self, write: Callable[[State], Awaitable[Result]]) -> Result:
+        """Call `write(state)`, which must ask the node to refuse unless that is still the state."""
         state = await self.current()
         while True:
             try:
-                return await write(state, True)
-            except QuorumlogError as error:
-                if error.code == "UNSUPPORTED_VERSION":  # the check above is all that a node of 0.7 allows
-                    return await write(state, False)
-                if not isinstance(error, InvalidRequest) or (later := await self.read()) == state:
+                return await write(state)
+            except InvalidRequest:
+                if (later := await self.read()) == state:
                     raise
             state = self._checked(later)
 

@@ -54,7 +54,7 @@ async def put(account: Account, arguments: Arguments) -> Json:
             raise invalid(f"there is a policy {name!r} already", "delete it, or choose another name")
         return found.get(old_name)
 
-    async def write(old: AmqpPolicy | None, guard: bool) -> Json:
+    async def write(old: AmqpPolicy | None) -> Json:
         new = _wanted(arguments, vhost, old if is_edit else None)
         await check_losses(account, arguments, _setting(new, old))
         created = await amqp.set_policy(
@@ -64,11 +64,9 @@ async def put(account: Account, arguments: Arguments) -> Json:
             apply_to=new.apply_to,
             priority=new.priority,
             vhost=vhost,
-            replaces=old if guard else None,
+            replaces=old,
             timeout=TIMEOUT,
         )
-        if not guard and new.name != old_name:
-            await amqp.delete_policy(old_name, vhost=vhost, timeout=TIMEOUT)
         warnings = list(_remarks(topology, new))
         return {"created": created and not is_edit, **({"warnings": warnings} if warnings else {})}
 

@@ -263,10 +263,8 @@ async def alter(account: Account, arguments: Arguments, name: str) -> Json:
     async def read() -> pb.Queue:
         return (await list_queues(account.cluster, name, Deadline(TIMEOUT)))[0]
 
-    async def write(old: pb.Queue, guard: bool) -> Json:
-        return asdict(
-            await account.client.queues._alter(name, changes, old.policy if guard else None, Deadline(TIMEOUT))
-        )
+    async def write(old: pb.Queue) -> Json:
+        return asdict(await account.client.queues._alter(name, changes, old.policy, Deadline(TIMEOUT)))
 
     return await Edit(arguments, f"queue {name!r}", settings, read, lambda one: asdict(info_of(one))).apply(write)
 

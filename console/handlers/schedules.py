@@ -167,7 +167,7 @@ async def alter(account: Account, arguments: Arguments, topic: str, name: str) -
     if arguments.given.get("value") is not None:
         fields += ["value", "value_base64"]
 
-    async def write(old: _Stored, _: bool) -> None:
+    async def write(old: _Stored) -> None:
         record = copy(old.record)
         if "value" in fields:
             record.value = arguments.text("value", "").encode()

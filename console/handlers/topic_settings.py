@@ -55,13 +55,13 @@ async def alter(account: Account, arguments: Arguments, name: str) -> Json:
             configs["cleanup.policy"] = ""  # an empty field means the default, which would turn retention on
         return configs, sorted(given.keys() - configs.keys())
 
-    async def write(old: TopicDescription, guard: bool) -> TopicDescription:
+    async def write(old: TopicDescription) -> TopicDescription:
         configs, reset = changes_of(old)
         if SERVING_CONFIGS.intersection(reset):
             check_serving_ends(await topics.alter(name, set=configs, reset=reset, validate_only=True, timeout=TIMEOUT))
         if not dry_run:
             await check_losses(account, arguments, losses.alter_topic(name, configs, reset))
-        expected = old.configs if guard else None
+        expected = None if dry_run else old.configs
         return await topics.alter(
             name, set=configs, reset=reset, expected=expected, validate_only=dry_run, timeout=TIMEOUT
         )
@@ -74,7 +74,7 @@ async def alter(account: Account, arguments: Arguments, name: str) -> Json:
         warnings = await warnings_on(account, new, given)
         return topic_json(new) | ({"warnings": warnings} if warnings else {})
     old = await edit.current()
-    new = await write(old, guard=False)
+    new = await write(old)
     plan = {
         "changes": change_rows(_shown(old, given), _shown(new, given)),
         "effects": await warnings_on(account, new, given),

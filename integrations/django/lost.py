@@ -24,7 +24,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.sync import Client
 
 LOST_CODE = "JOB_LOST"
-"""Marks the stored error. A class of its own would fail to import in programs of release 0.4."""
+"""Marks the stored error."""
 _CHECKS_IF_STARTED = 4
 """So that a task that still runs has changed its result meanwhile; see `running`."""
 _CLUSTER_SECONDS = 10.0

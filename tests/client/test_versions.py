@@ -15,15 +15,15 @@ from quorumlog.tools.mirror.target import Target
 from tests.harness import fake_cluster
 
 
-@pytest.mark.parametrize("version", ["0.6.0", "0.1.0", ""])
-def test_a_node_before_0_7_is_refused(fake, monkeypatch, version):
+@pytest.mark.parametrize("version", ["0.7.0", "0.1.0", ""])
+def test_a_node_before_0_8_is_refused(fake, monkeypatch, version):
     monkeypatch.setattr(fake_cluster, "VERSION", version)
-    with pytest.raises(Fatal, match=r"0\.7 or later") as refused:
+    with pytest.raises(Fatal, match=r"0\.8 or later") as refused:
         quorumlog.connect(fake.bootstrap)
     assert refused.value.code == "UNSUPPORTED_VERSION"
 
 
-@pytest.mark.parametrize("version", ["0.7.0", "0.10.0.dev1", "1.0"])
+@pytest.mark.parametrize("version", ["0.8.0", "0.10.0.dev1", "1.0"])
 def test_a_later_node_is_accepted(fake, monkeypatch, version):
     monkeypatch.setattr(fake_cluster, "VERSION", version)
     fake.create("logs", 1)
@@ -31,16 +31,16 @@ def test_a_later_node_is_accepted(fake, monkeypatch, version):
         assert client.topics.describe("logs").name == "logs"
 
 
-def test_a_restore_is_refused_below_level_13():
+def test_a_restore_is_refused_below_level_14():
     backup = SimpleNamespace(contents=Contents(cluster=ClusterSnapshot(feature_level=8)), backup_id=b"id")
-    check_target(backup, ClusterSnapshot(feature_level=13), b"id")
+    check_target(backup, ClusterSnapshot(feature_level=14), b"id")
     with pytest.raises(Fatal, match="cluster upgrade"):
-        check_target(backup, ClusterSnapshot(feature_level=12), b"id")
+        check_target(backup, ClusterSnapshot(feature_level=13), b"id")
 
 
-def test_a_mirror_is_refused_below_level_13():
+def test_a_mirror_is_refused_below_level_14():
     async def describe(*_):
-        return DescribeMirrorResponse(feature_level=12)
+        return DescribeMirrorResponse(feature_level=13)
 
     with pytest.raises(Fatal, match="cluster upgrade"):
         asyncio.run(Target(SimpleNamespace(ask_anyone=describe), "standby", 1.0).describe())

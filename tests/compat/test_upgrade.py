@@ -1,5 +1,6 @@
 """Real nodes and clients of the previous release together with this version."""
 
+import asyncio
 import json
 import re
 import shutil
@@ -10,20 +11,18 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import quorumlog
+from quorumlog.aio.rpc.channels import Connection
 from quorumlog.common.mirrors.health import SILENT_SECONDS
-from quorumlog.core.versions import OLDEST_RELEASE
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
-from quorumlog.proto.names import SCHEMAS_TOPIC
 from tests.compat import sample_data
 from tests.compat.nodes import SAMPLE_LISTENERS, listen
-from tests.compat.release import PREVIOUS, Release, in_history
+from tests.compat.release import PREVIOUS, RELEASES, Release, in_history
 from tests.compat.workload import PARTITIONS
 from tests.harness.waiting import until
 from tests.node.listeners.kafka.wire import Wire
-from tests.node.security.site import PASSWORD, acl_of
-from tests.tools.archiver.archivers import Archive, read, send
+from tests.tools.archiver.archivers import Archive, send
 
 pytestmark = [
     pytest.mark.slow,
@@ -38,12 +37,6 @@ TOPIC_WORKLOADS = {"log", "kafka"}
 @pytest.fixture(scope="module")
 def release(tmp_path_factory):
     return Release(tmp_path_factory.mktemp("release"), PREVIOUS)
-
-
-@pytest.fixture(scope="module")
-def oldest(tmp_path_factory):
-    """The oldest release whose nodes this client accepts."""
-    return Release(tmp_path_factory.mktemp("oldest"), ".".join(map(str, OLDEST_RELEASE)))
 
 
 def run_cli(cluster, *arguments):
@@ -209,10 +202,9 @@ def test_the_released_client_works_at_the_newest_level(release, make_cluster):
         reader(release, "check", name, node)
 
 
-@pytest.mark.parametrize("old", ["release", "oldest"])
-def test_this_version_restores_a_group_into_nodes_of_an_old_release(old, request, make_cluster, tmp_path):
+def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_cluster, tmp_path):
     cluster = make_cluster(nodes=1)
-    install(cluster.node(1), request.getfixturevalue(old))
+    install(cluster.node(1), release)
     with quorumlog.connect(cluster.up().bootstrap) as client:
         client.topics.create("orders", partitions=1)
         with client.producer() as producer:
@@ -265,48 +257,27 @@ def check_forwarded_changes(asked, name, step):
     assert asked.admin.DescribeQuotas(pb.DescribeQuotasRequest()).settings.limits["bindings"] == step
 
 
-def test_with_a_node_of_0_7_losses_are_unknown_and_a_purge_spares_retrying_jobs(oldest, make_cluster):
+def test_a_node_from_before_the_release_is_refused_also_by_a_client_that_met_it_uninitialized(make_cluster, tmp_path):
+    *_, before, _ = RELEASES
+    (folder := tmp_path / "before").mkdir()
     cluster = make_cluster(nodes=1)
-    install(cluster.node(1), oldest)
-    with cluster.up().connect() as client:
-        client.queues.create("jobs", backoff="1h")
-        with client.producer() as producer:
-            producer.send("jobs", b"retrying").result()
-            with client.worker("jobs") as worker:
-                worker.get(timeout=30).nack().result()
-            producer.send("jobs", b"ready")
-        assert (client.queues.purge("jobs"), client.queues.describe("jobs").delayed) == (1, 1)
-        cli(cluster, "topic", "alter", "jobs", "-c", "retention.ms=-1")
-        (code,) = re.findall(r"--confirm (\S+)", cli(cluster, "queue", "delete", "jobs", code=1))
-        cli(cluster, "queue", "delete", "jobs", "--confirm", code)
+    install(cluster.node(1), Release(folder, before))
+    cluster.start()
+    cluster.node(1).until_waiting()
 
+    async def greet_twice():
+        connection = Connection(cluster.bootstrap, "test", None)
+        try:
+            await connection.greet(b"", 30)
+            await asyncio.to_thread(cluster.initialize)
+            await connection.greet(b"", 30)
+        finally:
+            await connection.close()
 
-def test_options_for_served_archives_do_not_reach_a_node_of_0_7(oldest, make_cluster, tmp_path):
-    cluster = make_cluster(nodes=1)
-    install(cluster.node(1), oldest)
-    with cluster.up().connect() as client:
-        client.topics.create("logs", partitions=1)
-        send(client, "logs", range(3))
-        Archive(cluster, tmp_path / "lake").run("logs")
-        assert read(client, "logs", reset="earliest") == [0, 1, 2]
-        assert read(client, "logs", archive=tmp_path / "lake") == [0, 1, 2]
-        client.groups.reset("slow", "logs", to="earliest")
-        assert client.groups.describe("slow").lag == 3
-
-
-def test_an_archiver_knows_that_it_lacks_the_schemas_of_a_node_of_0_7(oldest, make_cluster, tmp_path):
-    cluster = make_cluster(nodes=1)
-    install(cluster.node(1), oldest)
-    (tmp_path / "password").write_text(PASSWORD)
-    with cluster.up().connect() as client:
-        for topic in ("logs", SCHEMAS_TOPIC):
-            client.topics.create(topic, partitions=1)
-        for user in ("admin", "archiver"):
-            client.users.create(user, PASSWORD)
-        client.acls.add([acl_of("archiver", one) for one in ("read topic logs", "read group *", "describe topic *")])
-        client.acls.enable("admin")
-    login = "--user", "archiver", "--password-file", tmp_path / "password"
-    assert SCHEMAS_TOPIC in Archive(cluster, tmp_path / "lake").run("logs", *login)
+    with pytest.raises(quorumlog.Fatal, match=f"runs release {before}") as refused:
+        asyncio.run(greet_twice())
+    assert refused.value.code == "UNSUPPORTED_VERSION"
+    assert f"needs {PREVIOUS} or later" in cli(cluster, "topic", "list", code=1)
 
 
 def test_a_group_of_the_released_client_reads_a_served_archive(release, make_cluster, tmp_path):

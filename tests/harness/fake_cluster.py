@@ -32,6 +32,15 @@ class FakeGroup:
         self.epoch = 0
         self.joins = 0
         self.commits: list[tuple[str, int, int]] = []
+        self.roll_calls: dict[str, int] = {}
+        """By member: the number of its unanswered roll call."""
+
+    def answer_roll_calls(self) -> None:
+        """They wait while a partition is on its way to another member."""
+        while self.roll_calls and not self.releasing:
+            member, number = self.roll_calls.popitem()
+            if member in self.members:
+                self.members[member].put_nowait(pb.GroupResponse(roll_call=number))
 
 
 class FakeCluster:
@@ -201,6 +210,7 @@ class FakeCluster:
                     )
                 )
             )
+        group.answer_roll_calls()
 
     def _tp(self, tp: tuple[str, int]) -> pb.TopicPartition:
         return pb.TopicPartition(topic_id=self.topics[tp[0]][0].topic_id, topic=tp[0], partition=tp[1])
@@ -495,6 +505,9 @@ class FakeNode(pb_grpc.LogServicer, pb_grpc.GroupsServicer, pb_grpc.AdminService
                     group.releasing.discard((released.topic, released.partition))
                     group.owner.pop((released.topic, released.partition), None)
                 self.cluster.rebalance(group, topics)
+            elif kind == "roll_call":
+                group.roll_calls[member] = request.roll_call
+                group.answer_roll_calls()
             elif kind == "leave":
                 queue.put_nowait(pb.GroupResponse())
 

@@ -14,7 +14,7 @@ _MARKERS: Final = {Protection.PERMISSIONS: ".~needs-permissions", Protection.LOG
 
 async def store_protection(source: Source, store: Store) -> None:
     """Note the cluster's present protection."""
-    protection = await protection_of(source.cluster, source.timeout, is_source=True)
+    protection = await protection_of(source.cluster, source.timeout)
     if protection in _MARKERS:
         await in_thread(partial(store.put_if_absent, _MARKERS[protection], b""))
 

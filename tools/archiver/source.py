@@ -97,8 +97,6 @@ class Source:
             response: pb.MetadataResponse = await connection.log.Metadata(request, timeout=seconds)
             if response.error.code:
                 raise from_wire(response.error)
-            if not response.HasField("has_schemas_topic"):  # a node of 0.7
-                return True
             if response.stale and not response.has_schemas_topic:
                 raise NotYetAvailable(f"{connection.address} has no current metadata", hint="run quorumlog doctor")
             return response.has_schemas_topic
@@ -139,7 +137,7 @@ class Source:
             try:
                 response: pb.FetchResponse = await self.cluster.ask(
                     address,
-                    lambda node, seconds: node.log.Fetch(node.adapt(request), timeout=seconds),
+                    lambda node, seconds: node.log.Fetch(request, timeout=seconds),
                     ATTEMPT_SECONDS,
                     awaited=False,
                 )
@@ -179,7 +177,7 @@ class Source:
         request = pb.FetchRequest(partitions=[wanted], max_bytes=wanted.max_bytes, kafka_batches=True)
 
         async def call(connection: Connection, seconds: float) -> pb.FetchedPartition:
-            response: pb.FetchResponse = await connection.log.Fetch(connection.adapt(request), timeout=seconds)
+            response: pb.FetchResponse = await connection.log.Fetch(request, timeout=seconds)
             if response.error.code:
                 raise from_wire(response.error)
             return response.partitions[0]

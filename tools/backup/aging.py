@@ -9,25 +9,15 @@ from quorumlog.common.topic_defaults import DEFAULT_RETENTION_MS
 from quorumlog.proto.backup_pb2 import ImportTopic
 from quorumlog.tools.backup.store import BackupError
 
-RESTORED_AGE_LEVEL: Final = 14
-"""From this feature level on, retention counts from the restore."""
-
 _KEEP_ALL: Final = "--config retention.ms=-1"
 
 
-def check_retention(planned: Sequence[ImportTopic], feature_level: int, backup_age_ms: int) -> list[str]:
+def check_retention(planned: Sequence[ImportTopic]) -> list[str]:
     """Return warnings about retention. Raises BackupError if it would undo the restore within an hour.
 
     A topic with a short retention does not block the restore of others: it may be one of hundreds, after a disaster.
     """
     retention_ms = {one.create.name: limit for one in planned if (limit := _retention_ms(one)) is not None}
-    if retention_ms and feature_level < RESTORED_AGE_LEVEL:
-        cause = f"below feature level {RESTORED_AGE_LEVEL}, retention counts from when each record was first written"
-        remedy = f"first run quorumlog cluster upgrade, or restore with {_KEEP_ALL}"
-        left_ms = {name: limit - backup_age_ms for name, limit in retention_ms.items()}
-        if emptied := [repr(name) for name, left in left_ms.items() if left < SHORT_RETENTION_MS]:
-            raise BackupError(f"{cause}, so it would empty {first_few(emptied)}; nothing was changed", hint=remedy)
-        return [f"warning: {cause}; {remedy}"]
     short_ms = {name: limit for name, limit in retention_ms.items() if limit < SHORT_RETENTION_MS}
     if short_ms and len(short_ms) == len(planned):
         message = f"retention would empty {first_few(list(map(repr, short_ms)))} within an hour; nothing was changed"

@@ -124,7 +124,7 @@ class BackupRun:
     async def _attempt(self) -> None:
         self._contents, self._deleted = bp.Contents(created_at_ms=wall_ms()), {}
         self._tails, self.notes = {}, []
-        protection = await protection_of(self._remote.cluster, self._remote.timeout, is_source=True)
+        protection = await protection_of(self._remote.cluster, self._remote.timeout)
         self._contents.needed_login = protection >= Protection.LOGIN
         await self._await_commits()
         groups = await Groups(self._remote.cluster).list(timeout=self._remote.timeout)

@@ -16,20 +16,19 @@ class Protection(IntEnum):
     PERMISSIONS = 2
 
 
-async def protection_of(cluster: Cluster, timeout: float, *, is_source: bool) -> Protection:
-    """Ask a node. One of 0.7 does not say whether it demands a login, so the answer then errs toward a refusal."""
+async def protection_of(cluster: Cluster, timeout: float) -> Protection:
+    """Ask a node."""
     found: pb.WhoAmIResponse = await cluster.ask_anyone(
         lambda to, t: to.security.WhoAmI(pb.WhoAmIRequest(), timeout=t), timeout
     )
     if found.enabled:
         return Protection.PERMISSIONS
-    needs_login = found.login_required if found.HasField("login_required") else is_source and bool(found.principal)
-    return Protection.LOGIN if needs_login or found.certificate_required else Protection.NONE
+    return Protection.LOGIN if found.login_required or found.certificate_required else Protection.NONE
 
 
 async def check_protected(target: Cluster, timeout: float, source: Protection, source_name: str) -> None:
     """Raise InvalidRequest if `target` is more open than the source, which the message calls `source_name`."""
-    if source is Protection.NONE or await protection_of(target, timeout, is_source=False) >= source:
+    if source is Protection.NONE or await protection_of(target, timeout) >= source:
         return
     difference = (
         "has permissions on, but here they are off, so every client could read its records"

@@ -8,7 +8,7 @@ from itertools import islice
 
 from quorumlog.aio.managing.quotas import alter_quotas
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.versions import GROUP_STARTS_LEVEL, OLDEST_LEVEL
+from quorumlog.core.versions import GROUP_STARTS_LEVEL
 from quorumlog.errors import QuorumlogError, from_wire
 from quorumlog.proto import backup_pb2 as bp
 from quorumlog.proto import client_pb2 as pb
@@ -23,7 +23,6 @@ from quorumlog.tools.backup.replay import Replay
 from quorumlog.tools.backup.schemas import SchemaRestore
 from quorumlog.tools.backup.selection import ALL_QUEUES, Selection, narrow
 from quorumlog.tools.backup.store import BackupError
-from quorumlog.util.clock import wall_ms
 
 REQUEST_BYTES = 1 << 20
 REQUEST_ITEMS = 500
@@ -105,8 +104,7 @@ class RestoreRun:
         topics = plan.topics(saved, target, replicas, configs, self.notes)
         amqp = plan.topology(saved, (queue.name for queue in self.attached))
         if "retention.ms" not in configs:
-            backup_age_ms = wall_ms() - self.backup.contents.created_at_ms
-            self.notes += aging.check_retention(topics, target.feature_level, backup_age_ms)
+            self.notes += aging.check_retention(topics)
         self.notes += aging.time_to_live_notes(topics)
         if not self._whole:
             await for_each(self.backup.contents.groups, self._check_group)
@@ -244,9 +242,7 @@ class RestoreRun:
 
         async def commit(connection: Connection, seconds: float) -> None:
             for some in _slices(offsets):
-                request = pb.CommitOffsetsRequest(group=saved.group, offsets=some)
-                # A node of release 0.7 would refuse the field. Without it, the group is kept, as after a reset.
-                request.is_restore = feature_level > OLDEST_LEVEL and not saved.is_kept
+                request = pb.CommitOffsetsRequest(group=saved.group, offsets=some, is_restore=not saved.is_kept)
                 for result in (await connection.groups.CommitOffsets(request, timeout=seconds)).results:
                     if result.error.code:
                         raise from_wire(result.error)

@@ -38,10 +38,8 @@ _EFFECTIVE_KEYS = {
 """The keys of a policy that do something, by the kind of thing that it applies to."""
 
 
-def transfer_outlook(node_id: int, *, stays: bool) -> str:
+def transfer_outlook(node_id: int) -> str:
     """Return how long a node keeps a leadership that is moved to it."""
-    if not stays:
-        return "This is temporary below feature level 14: the preferred leader takes over again within seconds."
     return (
         f"Node {node_id} stays the leader until the partition is transferred or reassigned again, "
         "except while it is down or much slower than another."

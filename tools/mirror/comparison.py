@@ -5,7 +5,6 @@ from typing import Final
 
 from quorumlog.common.mirrors.health import follows_log_start, suspended_retention
 from quorumlog.common.mirrors.problems import add_problem
-from quorumlog.core.versions import OLDEST_LEVEL
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.internal_pb2 import MirrorReport
 from quorumlog.records import TopicPartition
@@ -23,11 +22,9 @@ PROMOTE_LINES: Final = 1000
 class Comparison:
     """The comparison of one mirror round."""
 
-    def __init__(self, source: Source, target: Target, feature_level: int) -> None:
+    def __init__(self, source: Source, target: Target) -> None:
         self._source = source
         self._target = target
-        self._reports_starts = feature_level > OLDEST_LEVEL
-        """A node of release 0.7 would refuse a report with the source's log starts."""
         self._starts: dict[TopicPartition, int] = {}
         self._source_starts: dict[TopicPartition, int] = {}
 
@@ -47,7 +44,7 @@ class Comparison:
         """
         keys = [TopicPartition(topic.name, number) for number in range(len(report.source_ends))]
         unknown = [key for key in keys if key not in self._starts or key not in self._source_starts]
-        if self._reports_starts and not unknown and not follows_log_start(topic.mirror):
+        if not unknown and not follows_log_start(topic.mirror):
             report.details.source_starts[:] = [self._source_starts[key] for key in keys]
         if unknown and promoting:
             add_problem(

@@ -67,6 +67,7 @@ class Partition:
     def lacks_deletion(self, fetched: Fetched) -> bool:
         """Whether the source has deleted records by an order that the target can store, and has not yet."""
         copied = self.copied
+        # until 0.10: below level 15, the target does not send the field.
         return copied is not None and copied.HasField("deleted_below") and copied.deleted_below < fetched.deleted_below
 
     def fail(self, error: QuorumlogError) -> None:

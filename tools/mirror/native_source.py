@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Mapping
 from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.coordinator import Coordinator, ask_all_coordinators
 from quorumlog.aio.queueing.queue_calls import list_queues
-from quorumlog.errors import NotAuthorized, QuorumlogError, UnknownTopic, WrongCluster
+from quorumlog.errors import NotAuthorized, QuorumlogError, WrongCluster
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.batch import CONTROL
 from quorumlog.proto.names import MQTT_MESSAGES, SCHEMAS_TOPIC
@@ -69,13 +69,13 @@ class NativeSource:
     async def _may_read_registry(self) -> bool:
         try:
             await self.registry_permission.check(self._timeout)
-        except NotAuthorized, UnknownTopic:
+        except NotAuthorized:
             return False
         return True
 
     async def protection(self) -> Protection:
         """See `Source`."""
-        return await protection_of(self._cluster, self._timeout, is_source=True)
+        return await protection_of(self._cluster, self._timeout)
 
     async def configs(self, topics: Collection[str]) -> dict[str, dict[str, Config] | QuorumlogError]:
         """See `Source`."""
@@ -110,7 +110,7 @@ class NativeSource:
                 local_only=True,
             )
         response: pb.FetchResponse = await self._cluster.ask(
-            leader, lambda to, t: to.log.Fetch(to.adapt(request), timeout=t), self._timeout
+            leader, lambda to, t: to.log.Fetch(request, timeout=t), self._timeout
         )
         answered = ((keys[one.topic_id, one.partition], one) for one in response.partitions)
         return {key: _result(one, positions[key]) for key, one in answered}
@@ -140,7 +140,7 @@ class NativeSource:
         if not request.partitions:
             return {}
         response: pb.FetchResponse = await self._cluster.ask(
-            leader, lambda to, t: to.log.Fetch(to.adapt(request), timeout=t), self._timeout
+            leader, lambda to, t: to.log.Fetch(request, timeout=t), self._timeout
         )
         answers = (one for one in response.partitions if not one.error.code)
         return {TopicPartition(one.topic, one.partition): one.tombstones_removed_below for one in answers}
@@ -165,7 +165,7 @@ class NativeSource:
             else:
                 wanted.earliest = True
         response: pb.ListOffsetsResponse = await self._cluster.ask(
-            leader, lambda to, t: to.log.ListOffsets(to.adapt(request), timeout=t), self._timeout
+            leader, lambda to, t: to.log.ListOffsets(request, timeout=t), self._timeout
         )
         return {key: one.offset for key, one in zip(partitions, response.offsets, strict=True) if not one.error.code}
 

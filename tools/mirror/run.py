@@ -47,7 +47,7 @@ LINGER_SECONDS: Final = 10.0
 """For how long the source is watched after the last promotion."""
 PROBLEMS_MAX: Final = 3
 """The most problems that are stored for one topic."""
-ARCHIVE_ID_LEVEL: Final = 15
+ARCHIVE_ID_LEVEL: Final = 15  # until 0.10
 """Below this feature level, a node may refuse a report that names the source's archive."""
 
 OnProgress = Callable[[int, int], None]
@@ -273,7 +273,7 @@ class MirrorRun:
         due = {name: one for name, one in live.items() if name not in survey.created or not lag_of(reports[name])}
         self._drafts = {name: reports[name] for name in live}
         groups = await self._commits.copy(due, reports, self._feature_level, list_all=bool(promoting))
-        await (comparison := Comparison(self._source, self._target, self._feature_level)).read_starts(there)
+        await (comparison := Comparison(self._source, self._target)).read_starts(there)
         for name in live:
             await comparison.fill(reports[name], followed[name], groups.get(name, {}), promoting=name in promoting)
             if self._is_left_behind(name, reports[name]):  # after `fill`, which skips a report with problems

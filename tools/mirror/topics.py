@@ -150,8 +150,7 @@ class TopicCopier:
         if (reset or configs.items() - found.items()) and self._altered.get(topic.topic_id) != (configs, found):
             response = await self._set_configs(topic, configs, reset)
             # A round that finds the same need not ask again.
-            stored = dict(response.stored.values) if response.HasField("stored") else found
-            self._altered[topic.topic_id] = configs, stored
+            self._altered[topic.topic_id] = configs, dict(response.stored.values)
         elif self._altered.get(topic.topic_id) != (configs, found):
             self._altered.pop(topic.topic_id, None)
 

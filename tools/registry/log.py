@@ -155,7 +155,7 @@ class RegistryLog:
         )
 
         async def call(connection: Connection, seconds: float) -> pb.FetchedPartition:
-            request = connection.adapt(pb.FetchRequest(partitions=[wanted], max_bytes=FETCH_BYTES))
+            request = pb.FetchRequest(partitions=[wanted], max_bytes=FETCH_BYTES)
             answer = await connection.log.Fetch(request, timeout=seconds)
             for error in answer.error, *(one.error for one in answer.partitions):
                 if error.code != pb.OK:

@@ -4,7 +4,7 @@ from typing import Final
 
 from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.managing.security import Step, refused_steps
-from quorumlog.errors import NotAuthorized, QuorumlogError, UnknownTopic
+from quorumlog.errors import NotAuthorized, QuorumlogError
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.util.clock import monotonic
 
@@ -20,7 +20,7 @@ class ReadPermission:
         self._valid_until = 0.0
 
     async def check(self, timeout: float) -> None:
-        """Raise NotAuthorized, whether the topic exists or not. With a node of 0.7, raise UnknownTopic if it is hidden.
+        """Raise NotAuthorized, whether the topic exists or not.
 
         Raises other QuorumlogErrors if the cluster does not answer.
         """
@@ -31,13 +31,5 @@ class ReadPermission:
             raise self._obstacle.with_traceback(None)
 
     async def _ask(self, timeout: float) -> QuorumlogError | None:
-        try:
-            refused = await refused_steps(self._cluster, [Step("fetch", SCHEMAS_TOPIC)], timeout)
-        except QuorumlogError as error:
-            if error.code != "UNSUPPORTED_VERSION":
-                raise
-            # A node of 0.7 cannot be asked. Its listing leaves out what the user may not describe.
-            _, topics = await self._cluster.list_topics(timeout)
-            is_listed = any(topic.name == SCHEMAS_TOPIC for topic in topics)
-            return None if is_listed else UnknownTopic(f"no topic {SCHEMAS_TOPIC!r}", code="UNKNOWN_TOPIC")
+        refused = await refused_steps(self._cluster, [Step("fetch", SCHEMAS_TOPIC)], timeout)
         return NotAuthorized(f"the user may not read topic {SCHEMAS_TOPIC!r}") if refused else None

@@ -29,8 +29,6 @@ class _Stream:
         """Raises QuorumlogError."""
         message = self.session.request(fetch, settings)
         _ask_for_merging(message.fetch.request, settings)
-        if not self.connection.knows_archives:
-            message.fetch.request.CopyFrom(self.connection.adapt(message.fetch.request))
         try:
             async with asyncio.timeout(None) as scope:
                 self._count_down(scope, fetch.timeout(settings))
@@ -84,7 +82,7 @@ class FetchStreams:
                     raise
                 # A unary call may still succeed: it logs in again.
         _ask_for_merging(request := fetch.request(settings), settings)
-        response = await connection.log.Fetch(connection.adapt(request), timeout=fetch.timeout(settings))
+        response = await connection.log.Fetch(request, timeout=fetch.timeout(settings))
         self._working.add(connection)
         return response
 

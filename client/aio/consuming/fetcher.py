@@ -191,4 +191,4 @@ async def list_offsets(connection: Connection, request: pb.ListOffsetsRequest) -
     """Ask one node, unless the request is empty."""
     if not request.partitions:
         return pb.ListOffsetsResponse()
-    return await connection.log.ListOffsets(connection.adapt(request), timeout=ATTEMPT_SECONDS)
+    return await connection.log.ListOffsets(request, timeout=ATTEMPT_SECONDS)

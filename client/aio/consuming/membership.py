@@ -33,8 +33,6 @@ LEAVE_SECONDS = 5.0
 REJOIN_SECONDS = 5.0
 # How long a revoked partition waits for the lookup of its start. Long enough for an election.
 START_SECONDS = 5.0
-# A 0.7 coordinator takes no roll calls. There, a partial assignment keeps a consumer from ending for this long.
-PARTIAL_SECONDS = 2.0
 # A roll call that takes longer than this is explained in the log.
 SLOW_ROLL_CALL_SECONDS = 3.0
 
@@ -111,8 +109,6 @@ class Membership(CommittingSession):
         # Partitions. Those that are being read are in `_fetch.cursors`.
         self._assigned: dict[TopicPartition, Assigned] = {}
         """The latest assignment of each partition. An earlier one that is still in `_events` is skipped."""
-        self._rest_due = Deadline(0)
-        """Until then, the rest of a partial assignment may arrive."""
         self._answered_roll_call = 0
         """The number of the latest answer that `_work` has reached, after the assignments before it."""
         self._slow_roll_call_at: float | None = None
@@ -301,7 +297,6 @@ class Membership(CommittingSession):
 
     async def _assign(self, event: Assigned) -> None:
         self._slow_roll_call_at = None
-        self._rest_due = Deadline(PARTIAL_SECONDS if event.may_be_partial else 0)
         for tp, (topic_id, position) in event.partitions.items():
             if not self._member.owns(tp, topic_id) or self._assigned[tp] is not event:
                 continue
@@ -413,9 +408,7 @@ class Membership(CommittingSession):
     @property
     def expects_partitions(self) -> bool:
         """Whether more partitions may come, such as those of a member that has crashed."""
-        if self._member.can_call_roll:
-            return self._member.roll_call != self._answered_roll_call
-        return not self._rest_due.passed
+        return self._member.roll_call != self._answered_roll_call
 
     def call_roll(self) -> None:
         """Have the coordinator settle `expects_partitions`."""

@@ -477,7 +477,7 @@ class ClusterAdmin:
         """Transfer a partition's leadership to another replica, and wait until that replica leads.
 
         It becomes the preferred leader, until the partition is transferred or reassigned again. Another replica leads
-        only while it is down or much slower. Returns False if it does not become that, as below feature level 14.
+        only while it is down or much slower. Returns whether it becomes that, so False with `temporary`.
 
         Args:
             temporary: keep the preferred leader, which takes the leadership back within seconds.
@@ -501,11 +501,5 @@ class ClusterAdmin:
         async def call(connection: Connection, seconds: float) -> pb.TransferLeadershipResponse:
             return await connection.admin.TransferLeadership(request, timeout=seconds)
 
-        try:
-            await self._cluster.ask_partition_leader(topic, partition, call, deadline.left())
-        except QuorumlogError as error:
-            if temporary or error.code != "UNSUPPORTED_VERSION":
-                raise
-            request.prefer = False
-            await self._cluster.ask_partition_leader(topic, partition, call, deadline.left())
+        await self._cluster.ask_partition_leader(topic, partition, call, deadline.left())
         return request.prefer

@@ -10,9 +10,8 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.managing.amqp import policy_request
 from quorumlog.aio.managing.groups import ask_coordinator
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.common.findings.archives import is_archive_group
 from quorumlog.core.queues.settings import QueueChanges, queue_name, to_policy
-from quorumlog.errors import InvalidRequest, QuorumlogError
+from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 
 Call = pb.PreviewLossRequest
@@ -22,7 +21,6 @@ ATTEMPT_SECONDS: Final = 12.0
 DELETING_CONFIGS: Final = frozenset(
     {"retention.ms", "retention.bytes", "cleanup.policy", "delete.retention.ms", "min.compaction.lag.ms"}
 )
-_DELETING_SETTINGS: Final = frozenset({"ttl_ms", "max_length", "max_bytes", "drop_head", "tags", "dead_letters"})
 
 
 async def ask_losses(cluster: Cluster, call: Call, timeout: float) -> list[pb.Loss]:
@@ -31,28 +29,11 @@ async def ask_losses(cluster: Cluster, call: Call, timeout: float) -> list[pb.Lo
     async def ask(connection: Connection, seconds: float) -> pb.PreviewLossResponse:
         return await connection.admin.PreviewLoss(call, timeout=seconds)
 
-    group = call.delete_group.group or call.reset_group.group
-    try:
-        if group:
-            answer = await ask_coordinator(cluster, group, ask, Deadline(timeout))
-        else:
-            answer = await cluster.ask_anyone(ask, timeout, ATTEMPT_SECONDS)
-    except QuorumlogError as error:
-        if error.code != "UNSUPPORTED_VERSION":
-            raise
-        if _only_keeps(call):
-            return []
-        is_named = call.HasField("purge_queue") or (bool(group) and not is_archive_group(group))
-        return [pb.Loss(kind=pb.Loss.UNKNOWN, is_named=is_named, reason="a node of release 0.7 cannot tell")]
+    if group := call.delete_group.group or call.reset_group.group:
+        answer = await ask_coordinator(cluster, group, ask, Deadline(timeout))
+    else:
+        answer = await cluster.ask_anyone(ask, timeout, ATTEMPT_SECONDS)
     return list(answer.losses)
-
-
-def _only_keeps(call: Call) -> bool:
-    """Whether it changes only settings that delete nothing."""
-    if call.HasField("alter_topic"):
-        limited = {name for name, value in call.alter_topic.set.items() if value != "-1"}
-        return DELETING_CONFIGS.isdisjoint({*limited, *call.alter_topic.reset})
-    return call.HasField("alter_queue") and _DELETING_SETTINGS.isdisjoint(call.alter_queue.fields)
 
 
 def delete_topic(name: str) -> Call:

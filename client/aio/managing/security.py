@@ -40,7 +40,7 @@ def who_am_i_request(steps: Iterable[Step]) -> pb.WhoAmIRequest:
 
 
 def refused_in(response: pb.WhoAmIResponse) -> set[Step]:
-    """The answer to `who_am_i_request`. A node of 0.7 names none."""
+    """The answer to `who_am_i_request`."""
     return {Step(one.operation, one.name) for one in response.refused}
 
 

@@ -6,7 +6,6 @@ import os
 import re
 import socket
 from collections.abc import Collection
-from copy import deepcopy
 from functools import partial
 from typing import cast
 
@@ -143,11 +142,10 @@ class Connection:
         self.security = pb_grpc.SecurityStub(calls)
         self.admin = pb_grpc.AdminStub(calls)
         self._client_id = client_id
-        self._greeting: Background[None] | None = None
+        self._greeting: Background[bool] | None = None
+        """The latest Hello. Its result is False for an uninitialized node, which tells neither release nor cluster."""
         self.was_greeted = False
         self.is_external_port = False
-        self.knows_archives = True
-        """False for a node of 0.7, which refuses a request with a field about served archives."""
         self.nodes: pb.MetadataResponse | None = None
         """The list of nodes, if it came with the answer to Hello."""
 
@@ -170,20 +168,6 @@ class Connection:
                 raise no_answer(self.address)
         self._greeting.result()
 
-    def adapt[Read: (pb.FetchRequest, pb.ListOffsetsRequest)](self, request: Read) -> Read:
-        """Return a request that this node understands. One that serves no archive needs no options for it."""
-        if self.knows_archives:
-            return request
-        adapted = deepcopy(request)  # a retry may go to another node
-        for wanted in adapted.partitions:
-            wanted.local_only = False
-            if isinstance(wanted, pb.FetchPartition):
-                wanted.skips_lost = False
-            else:
-                wanted.or_estimate = False
-                wanted.before_gap = False
-        return adapted
-
     @property
     def connected(self) -> bool:
         """Whether the channel is still connected. After a reconnect, the address may belong to another cluster."""
@@ -196,7 +180,7 @@ class Connection:
         self._tls.look_again()
         return self._tls.files is not self._files
 
-    async def _greet(self, cluster_id: bytes) -> None:
+    async def _greet(self, cluster_id: bytes) -> bool:
         hello = pb.HelloRequest(protocol_version=PROTOCOL_VERSION, client_id=self._client_id, cluster_id=cluster_id)
         host = socket.gethostname().encode(errors="replace").decode()
         hello.features.extend((f"host={host}", f"pid={os.getpid()}"))
@@ -205,7 +189,7 @@ class Connection:
         except aio.AioRpcError as error:
             failed = rpc_failed(self.address, error)
             if failed.code == "NOT_FOUNDED":
-                return  # an uninitialized node has no cluster id; later calls report that
+                return False  # later calls report that
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 failed = await self._peer_port() or failed
             elif self._may_be_of_tls(error):
@@ -218,8 +202,8 @@ class Connection:
         check_release(self.address, answer.version)
         self.was_greeted = True
         self.is_external_port = "external-port" in answer.features
-        self.knows_archives = "served-archives" in answer.features
         self.nodes = answer.metadata if answer.HasField("metadata") else None
+        return True
 
     def _may_be_of_tls(self, error: aio.AioRpcError) -> bool:
         """Whether the failure may be due to TLS: a server was there, and is not known to use plain text.
@@ -250,8 +234,8 @@ class Connection:
         await self.channel.close()
 
 
-def _succeeded(task: asyncio.Future[None]) -> bool:
-    return not task.cancelled() and task.exception() is None
+def _succeeded(greeting: asyncio.Future[bool]) -> bool:
+    return not greeting.cancelled() and greeting.exception() is None and greeting.result()
 
 
 class Pool:

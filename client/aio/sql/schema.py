@@ -19,7 +19,6 @@ _TABLES = {
             key_hash BIGINT, since_ms BIGINT NOT NULL, due_ms BIGINT, error {text},
             headers {text}, {key} {blob}, value {blob}{outbox_indexes}
         ) {table_options}""",
-    # It can get no further column: on SQLite, relays of 0.4 insert exactly six values.
     "quorumlog_relay": """
         CREATE TABLE IF NOT EXISTS quorumlog_relay (
             one INTEGER PRIMARY KEY CHECK (one = 1), database_id TEXT NOT NULL, owner TEXT NOT NULL,

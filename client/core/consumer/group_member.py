@@ -27,8 +27,6 @@ class Assigned:
     partitions: Mapping[TopicPartition, tuple[bytes, Offset | None]]
     committed_topics: frozenset[bytes] = frozenset()
     """Ids of topics in which the group has committed. Their partitions without a position start at the beginning."""
-    may_be_partial: bool = False
-    """Whether the group has changed since this assignment was planned, so that more partitions may follow at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,8 +104,6 @@ class Member:
         self.outbox: list[pb.GroupRequest] = []
         self.restart_key = 0
         """32 bits that stay the same across the program's restarts, or 0 if unused. See `GroupJoin.instance_id`."""
-        self.can_call_roll = False
-        """Whether the latest coordinator takes roll calls. One of release 0.7 does not."""
         self.roll_call: int | None = None
         """The number of the roll call that was sent since the latest assignment, if any."""
         self._roll_calls = 0
@@ -180,7 +176,6 @@ class Member:
             self.joined = self.was_member = True
             self.member_id = response.joined.member_id
             self.member_epoch = response.joined.member_epoch
-            self.can_call_roll = response.joined.takes_roll_calls
             if response.joined.session_timeout_ms:
                 self.session_timeout = response.joined.session_timeout_ms / 1000
             if self.leaving:
@@ -259,13 +254,12 @@ class Member:
         if revoked:
             events.append(Revoked(tuple(revoked)))
         if gained or not (lost or revoked):
-            may_be_partial = message.member_epoch < message.group_epoch
-            events.append(Assigned(gained, frozenset(message.committed_topic_ids), may_be_partial))
+            events.append(Assigned(gained, frozenset(message.committed_topic_ids)))
         return events
 
     def call_roll(self) -> None:
         """Ask the coordinator whether more partitions will come, once for each assignment."""
-        if self.joined and self.can_call_roll and self.roll_call is None:
+        if self.joined and self.roll_call is None:
             self._roll_calls += 1
             self.roll_call = self._roll_calls
             self.outbox.append(pb.GroupRequest(roll_call=self.roll_call))

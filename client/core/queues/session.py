@@ -144,7 +144,7 @@ class WorkSession:
         self.wanted = 0
         """How many unstarted jobs the node would like back."""
         self.may_work_ahead = False
-        """Whether the latest delivery on this stream has allowed a growing prefetch. A node of 0.7 never does."""
+        """Whether the latest delivery on this stream has allowed a growing prefetch."""
         self.has_priorities = False
         """Whether the latest delivery has named priorities. An urgent job may then be waiting for credit."""
         self._withdraw = False

@@ -17,18 +17,11 @@ LASTING = [
 
 
 def test_a_short_retention_stops_only_a_restore_that_has_nothing_else():
-    assert check_retention([ORDERS, *LASTING], 14, 30 * DAY_MS) == []
-    [warning] = check_retention([ORDERS, TICKS], 14, 0)
+    assert check_retention([ORDERS, *LASTING]) == []
+    [warning] = check_retention([ORDERS, TICKS])
     assert "'ticks'" in warning
     with pytest.raises(BackupError, match="'ticks'"):
-        check_retention([TICKS], 14, 0)
-
-
-def test_at_level_13_a_backup_that_has_outlived_a_retention_is_refused():
-    assert check_retention(LASTING, 13, 30 * DAY_MS) == []
-    assert len(check_retention([ORDERS], 13, DAY_MS)) == 1
-    with pytest.raises(BackupError, match="'orders'"):
-        check_retention([ORDERS, *LASTING], 13, 7 * DAY_MS)
+        check_retention([TICKS])
 
 
 def test_queues_with_a_time_to_live_are_named():
