@@ -10,6 +10,9 @@
 `inflate` is bounded before it starts: a few kilobytes may ask for gigabytes (a decompression bomb), so the output
 buffer is never larger than the bound, and a Zstandard frame whose window alone would need more memory is refused
 unopened.
+
+Python's `compression.zstd` cannot replace cramjam here. Some builds of Python lack it. Others use the host's libzstd,
+whose releases disagree on damaged frames, so a leader could store a batch that its readers refuse or read otherwise.
 """
 
 import zlib

@@ -129,6 +129,18 @@ def test_zstd_of_other_encoders_is_read() -> None:
     assert inflate(pb.ZSTD, b"\x28\xb5\x2f\xfd\x20\x03\x19\x00\x00abc", 3, 100) == b"abc"
 
 
+def test_a_single_segment_zstd_frame_may_be_larger_than_the_largest_window():
+    """It names no window, so only the bound limits it."""
+    blocks = 72
+    size_bytes = blocks << 17
+    header = b"\x28\xb5\x2f\xfd\xa0" + size_bytes.to_bytes(4, "little")
+    frame = header + b"\x02\x00\x10x" * (blocks - 1) + b"\x03\x00\x10x"  # each block repeats a byte for 128 KiB
+    assert inflate(pb.ZSTD, frame, size_bytes, 1e9) == b"x" * size_bytes
+    with pytest.raises(BatchInvalid) as refused:
+        inflate(pb.ZSTD, frame, size_bytes - 1, 1e9)
+    assert refused.value.code == pb.COMPRESSION_BOMB
+
+
 def test_an_unknown_codec_names_the_known_ones() -> None:
     for call in (lambda: inflate(9, b"x", 1, 1), lambda: deflate(9, b"x")):
         with pytest.raises(BatchInvalid, match="compression 9 is not known") as refused:
