@@ -46,14 +46,6 @@ class Parser(argparse.ArgumentParser):
                 self.error(str(error))
             setattr(parsed, many[-1].dest, [*getattr(parsed, many[-1].dest), *more])
             return parsed, []
-        last = [action for action in self._get_positional_actions()[-1:] if action.nargs == "?"]
-        if len(left) == 1 and only_positionals and last and getattr(parsed, last[0].dest) is None:
-            # It also gives up on an optional positional there, as in `request prices -k 1 book`.
-            try:
-                setattr(parsed, last[0].dest, self._get_values(last[0], left))
-            except argparse.ArgumentError as error:
-                self.error(str(error))
-            return parsed, []
         if any(word.partition("=")[0] == "--password" for word in left):
             self.error("a password cannot be an argument: give it in a file, in a variable or at the prompt")
         if secret := {word.partition("=")[0] for word in left} & {"--token", "--oidc-client-secret"}:

@@ -56,23 +56,18 @@ def _shape(descriptor: Any) -> tuple[set[int], set[int], dict[int, Any]]:
     """
     fields = descriptor.fields
     return (
-        {one.number for one in fields if _is_list(one)},
+        {one.number for one in fields if one.is_repeated},
         {
             one.number
             for one in fields
-            if _is_list(one) and one.cpp_type not in (one.CPPTYPE_STRING, one.CPPTYPE_MESSAGE)
+            if one.is_repeated and one.cpp_type not in (one.CPPTYPE_STRING, one.CPPTYPE_MESSAGE)
         },
         {
             one.number: one.message_type
             for one in fields
-            if one.message_type and any(_is_list(inner) or inner.message_type for inner in one.message_type.fields)
+            if one.message_type and any(inner.is_repeated or inner.message_type for inner in one.message_type.fields)
         },
     )
-
-
-def _is_list(field: Any) -> bool:
-    # Older releases of protobuf have only `label`, and newer ones only `is_repeated`.
-    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:

@@ -100,8 +100,7 @@ def _message(descriptor: Any, outer: tuple[Any, ...]) -> Any:
 def _field(field: Any, outer: tuple[Any, ...]) -> Any:
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
         return pa.map_(*(_item(one, outer) for one in field.message_type.fields))
-    repeated = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
-    return pa.list_(_item(field, outer)) if repeated else _item(field, outer)
+    return pa.list_(_item(field, outer)) if field.is_repeated else _item(field, outer)
 
 
 def _item(field: Any, outer: tuple[Any, ...]) -> Any:

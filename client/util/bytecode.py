@@ -6,7 +6,7 @@ from functools import lru_cache
 from types import CodeType
 from typing import Any
 
-_NO_FALL_THROUGH = ("RETURN_VALUE", "RETURN_CONST", "RERAISE", "RAISE_VARARGS", "JUMP_FORWARD", "JUMP_BACKWARD")
+_NO_FALL_THROUGH = ("RETURN_VALUE", "RERAISE", "RAISE_VARARGS", "JUMP_FORWARD", "JUMP_BACKWARD")
 
 
 def instruction_at(code: CodeType, offset: int) -> str:

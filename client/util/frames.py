@@ -21,7 +21,7 @@ _Places = tuple[tuple[CodeType, int], ...]
 _RERAISES = ("RERAISE", "RAISE_VARARGS", "END_ASYNC_FOR", "CLEANUP_THROW")
 # These drop a variable or a caught exception. An iterator that goes with it has outlived its loop.
 _DROPS = ("POP_EXCEPT", "STORE_", "DELETE_")
-_BEFORE_LOOP = ("CACHE", "PRECALL", "CALL", "GET_ITER", "GET_AITER", "EXTENDED_ARG")
+_BEFORE_LOOP = ("CACHE", "CALL", "GET_ITER", "GET_AITER", "EXTENDED_ARG")
 _GENERATORS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
@@ -291,9 +291,9 @@ def _iter_calls(code: CodeType) -> set[int]:
     offsets: set[int] = set()
     loaded: list[object] = []
     for one in dis.get_instructions(code):
-        if one.opname in ("PRECALL", "CALL") and one.arg == 1 and loaded[-2:-1] in (["iter"], ["aiter"]):
+        if one.opname == "CALL" and one.arg == 1 and loaded[-2:-1] in (["iter"], ["aiter"]):
             offsets.add(one.offset)
-        if one.opname not in ("LOAD_ATTR", "PUSH_NULL", "PRECALL", "EXTENDED_ARG"):
+        if one.opname not in ("LOAD_ATTR", "PUSH_NULL", "EXTENDED_ARG"):
             loaded.append(one.argval if one.opname in ("LOAD_GLOBAL", "LOAD_NAME") else None)
     return offsets
 

@@ -89,7 +89,7 @@ def key_types(cls: Any) -> tuple[dict[str, Any], frozenset[str]]:
 def _unwrap(annotation: Any) -> Any:
     if isinstance(annotation, typing.NewType):
         return _unwrap(annotation.__supertype__)
-    if type(annotation).__name__ == "TypeAliasType":  # the `type` statement of Python 3.12
+    if type(annotation).__name__ == "TypeAliasType":  # of the `type` statement, or of `typing_extensions`
         return _unwrap(annotation.__value__)
     if typing.get_origin(annotation) is typing.Annotated:
         return _unwrap(annotation.__origin__)

@@ -115,7 +115,8 @@ class TlsStream:
 
     def _verified_chain(self) -> _Verified:
         """Only the chain tells a device's maker. The name of its issuer would prove nothing."""
-        chain = self._tls._sslobj.get_verified_chain()  # type: ignore[attr-defined]  # public from Python 3.13 on
+        # The public method returns only DER, and a second parser might refuse a certificate that OpenSSL has accepted.
+        chain = self._tls._sslobj.get_verified_chain()  # type: ignore[attr-defined]
         prefixes = dict(self._device_authorities)
         in_der = (ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in (chain if prefixes else ()))
         prefix = next((prefixes[one] for one in in_der if one in prefixes), "")

@@ -125,7 +125,6 @@ THIRD_PARTY = {
 }
 
 RAFT_STANDARD_LIBRARY = {
-    "__future__",
     "abc",
     "bisect",
     "collections",
