@@ -109,8 +109,6 @@ def run_chaos(arguments: argparse.Namespace) -> int:
     if arguments.runs < 1:
         raise UsageError(f"--runs {arguments.runs} would run nothing", "give 1 or more")
     first = orders_of(arguments)
-    if "mixed" in first.workloads and not hasattr(importlib.import_module("confluent_kafka"), "ShareConsumer"):
-        raise UsageError("the workload mixed needs a share consumer", "run pip install 'confluent-kafka>=2.15'")
     exit_codes = []
     for orders in _each_run(first, arguments.runs):
         try:

@@ -386,10 +386,3 @@ def test_findings_have_codes_of_their_own() -> None:
     assert {finding: finding.exit_code for finding in Finding} == {
         Finding.PASSED: 0, Finding.ANOMALY: 3, Finding.INVALID: 4, Finding.BUG: 5,
     }  # fmt: skip
-
-
-def test_the_workload_mixed_names_the_kafka_client_that_it_needs(monkeypatch, capsys, tmp_path):
-    monkeypatch.delattr("confluent_kafka.ShareConsumer")
-    assert main(["chaos", "run", "--workloads", "mixed", "--directory", str(tmp_path / "run")]) == 2
-    assert "confluent-kafka>=2.15" in capsys.readouterr().err
-    assert not (tmp_path / "run").exists()

@@ -26,7 +26,7 @@ from tests.harness.waiting import until
 pytestmark = pytest.mark.processes
 
 PAGE = (ROOT / "docs/applications/log-pipeline.md").read_text()
-QUIX = "quixstreams[postgresql]==3.28.1"
+QUIX = "quixstreams[postgresql]==3.28.2"
 LINES = 200
 
 

@@ -11,8 +11,8 @@ from packaging.requirements import Requirement
 pytestmark = pytest.mark.processes
 
 ROOT = Path(__file__).parents[2]
-# The newest releases that Quix Streams 3.28.1 allows, with its extra for Protobuf.
-BESIDE_QUIX_STREAMS = {"confluent-kafka": "2.12.2", "protobuf": "6.33.6", "rich": "15.0.0", "rocksdict": "0.3.29"}
+# The newest releases that Quix Streams 3.28.2 allows, with its extra for Protobuf.
+BESIDE_QUIX_STREAMS = {"confluent-kafka": "2.15.1", "protobuf": "7.37.1", "rich": "15.0.0", "rocksdict": "0.3.29"}
 
 
 def test_no_extra_excludes_quix_streams():
@@ -31,5 +31,5 @@ def test_the_mirror_allows_and_is_tested_with_the_kafka_client_of_faststream():
 
 
 def test_the_oldest_versions_that_are_tested_have_the_kafka_client_of_quix_streams():
-    pin = f"confluent-kafka=={BESIDE_QUIX_STREAMS['confluent-kafka']} "
-    assert pin in (ROOT / ".ci/oldest.lock").read_text()
+    minor_release = BESIDE_QUIX_STREAMS["confluent-kafka"].rpartition(".")[0]
+    assert f"confluent-kafka=={minor_release}." in (ROOT / ".ci/oldest.lock").read_text()

@@ -75,10 +75,8 @@ def environment(folder: Path, *requirements: object) -> Path:
 
 @pytest.fixture(scope="module")
 def plain(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The plain client with the oldest dependencies that it allows."""
-    lowest = [dependency.replace(">=", "==") for dependency in PROJECT["dependencies"]]
-    lowest = []
-    return environment(tmp_path_factory.mktemp("plain") / "env", "--no-compile", f"{wheel}[fast]", *lowest)
+    """The client without extras."""
+    return environment(tmp_path_factory.mktemp("plain") / "env", "--no-compile", str(wheel))
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ pytestmark = [
 ]
 
 HERE = Path(__file__).parent
-QUIX = "quixstreams==3.28.1"
+QUIX = "quixstreams==3.28.2"
 URL = f"s3://{BUCKET}/lake"
 PARTITIONS = 3
 ROUND_RECORDS = 3000
