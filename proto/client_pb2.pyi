@@ -975,7 +975,7 @@ class MetadataRequest(_message.Message):
     no_topics: _builtins.bool
     """only the cluster"""
     current: _builtins.bool
-    """catch up with the metadata leader first; needs the feature "current-metadata" """
+    """catch up with the metadata leader first"""
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """empty: all (without internal ones)"""
@@ -1013,7 +1013,7 @@ class MetadataResponse(_message.Message):
     stale: _builtins.bool
     """the node is cut off or catching up: prefer another node's answer"""
     has_schemas_topic: _builtins.bool
-    """The schema registry's topic exists. Also told to a caller that may not describe it; 0.7 does not send it."""
+    """The schema registry's topic exists. Also told to a caller that may not describe it."""
     @_builtins.property
     def error(self) -> Global___Error: ...
     @_builtins.property
@@ -1480,10 +1480,9 @@ class FetchPartition(_message.Message):
     """By default a read ends at the last stable offset, and leaves aborted records out. Skip batches with the control flag."""
     gaps: Global___GapHandling.ValueType
     merging: Global___BatchMerging.ValueType
-    """if Hello lists the feature "merged-batches" """
     local_only: _builtins.bool
     """If the nodes serve the topic's archive, a read may begin below the log's start. There, offsets without records come
-    as gap markers, and a failing store gives NOT_YET_AVAILABLE. These fields need the feature "served-archives" in Hello.
+    as gap markers, and a failing store gives NOT_YET_AVAILABLE.
     leave the archive out
     """
     skips_lost: _builtins.bool
@@ -1628,7 +1627,7 @@ class SubscribeRequest(_message.Message):
     def change(self) -> Global___SubscribeChange: ...
     @_builtins.property
     def fetch(self) -> Global___SubscribeFetch:
-        """in place of all the above, if Hello lists the feature "fetch-sessions" """
+        """in place of all the above"""
 
     def __init__(
         self,
@@ -1789,7 +1788,7 @@ class ListOffsetsPartition(_message.Message):
     """first record with the largest timestamp; latest if there is none"""
     isolation: Global___Isolation.ValueType
     local_only: _builtins.bool
-    """As in FetchPartition, the answer may be in a served archive, and these fields need the feature "served-archives".
+    """As in FetchPartition, the answer may be in a served archive.
     leave the archive out
     """
     or_estimate: _builtins.bool
@@ -2394,7 +2393,7 @@ class GroupJoined(_message.Message):
     session_timeout_ms: _builtins.int
     """after this long without a message from the coordinator, stop reading"""
     takes_roll_calls: _builtins.bool
-    """false on a 0.7 node"""
+    """until 0.10: always true; clients of 0.8 read it"""
     def __init__(
         self,
         *,
@@ -4100,9 +4099,9 @@ class CopiedLog(_message.Message):
     leader_epoch: _builtins.int
     """of the record before `end_offset`; 0: not compared"""
     group: _builtins.str
-    """the client's own group, for which nothing is kept; since 0.8"""
+    """the client's own group, for which nothing is kept"""
     archive_id: _builtins.str
-    """of the archive that has the records; since 0.8"""
+    """of the archive that has the records"""
     def __init__(
         self,
         *,
@@ -5525,7 +5524,7 @@ class TransferLeadershipRequest(_message.Message):
     to_node_id: _builtins.int
     validate_only: _builtins.bool
     prefer: _builtins.bool
-    """also make it the preferred leader, so that it stays; from level 14"""
+    """also make it the preferred leader, so that it stays"""
     def __init__(
         self,
         *,
@@ -5740,7 +5739,7 @@ class Queue(_message.Message):
     tags_version: _builtins.int
     """how often its tags were altered"""
     implicit_dead_letters: _builtins.bool
-    """These three are from level 14. Without a dead-letter route, share groups and AMQP queues keep exhausted messages.
+    """Without a dead-letter route, share groups and AMQP queues keep exhausted messages.
     the node has added `policy.dead_letters`, which takes only such messages
     """
     drops_exhausted: _builtins.bool
@@ -6058,7 +6057,7 @@ class QueuePartition(_message.Message):
     tags_version: _builtins.int
     """NOT_YET_AVAILABLE until the partition uses these tags, or later ones"""
     spare_retrying: _builtins.bool
-    """for PurgeQueue: the messages that wait for a retry stay; since 0.8"""
+    """for PurgeQueue: the messages that wait for a retry stay"""
     def __init__(
         self,
         *,
@@ -6441,7 +6440,6 @@ class WorkResponse(_message.Message):
     LEASE_MS_FIELD_NUMBER: _builtins.int
     STARTED_FIELD_NUMBER: _builtins.int
     WANTED_FIELD_NUMBER: _builtins.int
-    COOPERATIVE_FIELD_NUMBER: _builtins.int
     MAY_WORK_AHEAD_FIELD_NUMBER: _builtins.int
     committed: _builtins.int
     """the request with this sequence is committed"""
@@ -6449,8 +6447,6 @@ class WorkResponse(_message.Message):
     """sent on opening, after `renew`, and when it changes"""
     wanted: _builtins.int
     """others are idle: release up to this many jobs that cannot start soon"""
-    cooperative: _builtins.bool
-    """on opening: always true; workers of release 0.7 read it"""
     may_work_ahead: _builtins.bool
     """with deliveries: the node knows works_ahead, and no setting of the queue forbids a growing prefetch"""
     @_builtins.property
@@ -6482,12 +6478,11 @@ class WorkResponse(_message.Message):
         lease_ms: _builtins.int = ...,
         started: _abc.Iterable[_builtins.int] | None = ...,
         wanted: _builtins.int | None = ...,
-        cooperative: _builtins.bool = ...,
         may_work_ahead: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_wanted", b"_wanted", "deliveries", b"deliveries", "error", b"error", "wanted", b"wanted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wanted", b"_wanted", "committed", b"committed", "cooperative", b"cooperative", "deliveries", b"deliveries", "error", b"error", "lease_ms", b"lease_ms", "lost", b"lost", "may_work_ahead", b"may_work_ahead", "refused", b"refused", "started", b"started", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_wanted", b"_wanted", "committed", b"committed", "deliveries", b"deliveries", "error", b"error", "lease_ms", b"lease_ms", "lost", b"lost", "may_work_ahead", b"may_work_ahead", "refused", b"refused", "started", b"started", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__wanted: _TypeAlias = _typing.Literal["wanted"]  # noqa: Y015
     _WhichOneofArgType__wanted: _TypeAlias = _typing.Literal["_wanted", b"_wanted"]  # noqa: Y015
@@ -7141,7 +7136,7 @@ class ResolveRequest(_message.Message):
     cancel_delayed: _builtins.bool
     """a batch of the delayed messages of all users; repeat it while `more`"""
     note_run_of_schedule: _builtins.str
-    """the caller has just sent its record: set its last run; from level 14"""
+    """the caller has just sent its record: set its last run"""
     def __init__(
         self,
         *,
@@ -8103,7 +8098,7 @@ class ChangeAmqpTopologyRequest(_message.Message):
     def set_policy(self) -> Global___AmqpPolicy: ...
     @_builtins.property
     def replaces(self) -> Global___AmqpPolicy:
-        """set_policy: takes the place of this one, which must be unchanged; from level 14"""
+        """set_policy: takes the place of this one, which must be unchanged"""
 
     def __init__(
         self,

@@ -999,7 +999,7 @@ class AdminServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DescribeReaders(self, request, context):
-        """Who still needs a topic's records, in the partitions that this node leads. Since 0.8.
+        """Who still needs a topic's records, in the partitions that this node leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1007,7 +1007,7 @@ class AdminServicer(object):
 
     def PreviewLoss(self, request, context):
         """What a call would destroy. It changes nothing, and needs that call's permission. Any node answers, but for a group
-        only its coordinator. Since 0.8.
+        only its coordinator.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -299,10 +299,10 @@ class AdminStub:
     DeleteRecords: _grpc.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]
     """Deletes the records of one partition below an offset. Send it to the partition's leader."""
     DescribeReaders: _grpc.UnaryUnaryMultiCallable[_client_pb2.DescribeReadersRequest, _client_pb2.DescribeReadersResponse]
-    """Who still needs a topic's records, in the partitions that this node leads. Since 0.8."""
+    """Who still needs a topic's records, in the partitions that this node leads."""
     PreviewLoss: _grpc.UnaryUnaryMultiCallable[_client_pb2.PreviewLossRequest, _client_pb2.PreviewLossResponse]
     """What a call would destroy. It changes nothing, and needs that call's permission. Any node answers, but for a group
-    only its coordinator. Since 0.8.
+    only its coordinator.
     """
     UpgradeCluster: _grpc.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
@@ -344,10 +344,10 @@ class AdminAsyncStub(AdminStub):
     DeleteRecords: _aio.UnaryUnaryMultiCallable[_client_pb2.DeleteRecordsRequest, _client_pb2.DeleteRecordsResponse]  # type: ignore[assignment]
     """Deletes the records of one partition below an offset. Send it to the partition's leader."""
     DescribeReaders: _aio.UnaryUnaryMultiCallable[_client_pb2.DescribeReadersRequest, _client_pb2.DescribeReadersResponse]  # type: ignore[assignment]
-    """Who still needs a topic's records, in the partitions that this node leads. Since 0.8."""
+    """Who still needs a topic's records, in the partitions that this node leads."""
     PreviewLoss: _aio.UnaryUnaryMultiCallable[_client_pb2.PreviewLossRequest, _client_pb2.PreviewLossResponse]  # type: ignore[assignment]
     """What a call would destroy. It changes nothing, and needs that call's permission. Any node answers, but for a group
-    only its coordinator. Since 0.8.
+    only its coordinator.
     """
     UpgradeCluster: _aio.UnaryUnaryMultiCallable[_client_pb2.UpgradeClusterRequest, _client_pb2.UpgradeClusterResponse]  # type: ignore[assignment]
     """Raises the cluster's feature level, for good. Refused unless every node is up and supports the level."""
@@ -428,7 +428,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         request: _client_pb2.DescribeReadersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.DescribeReadersResponse, _abc.Awaitable[_client_pb2.DescribeReadersResponse]]:
-        """Who still needs a topic's records, in the partitions that this node leads. Since 0.8."""
+        """Who still needs a topic's records, in the partitions that this node leads."""
 
     @_abc_1.abstractmethod
     def PreviewLoss(
@@ -437,7 +437,7 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_client_pb2.PreviewLossResponse, _abc.Awaitable[_client_pb2.PreviewLossResponse]]:
         """What a call would destroy. It changes nothing, and needs that call's permission. Any node answers, but for a group
-        only its coordinator. Since 0.8.
+        only its coordinator.
         """
 
     @_abc_1.abstractmethod

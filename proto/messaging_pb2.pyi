@@ -243,7 +243,7 @@ class ConsumeResponse(_message.Message):
     timestamp_ms: _builtins.int
     """its time, in milliseconds since 1970"""
     warning: _builtins.str
-    """for the log; only nodes of 0.8 send one"""
+    """until 0.10: for the log; only nodes of 0.8 send one"""
     @_builtins.property
     def message(self) -> Global___Message:
         """not set in a heartbeat"""

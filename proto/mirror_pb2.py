@@ -26,7 +26,7 @@ from quorumlog.proto import client_pb2 as quorumlog_dot_proto_dot_client__pb2
 from quorumlog.proto import internal_pb2 as quorumlog_dot_proto_dot_internal__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorumlog/proto/mirror.proto\x12\x13quorumlog.mirror.v1\x1a\x1cquorumlog/proto/client.proto\x1a\x1equorumlog/proto/internal.proto\"9\n\x15\x44\x65scribeMirrorRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nonly_asked\x18\x02 \x01(\x08\"\xc3\x01\n\x16\x44\x65scribeMirrorResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12\x32\n\x06topics\x18\x02 \x03(\x0b\x32\".quorumlog.mirror.v1.MirroredTopic\x12\x0e\n\x06now_ms\x18\x03 \x01(\x03\x12\x15\n\rtakes_details\x18\x04 \x01(\x08\x12\x13\n\x0btakes_codes\x18\x05 \x01(\x08\x12\x15\n\rfeature_level\x18\x06 \x01(\r\"\xe8\x01\n\rMirroredTopic\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12@\n\x07\x63onfigs\x18\x03 \x03(\x0b\x32/.quorumlog.mirror.v1.MirroredTopic.ConfigsEntry\x12\x11\n\tgroup_ids\x18\x04 \x03(\x04\x12\x32\n\x06mirror\x18\x05 \x01(\x0b\x32\".quorumlog.internal.v1.TopicMirror\x1a.\n\x0c\x43onfigsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xbc\x02\n\x13\x43hangeMirrorRequest\x12:\n\x06\x63reate\x18\x01 \x01(\x0b\x32(.quorumlog.mirror.v1.CreateMirroredTopicH\x00\x12\x35\n\x06update\x18\x02 \x01(\x0b\x32#.quorumlog.internal.v1.UpdateMirrorH\x00\x12\x30\n\x05\x61lter\x18\x03 \x01(\x0b\x32\x1f.quorumlog.v1.AlterTopicRequestH\x00\x12<\n\x0e\x61\x64\x64_partitions\x18\x04 \x01(\x0b\x32\".quorumlog.v1.AddPartitionsRequestH\x00\x12:\n\toverrides\x18\x05 \x01(\x0b\x32\'.quorumlog.v1.AlterTopicRequest.ConfigsB\x06\n\x04step\"z\n\x13\x43reateMirroredTopic\x12/\n\x05topic\x18\x01 \x01(\x0b\x32 .quorumlog.v1.CreateTopicRequest\x12\x32\n\x06mirror\x18\x02 \x01(\x0b\x32\".quorumlog.internal.v1.TopicMirror\"s\n\x14\x43hangeMirrorResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12\x37\n\x06stored\x18\x02 \x01(\x0b\x32\'.quorumlog.v1.AlterTopicRequest.Configs\"I\n\x13MirrorGroupsRequest\x12\x32\n\x06groups\x18\x01 \x03(\x0b\x32\".quorumlog.v1.CommitOffsetsRequest\"\xc8\x01\n\x14MirrorGroupsResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12G\n\x07refused\x18\x02 \x03(\x0b\x32\x36.quorumlog.mirror.v1.MirrorGroupsResponse.RefusedEntry\x1a\x43\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x05value\x18\x02 \x01(\x0b\x32\x13.quorumlog.v1.Error:\x02\x38\x01\"\x90\x01\n\x10MirrorLogRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\x12\x32\n\x06\x61ppend\x18\x02 \x01(\x0b\x32 .quorumlog.mirror.v1.SourceRangeH\x00\x12\x11\n\x07promote\x18\x03 \x01(\x08H\x00\x12\x1b\n\x11preview_retention\x18\x04 \x01(\x08H\x00\x42\x06\n\x04step\"\xa2\x01\n\x0bSourceRange\x12\x13\n\x0b\x66rom_offset\x18\x01 \x01(\x03\x12\x12\n\nend_offset\x18\x02 \x01(\x03\x12*\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x19.quorumlog.v1.RecordBatch\x12\x18\n\x10log_start_offset\x18\x04 \x01(\x03\x12\r\n\x05\x65poch\x18\x05 \x01(\x03\x12\x15\n\rdeleted_below\x18\x06 \x01(\x03\"\xac\x02\n\x11MirrorLogResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12\x12\n\nend_offset\x18\x02 \x01(\x03\x12\x37\n\x08progress\x18\x03 \x01(\x0b\x32%.quorumlog.internal.v1.MirrorProgress\x12G\n\tkept_from\x18\x04 \x03(\x0b\x32\x34.quorumlog.mirror.v1.MirrorLogResponse.KeptFromEntry\x12\x1a\n\rdeleted_below\x18\x05 \x01(\x03H\x00\x88\x01\x01\x1a/\n\rKeptFromEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x42\x10\n\x0e_deleted_below2\xf3\x03\n\x06Mirror\x12i\n\x0e\x44\x65scribeMirror\x12*.quorumlog.mirror.v1.DescribeMirrorRequest\x1a+.quorumlog.mirror.v1.DescribeMirrorResponse\x12\x63\n\x0c\x43hangeMirror\x12(.quorumlog.mirror.v1.ChangeMirrorRequest\x1a).quorumlog.mirror.v1.ChangeMirrorResponse\x12Z\n\tMirrorLog\x12%.quorumlog.mirror.v1.MirrorLogRequest\x1a&.quorumlog.mirror.v1.MirrorLogResponse\x12X\n\rMirrorOffsets\x12\".quorumlog.v1.CommitOffsetsRequest\x1a#.quorumlog.v1.CommitOffsetsResponse\x12\x63\n\x0cMirrorGroups\x12(.quorumlog.mirror.v1.MirrorGroupsRequest\x1a).quorumlog.mirror.v1.MirrorGroupsResponseB\x1eZ\x1cquorumlog/mirror/v1;mirrorv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cquorumlog/proto/mirror.proto\x12\x13quorumlog.mirror.v1\x1a\x1cquorumlog/proto/client.proto\x1a\x1equorumlog/proto/internal.proto\"9\n\x15\x44\x65scribeMirrorRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nonly_asked\x18\x02 \x01(\x08\"\xa3\x01\n\x16\x44\x65scribeMirrorResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12\x32\n\x06topics\x18\x02 \x03(\x0b\x32\".quorumlog.mirror.v1.MirroredTopic\x12\x0e\n\x06now_ms\x18\x03 \x01(\x03\x12\x15\n\rfeature_level\x18\x06 \x01(\rJ\x04\x08\x04\x10\x05J\x04\x08\x05\x10\x06\"\xe8\x01\n\rMirroredTopic\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12@\n\x07\x63onfigs\x18\x03 \x03(\x0b\x32/.quorumlog.mirror.v1.MirroredTopic.ConfigsEntry\x12\x11\n\tgroup_ids\x18\x04 \x03(\x04\x12\x32\n\x06mirror\x18\x05 \x01(\x0b\x32\".quorumlog.internal.v1.TopicMirror\x1a.\n\x0c\x43onfigsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\xbc\x02\n\x13\x43hangeMirrorRequest\x12:\n\x06\x63reate\x18\x01 \x01(\x0b\x32(.quorumlog.mirror.v1.CreateMirroredTopicH\x00\x12\x35\n\x06update\x18\x02 \x01(\x0b\x32#.quorumlog.internal.v1.UpdateMirrorH\x00\x12\x30\n\x05\x61lter\x18\x03 \x01(\x0b\x32\x1f.quorumlog.v1.AlterTopicRequestH\x00\x12<\n\x0e\x61\x64\x64_partitions\x18\x04 \x01(\x0b\x32\".quorumlog.v1.AddPartitionsRequestH\x00\x12:\n\toverrides\x18\x05 \x01(\x0b\x32\'.quorumlog.v1.AlterTopicRequest.ConfigsB\x06\n\x04step\"z\n\x13\x43reateMirroredTopic\x12/\n\x05topic\x18\x01 \x01(\x0b\x32 .quorumlog.v1.CreateTopicRequest\x12\x32\n\x06mirror\x18\x02 \x01(\x0b\x32\".quorumlog.internal.v1.TopicMirror\"s\n\x14\x43hangeMirrorResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12\x37\n\x06stored\x18\x02 \x01(\x0b\x32\'.quorumlog.v1.AlterTopicRequest.Configs\"I\n\x13MirrorGroupsRequest\x12\x32\n\x06groups\x18\x01 \x03(\x0b\x32\".quorumlog.v1.CommitOffsetsRequest\"\xc8\x01\n\x14MirrorGroupsResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12G\n\x07refused\x18\x02 \x03(\x0b\x32\x36.quorumlog.mirror.v1.MirrorGroupsResponse.RefusedEntry\x1a\x43\n\x0cRefusedEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x05value\x18\x02 \x01(\x0b\x32\x13.quorumlog.v1.Error:\x02\x38\x01\"\x90\x01\n\x10MirrorLogRequest\x12\x10\n\x08group_id\x18\x01 \x01(\x04\x12\x32\n\x06\x61ppend\x18\x02 \x01(\x0b\x32 .quorumlog.mirror.v1.SourceRangeH\x00\x12\x11\n\x07promote\x18\x03 \x01(\x08H\x00\x12\x1b\n\x11preview_retention\x18\x04 \x01(\x08H\x00\x42\x06\n\x04step\"\xa2\x01\n\x0bSourceRange\x12\x13\n\x0b\x66rom_offset\x18\x01 \x01(\x03\x12\x12\n\nend_offset\x18\x02 \x01(\x03\x12*\n\x07\x62\x61tches\x18\x03 \x03(\x0b\x32\x19.quorumlog.v1.RecordBatch\x12\x18\n\x10log_start_offset\x18\x04 \x01(\x03\x12\r\n\x05\x65poch\x18\x05 \x01(\x03\x12\x15\n\rdeleted_below\x18\x06 \x01(\x03\"\xac\x02\n\x11MirrorLogResponse\x12\"\n\x05\x65rror\x18\x01 \x01(\x0b\x32\x13.quorumlog.v1.Error\x12\x12\n\nend_offset\x18\x02 \x01(\x03\x12\x37\n\x08progress\x18\x03 \x01(\x0b\x32%.quorumlog.internal.v1.MirrorProgress\x12G\n\tkept_from\x18\x04 \x03(\x0b\x32\x34.quorumlog.mirror.v1.MirrorLogResponse.KeptFromEntry\x12\x1a\n\rdeleted_below\x18\x05 \x01(\x03H\x00\x88\x01\x01\x1a/\n\rKeptFromEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x42\x10\n\x0e_deleted_below2\xf3\x03\n\x06Mirror\x12i\n\x0e\x44\x65scribeMirror\x12*.quorumlog.mirror.v1.DescribeMirrorRequest\x1a+.quorumlog.mirror.v1.DescribeMirrorResponse\x12\x63\n\x0c\x43hangeMirror\x12(.quorumlog.mirror.v1.ChangeMirrorRequest\x1a).quorumlog.mirror.v1.ChangeMirrorResponse\x12Z\n\tMirrorLog\x12%.quorumlog.mirror.v1.MirrorLogRequest\x1a&.quorumlog.mirror.v1.MirrorLogResponse\x12X\n\rMirrorOffsets\x12\".quorumlog.v1.CommitOffsetsRequest\x1a#.quorumlog.v1.CommitOffsetsResponse\x12\x63\n\x0cMirrorGroups\x12(.quorumlog.mirror.v1.MirrorGroupsRequest\x1a).quorumlog.mirror.v1.MirrorGroupsResponseB\x1eZ\x1cquorumlog/mirror/v1;mirrorv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,31 +43,31 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_DESCRIBEMIRRORREQUEST']._serialized_start=115
   _globals['_DESCRIBEMIRRORREQUEST']._serialized_end=172
   _globals['_DESCRIBEMIRRORRESPONSE']._serialized_start=175
-  _globals['_DESCRIBEMIRRORRESPONSE']._serialized_end=370
-  _globals['_MIRROREDTOPIC']._serialized_start=373
-  _globals['_MIRROREDTOPIC']._serialized_end=605
-  _globals['_MIRROREDTOPIC_CONFIGSENTRY']._serialized_start=559
-  _globals['_MIRROREDTOPIC_CONFIGSENTRY']._serialized_end=605
-  _globals['_CHANGEMIRRORREQUEST']._serialized_start=608
-  _globals['_CHANGEMIRRORREQUEST']._serialized_end=924
-  _globals['_CREATEMIRROREDTOPIC']._serialized_start=926
-  _globals['_CREATEMIRROREDTOPIC']._serialized_end=1048
-  _globals['_CHANGEMIRRORRESPONSE']._serialized_start=1050
-  _globals['_CHANGEMIRRORRESPONSE']._serialized_end=1165
-  _globals['_MIRRORGROUPSREQUEST']._serialized_start=1167
-  _globals['_MIRRORGROUPSREQUEST']._serialized_end=1240
-  _globals['_MIRRORGROUPSRESPONSE']._serialized_start=1243
-  _globals['_MIRRORGROUPSRESPONSE']._serialized_end=1443
-  _globals['_MIRRORGROUPSRESPONSE_REFUSEDENTRY']._serialized_start=1376
-  _globals['_MIRRORGROUPSRESPONSE_REFUSEDENTRY']._serialized_end=1443
-  _globals['_MIRRORLOGREQUEST']._serialized_start=1446
-  _globals['_MIRRORLOGREQUEST']._serialized_end=1590
-  _globals['_SOURCERANGE']._serialized_start=1593
-  _globals['_SOURCERANGE']._serialized_end=1755
-  _globals['_MIRRORLOGRESPONSE']._serialized_start=1758
-  _globals['_MIRRORLOGRESPONSE']._serialized_end=2058
-  _globals['_MIRRORLOGRESPONSE_KEPTFROMENTRY']._serialized_start=1993
-  _globals['_MIRRORLOGRESPONSE_KEPTFROMENTRY']._serialized_end=2040
-  _globals['_MIRROR']._serialized_start=2061
-  _globals['_MIRROR']._serialized_end=2560
+  _globals['_DESCRIBEMIRRORRESPONSE']._serialized_end=338
+  _globals['_MIRROREDTOPIC']._serialized_start=341
+  _globals['_MIRROREDTOPIC']._serialized_end=573
+  _globals['_MIRROREDTOPIC_CONFIGSENTRY']._serialized_start=527
+  _globals['_MIRROREDTOPIC_CONFIGSENTRY']._serialized_end=573
+  _globals['_CHANGEMIRRORREQUEST']._serialized_start=576
+  _globals['_CHANGEMIRRORREQUEST']._serialized_end=892
+  _globals['_CREATEMIRROREDTOPIC']._serialized_start=894
+  _globals['_CREATEMIRROREDTOPIC']._serialized_end=1016
+  _globals['_CHANGEMIRRORRESPONSE']._serialized_start=1018
+  _globals['_CHANGEMIRRORRESPONSE']._serialized_end=1133
+  _globals['_MIRRORGROUPSREQUEST']._serialized_start=1135
+  _globals['_MIRRORGROUPSREQUEST']._serialized_end=1208
+  _globals['_MIRRORGROUPSRESPONSE']._serialized_start=1211
+  _globals['_MIRRORGROUPSRESPONSE']._serialized_end=1411
+  _globals['_MIRRORGROUPSRESPONSE_REFUSEDENTRY']._serialized_start=1344
+  _globals['_MIRRORGROUPSRESPONSE_REFUSEDENTRY']._serialized_end=1411
+  _globals['_MIRRORLOGREQUEST']._serialized_start=1414
+  _globals['_MIRRORLOGREQUEST']._serialized_end=1558
+  _globals['_SOURCERANGE']._serialized_start=1561
+  _globals['_SOURCERANGE']._serialized_end=1723
+  _globals['_MIRRORLOGRESPONSE']._serialized_start=1726
+  _globals['_MIRRORLOGRESPONSE']._serialized_end=2026
+  _globals['_MIRRORLOGRESPONSE_KEPTFROMENTRY']._serialized_start=1961
+  _globals['_MIRRORLOGRESPONSE_KEPTFROMENTRY']._serialized_end=2008
+  _globals['_MIRROR']._serialized_start=2029
+  _globals['_MIRROR']._serialized_end=2528
 # @@protoc_insertion_point(module_scope)

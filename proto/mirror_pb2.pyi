@@ -51,14 +51,8 @@ class DescribeMirrorResponse(_message.Message):
     ERROR_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     NOW_MS_FIELD_NUMBER: _builtins.int
-    TAKES_DETAILS_FIELD_NUMBER: _builtins.int
-    TAKES_CODES_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     now_ms: _builtins.int
-    takes_details: _builtins.bool
-    """always true; `mirror run` of release 0.7 reads it"""
-    takes_codes: _builtins.bool
-    """always true; `mirror run` of release 0.7 reads it"""
     feature_level: _builtins.int
     @_builtins.property
     def error(self) -> _client_pb2.Error: ...
@@ -70,13 +64,11 @@ class DescribeMirrorResponse(_message.Message):
         error: _client_pb2.Error | None = ...,
         topics: _abc.Iterable[Global___MirroredTopic] | None = ...,
         now_ms: _builtins.int = ...,
-        takes_details: _builtins.bool = ...,
-        takes_codes: _builtins.bool = ...,
         feature_level: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "feature_level", b"feature_level", "now_ms", b"now_ms", "takes_codes", b"takes_codes", "takes_details", b"takes_details", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "feature_level", b"feature_level", "now_ms", b"now_ms", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -157,7 +149,7 @@ class ChangeMirrorRequest(_message.Message):
     def add_partitions(self) -> _client_pb2.AddPartitionsRequest: ...
     @_builtins.property
     def overrides(self) -> _client_pb2.AlterTopicRequest.Configs:
-        """The sender's `run --config`, which may differ from that of another run. Unset by `promote`, and by release 0.7."""
+        """The sender's `run --config`, which may differ from that of another run. Unset by `promote`."""
 
     def __init__(
         self,
@@ -212,7 +204,7 @@ class ChangeMirrorResponse(_message.Message):
     def error(self) -> _client_pb2.Error: ...
     @_builtins.property
     def stored(self) -> _client_pb2.AlterTopicRequest.Configs:
-        """after `alter`, the topic's configs; unset by release 0.7"""
+        """after `alter`, the topic's configs"""
 
     def __init__(
         self,

@@ -36,8 +36,8 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
 PROTOCOL_VERSION: Final = 1
-FEATURES: Final = ("fetch-sessions", "merged-batches", "current-metadata", "served-archives")
-"""Every supported node has these. Clients of release 0.7 use them only if Hello names them."""
+FEATURES: Final = ("served-archives",)  # until 0.10
+"""Unless Hello names it, a client of 0.8 leaves `local_only` and the like out of its requests."""
 WHILE_MIGRATING: Final = frozenset({"hello", "who_am_i", "metadata", "add_node", "recover"})
 """What an operator needs while a migration waits: to examine the cluster, name new addresses, recover `__cluster`."""
 

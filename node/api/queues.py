@@ -88,8 +88,6 @@ class WorkStream:
                 self._dispatcher.guard(workers.on_request, worker, request)
 
     def _on_work(self, response: pb.WorkResponse) -> None:
-        if response.lease_ms:
-            response.cooperative = True
         if self._attached is not None and response.HasField("deliveries"):
             self._reservation.mark_undelivered(DELIVERY_COPIES * self._attached[1].unwritten[-1])
         self._send(response)

@@ -87,7 +87,6 @@ class SecurityApi:
             if request.with_credentials:
                 self.api.access.check(context, "export_credentials")
             settings = broker.catalogue.security.settings()
-            settings.grants.SetInParent()  # without it, a client of release 0.7 would import permissions as ACLs
             for user in () if request.with_credentials else settings.users:
                 for credential in user.credentials:
                     credential.salt = b""

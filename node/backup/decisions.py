@@ -5,7 +5,6 @@ from quorumlog.node.amqp import streams
 from quorumlog.node.amqp.errors import AmqpError
 from quorumlog.node.amqp.policies import put_queue, queue_under
 from quorumlog.node.metadata.changes import Decision
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.queues import PlaceTopic, create_queue, with_defaults
 from quorumlog.node.metadata.share_groups import check_configs
 from quorumlog.node.metadata.state import CatalogueState
@@ -50,9 +49,7 @@ def decide(
 def _finish(
     catalogue: CatalogueState, backup_id: bytes, settings: ImportSettings, certificates: bool, now_ms: int
 ) -> Decision:
-    finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas)
-    if catalogue.feature_level >= FeatureLevel.RESTORED_AGE:
-        finish.now_ms = now_ms
+    finish = FinishRestore(backup_id=backup_id, quotas=settings.quotas, now_ms=now_ms)
     for configs in settings.group_configs:
         if configs.group not in catalogue.group_configs:
             if error := check_configs(catalogue, ShareGroupRequest(group=configs.group, set=configs.values)):

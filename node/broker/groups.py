@@ -148,7 +148,7 @@ class GroupsHandler(Service):
         kind = command.WhichOneof("command")
         state = _state_of(leader)
         count_before = _stored_count(state, command.group)
-        if kind == "commit_offsets" and catalogue.feature_level < FeatureLevel.GROUP_STARTS:
+        if kind == "commit_offsets" and catalogue.feature_level < FeatureLevel.GROUP_STARTS:  # until 0.10
             for offset in command.commit_offsets.offsets:
                 offset.is_start = False  # as a commit, it protects the group too
         too_many = (
@@ -162,7 +162,7 @@ class GroupsHandler(Service):
             command.notes_use = True
         state = _state_of(leader)
         group = state.groups.get(command.group)
-        if group is not None and not group.is_kept and catalogue.feature_level >= FeatureLevel.SOFT_HOLDS:
+        if group is not None and not group.is_kept and catalogue.feature_level >= FeatureLevel.SOFT_HOLDS:  # until 0.10
             command.continues = continues(group, command, state.hours)
         payload = command.SerializeToString()
         if len(payload) > MESSAGE_BYTES_MAX:

@@ -91,8 +91,6 @@ class MirrorHandler(Service):
         up_to_date = await self._context.metadata.try_current()
         error = None if up_to_date else no_leader()
         response = mp.DescribeMirrorResponse(error=error, now_ms=self._context.clock.wall_ms())
-        response.takes_details = True  # `mirror run` of release 0.7 reads these two
-        response.takes_codes = True
         response.feature_level = catalogue.feature_level
         for topic in catalogue.topics.values():
             if (mirror := topic.mirror) is None or request.name not in ("", mirror.name):
@@ -209,7 +207,7 @@ class MirrorHandler(Service):
 
     @property
     def _stores_deletions(self) -> bool:
-        return self._context.catalogue.feature_level >= FeatureLevel.LASTING_DELETIONS
+        return self._context.catalogue.feature_level >= FeatureLevel.LASTING_DELETIONS  # until 0.10
 
     def _preview_retention(
         self, found: Found, leader: LeaderTerm, reply: Callable[[mp.MirrorLogResponse], None]
@@ -220,8 +218,7 @@ class MirrorHandler(Service):
         now_ms = self._context.clock.wall_ms()
         suspended = () if found.topic.mirror is None else suspended_retention(found.topic.mirror)
         oldest_ms = None if config.retention_ms is None else now_ms - config.retention_ms
-        restarts_age = self._context.catalogue.feature_level >= FeatureLevel.RESTORED_AGE
-        if restarts_age and (config.retention_ms or 0) >= SHORT_RETENTION_MS:
+        if (config.retention_ms or 0) >= SHORT_RETENTION_MS:
             oldest_ms = None
         search = ExpirySearch(
             extent_of(replica), None, None, replica.log_start_offset, replica.readable_end, False, None

@@ -25,7 +25,7 @@ MAX_ANNOUNCE_PARTS = 256
 MAX_INCARNATION_BYTES = 64
 MAX_TTL_MS = 10 * 60 * 1000
 
-_ANNOUNCE = 1  # do not reuse 2: release 0.1 decodes it, though it never sends it
+_ANNOUNCE = 1
 
 _ANNOUNCE_HEAD = struct.Struct(">BIQQIQdHHB")
 _GROUP_AND_TERM = struct.Struct(">QQ")

@@ -380,7 +380,7 @@ class GroupCoordinator(UnaryCalls):
             member_id=member.member_id,
             member_epoch=member.member_epoch,
             session_timeout_ms=member.session_timeout_ms,
-            takes_roll_calls=True,
+            takes_roll_calls=True,  # until 0.10: without it, a client of 0.8 calls no roll
         )
         session.send(pb.GroupResponse(joined=joined))
         self._push(session.group, member.member_id)

@@ -176,7 +176,7 @@ class Catalogue(CatalogueState):
 
     def _set_configs(self, topic: Topic, command: internal_pb2.AlterTopic) -> Topic:
         mirror = with_own_configs(topic.mirror, command.own_configs)
-        had_codec = topic.leader_compressed and self.feature_level >= FeatureLevel.LEADER_COMPRESSION
+        had_codec = topic.leader_compressed and self.feature_level >= FeatureLevel.LEADER_COMPRESSION  # for replay
         topic = replace(topic, configs=sorted_configs(command.configs), mirror=mirror, had_codec=had_codec)
         self.topics[topic.name] = topic
         self.catalogue_version += 1

@@ -7,10 +7,9 @@ with NOT_YET_AVAILABLE and the leader decides again. Randomness and time are pas
 import random
 import uuid
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from quorumlog.common.findings.archives import ARCHIVE_ID
 from quorumlog.common.text import first_few
 from quorumlog.node.metadata.catalogue import Catalogue, topic_exists
 from quorumlog.node.metadata.changes import stale_edit
@@ -116,7 +115,6 @@ def create_topic(
         or refuse_shape(request.name, configs, partitions)
         or refuse_registry_shape(request.name, configs, partitions)
         or (None if is_restored else refuse_new_served(request.name, configs))
-        or _refuse_archive_too_early(catalogue, configs)
         or catalogue.refuse_growth(topics=1, partitions=partitions)
     ):
         return refusal
@@ -232,7 +230,7 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
         return topic
     configs = altered(topic.configs, request.set, request.reset)
     if not isinstance(configs, pb.Error):
-        configs = _refuse_archive_too_early(catalogue, configs) or settle_serving(topic, request, configs)
+        configs = settle_serving(topic, request, configs)
     if isinstance(configs, pb.Error):
         return configs
     if (stream := catalogue.amqp.streams.get(topic.name)) is not None:
@@ -268,10 +266,6 @@ def alter_topic(catalogue: Catalogue, request: pb.AlterTopicRequest) -> internal
         configs=configs,
         catalogue_version=catalogue.catalogue_version,
     )
-
-
-def _refuse_archive_too_early(catalogue: Catalogue, configs: Mapping[str, str]) -> pb.Error | None:
-    return catalogue.require(FeatureLevel.SERVED_ARCHIVES, "serving an archive") if ARCHIVE_ID in configs else None
 
 
 def delete_topic(catalogue: Catalogue, request: pb.DeleteTopicRequest) -> internal_pb2.DeleteTopic | pb.Error:
@@ -353,7 +347,7 @@ def found_cluster(record: internal_pb2.Founding, *, rng: random.Random) -> inter
     replicas = min(INTERNAL_REPLICAS_MAX, len(candidates))
     return internal_pb2.FoundCluster(
         founding=record,
-        # A stored bootstrap record of release 0.1 gives the command that it gave then.
+        # for replay: a stored bootstrap record of release 0.1 gives the command that it gave then.
         quotas=pb.QuotaSettings(limits=DEFAULT_LIMITS) if record.feature_level >= FeatureLevel.SECURITY else None,
         internal_placements=_placements(candidates, record.groups_partitions, replicas, rng),
     )

@@ -25,34 +25,10 @@ class FeatureLevel(IntEnum):
     """From here on, a new cluster has default limits, and the metadata records removed nodes."""
     LEADER_COMPRESSION = 10
     """From here on, a topic records that its `compression.type` has named a codec."""
+    RESTORED_AGE = 14
+    """From here on, retention counts a record's age from its topic's promotion."""
 
     RELEASE_0_8 = 14
-    MISSED_RECORDS = 14
-    """Consumer groups count the records that were deleted before they had committed them."""
-    RESTORED_AGE = 14
-    """Retention counts a record's age from its topic's restore or promotion."""
-    FIRST_SCHEMA_ID = 14
-    """A schema registry that begins beside restored or mirrored topics stores its first id."""
-    EXHAUSTED_LETTERS = 14
-    """Share groups and AMQP queues without a dead-letter route keep the messages that have used up their attempts."""
-    MQTT_RESERVED_IDS = 14
-    """An MQTT session stores the packet ids of unacknowledged messages that it may not send again."""
-    MQTT_KEPT_BACKLOGS = 14
-    """MQTT sessions store when they began and whether they were resumed. One of 3.1.1 stays while it is owed any."""
-    MQTT_LIVE_FILTERS = 14
-    """The keeper asks hubs for the filters of sessions that end with their connection."""
-    MANUAL_RUNS = 14
-    """A schedule's last run may be one that a client has sent."""
-    LOSS_PREVIEWS = 14
-    """A node asks the leaders of partitions what a call would destroy. A mirror reports its source's log starts."""
-    LASTING_TRANSFERS = 14
-    """A node may ask the leader of `__cluster` to change only a partition's preferred leader."""
-    POLICY_EDITS = 14
-    """A request to set an AMQP policy may name the policy that it replaces."""
-    SERVED_ARCHIVES = 14
-    """A topic names the archive from which nodes serve its older records, and nodes ask each other which they read."""
-    READER_FLOOR = 14
-    """Leaders ask coordinators which records their groups still need. A group records whether it has ever resumed."""
 
     RELEASE_0_9 = 15
     GROUP_STARTS = 15
@@ -67,9 +43,9 @@ class FeatureLevel(IntEnum):
 
 NEWEST: Final = max(FeatureLevel)
 """The highest level that this version supports."""
-OLDEST_SERVED: Final = FeatureLevel.RELEASE_0_8
+OLDEST_SERVED: Final = FeatureLevel.RELEASE_0_8  # until 0.10
 """The lowest level at which this version serves. Data of a lower one is migrated: see `controller/migration.py`."""
-MIGRATION_FIX: Final = (
+MIGRATION_FIX: Final = (  # until 0.10: it names the previous release
     "start a majority of the nodes with this release and --migrate, and stop those of older releases; "
     "or, if the others run 0.8, run `quorumlog cluster upgrade --to 14`"
 )
@@ -113,14 +89,3 @@ def data_format(level: int) -> int:
     Release 0.1 reads formats 1 to 3, so level 2 needs format 4.
     """
     return level + 2 if level > FeatureLevel.BASE else 1
-
-
-def require_level(level: int, needed: FeatureLevel, feature: str) -> pb.Error | None:
-    """Return the error for using `feature` (such as "adding partitions") at `level`, or None if it is available."""
-    if level >= needed:
-        return None
-    return make_error(
-        pb.UNSUPPORTED_VERSION,
-        f"{feature} needs cluster feature level {needed}, but the cluster is at level {level}",
-        hint="install this version on every node, then run: quorumlog cluster upgrade",
-    )

@@ -67,7 +67,7 @@ def remove_node(catalogue: CatalogueState, command: internal_pb2.RemoveNode) -> 
         return inconsistent(f"node {command.node_id} cannot be removed: {what}")
     node = catalogue.nodes.pop(command.node_id)
     catalogue.draining.discard(command.node_id)
-    if catalogue.feature_level >= FeatureLevel.SECURITY:  # an old entry must replay as it was first applied
+    if catalogue.feature_level >= FeatureLevel.SECURITY:  # for replay
         catalogue.removed_nodes.add(command.node_id)
     catalogue.catalogue_version += 1
     return CatalogueChange(node=node)

@@ -46,7 +46,7 @@ def update_mirror(catalogue: CatalogueState, command: UpdateMirror) -> Catalogue
         mirror.promoted = change.promoted_partitions == len(topic.partitions)
         mirror.promoting = (mirror.promoting or change.promoting) and not mirror.promoted
         # Retention was suspended until now. If the source has been down for long, it would delete everything at once.
-        restarts_age = mirror.promoted and catalogue.feature_level >= FeatureLevel.RESTORED_AGE
+        restarts_age = mirror.promoted and catalogue.feature_level >= FeatureLevel.RESTORED_AGE  # for replay
         restored_at_ms = command.now_ms if restarts_age else topic.restored_at_ms
         configs = sorted_configs(with_source_archive(topic.configs, mirror)) if mirror.promoted else topic.configs
         catalogue.topics[topic.name] = replace(topic, configs=configs, mirror=mirror, restored_at_ms=restored_at_ms)

@@ -14,7 +14,6 @@ from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.common.queues.rates import RATE_FORM, per_second
 from quorumlog.node.metadata.changes import stale_edit
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import refuse_share
 from quorumlog.node.metadata.permissions import permits, refusal, topic_need
 from quorumlog.node.metadata.state import NAMES_COMPARED_MAX, CatalogueState
@@ -111,8 +110,7 @@ def alter_queue(catalogue: CatalogueState, request: pb.AlterQueueRequest, place:
         change.put[0].maker_only_creates = request.maker_only_creates
         change.put[0].by_administrator = request.by_administrator
         change.put[0].implicit_dead_letters = False
-        to_none = not with_defaults(request.name, request.policy).dead_letters
-        change.put[0].drops_exhausted = to_none and catalogue.feature_level >= FeatureLevel.EXHAUSTED_LETTERS
+        change.put[0].drops_exhausted = not with_defaults(request.name, request.policy).dead_letters
     for name in request.fields:
         policy.ClearField(name)  # type: ignore[arg-type] # checked above
     given = [field.name for field, _ in request.policy.ListFields() if field.name in request.fields]

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Final
 
 from quorumlog.node.metadata.configs import is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.proto import client_pb2 as pb
@@ -33,7 +32,7 @@ def with_first_id(
 
     The first id grows by one a second, so that two restores of one backup do not begin with the same.
     """
-    if name != SCHEMAS_TOPIC or catalogue.feature_level < FeatureLevel.FIRST_SCHEMA_ID:
+    if name != SCHEMAS_TOPIC:
         return configs
     if not (is_restored or any(one.restored_at_ms or one.restoring or one.mirror for one in catalogue.topics.values())):
         return configs

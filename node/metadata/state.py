@@ -7,7 +7,7 @@ from itertools import islice
 from quorumlog.node.metadata.amqp_topology import Topology
 from quorumlog.node.metadata.assignment_index import AssignmentIndex
 from quorumlog.node.metadata.changes import moved_on
-from quorumlog.node.metadata.features import FeatureLevel, require_level
+from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mqtt_topics import creation_hint
 from quorumlog.node.metadata.quotas import QuotaTable
 from quorumlog.node.metadata.topics import (
@@ -92,7 +92,13 @@ class CatalogueState:
         """Return an error if the cluster's feature level is below `needed` or not known yet, or else None."""
         if self.founding is None:
             return make_error(pb.NOT_YET_AVAILABLE, "this node has not loaded the cluster metadata yet")
-        return require_level(self.feature_level, needed, feature)
+        if self.feature_level >= needed:
+            return None
+        return make_error(
+            pb.UNSUPPORTED_VERSION,
+            f"{feature} needs cluster feature level {needed}, but the cluster is at level {self.feature_level}",
+            hint="install this version on every node, then run: quorumlog cluster upgrade",
+        )
 
     def internal_topics(self) -> list[Topic]:
         """Return the internal topics created so far."""

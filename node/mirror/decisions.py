@@ -25,11 +25,7 @@ def decide(
         request.update.now_ms = now_ms
         if request.HasField("overrides"):
             _drop_unset_overrides(catalogue, request.update, request.overrides.values)
-        if catalogue.feature_level < FeatureLevel.LOSS_PREVIEWS:
-            for change in request.update.topics:
-                if change.report.details.source_starts:
-                    change.report.details.ClearField("source_starts")
-        if catalogue.feature_level < FeatureLevel.MIRRORED_ARCHIVES:
+        if catalogue.feature_level < FeatureLevel.MIRRORED_ARCHIVES:  # until 0.10
             for change in request.update.topics:
                 if change.report.details.archive_id:
                     change.report.details.ClearField("archive_id")

@@ -112,7 +112,7 @@ class StoredSessions:
         self.has_fleets_level = stored.fleets
         """False while stored steps of level 12 are replayed, whose rules differ. Any later step sets it for good."""
         self.keeps_backlogs = stored.keeps_backlogs
-        """Whether the rules of MQTT_KEPT_BACKLOGS apply. The first step of that feature level sets it for good."""
+        """False while stored steps below level 14 are replayed: those end every session at its deadline."""
         self.filter_backlogs = {one.filter: OffsetRanges(one.offsets[:], one.ends[:]) for one in stored.filter_backlogs}
         """By filter that several sessions have: the offsets that it matches, stored once for all of them."""
         self.hubs = {one.hub: HubState.of(one) for one in stored.hubs}

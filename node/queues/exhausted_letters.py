@@ -9,7 +9,6 @@ from typing import Final
 
 from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.node.metadata import queues
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.state import CatalogueState
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ChangeQueues, KeepLettersRequest
@@ -30,18 +29,11 @@ def keeps_exhausted(catalogue: CatalogueState, queue: pb.Queue) -> bool:
     return bool(queue.group) or queue.name in catalogue.amqp.replicated or is_share_queue(queue)
 
 
-def require_level(catalogue: CatalogueState) -> pb.Error | None:
-    """Return an error if the cluster's feature level is too low for an implicit dead-letter queue."""
-    return catalogue.require(FeatureLevel.EXHAUSTED_LETTERS, "keeping messages that have used up their attempts")
-
-
 def decide(catalogue: CatalogueState, request: KeepLettersRequest, place: queues.PlaceTopic) -> queues.Decision:
     """Return the metadata change that gives a queue its implicit dead-letter queue, or an error."""
     current = catalogue.queues.get(request.queue)
     if current is None or current.queue_id != request.queue_id:
         return queues.no_queue(catalogue, request.queue, request.queue_id)
-    if (error := require_level(catalogue)) is not None:
-        return error
     change = ChangeQueues(catalogue_version=catalogue.catalogue_version)
     if current.policy.dead_letters or not keeps_exhausted(catalogue, current):
         return change  # another partition has asked first, or an operator has chosen meanwhile

@@ -11,6 +11,12 @@ pytestmark = pytest.mark.processes
 
 LINES = NAMES.read_text().splitlines()
 IMPORTS = [line for line in LINES if line.startswith(("from ", "import "))]
+REMOVED = {  # until 0.10
+    "quorumlog.v1.WorkResponse has lost cooperative=9:8",
+    "quorumlog.mirror.v1.DescribeMirrorResponse has lost takes_details=4:8",
+    "quorumlog.mirror.v1.DescribeMirrorResponse has lost takes_codes=5:8",
+}
+"""What is gone on purpose. The changelog has the upgrade step of each."""
 
 
 @pytest.mark.slow
@@ -37,4 +43,4 @@ def test_the_documented_names_are_still_offered(make_cluster, monkeypatch):
         now = set(current[owner])
         broken += [f"{owner} has lost {fact}" for fact in sorted(before - now) if not fact.endswith("!")]
         broken += [f"{owner} now requires {fact[:-1]}" for fact in sorted(now - before) if fact.endswith("!")]
-    assert not broken, "\n".join(broken)
+    assert set(broken) == REMOVED

@@ -7,7 +7,6 @@ import pytest
 from quorumlog.aio import connect
 from quorumlog.chaos.outages.sites import CLIENTS
 from quorumlog.errors import UnknownTopic
-from quorumlog.node.api import client_api
 from quorumlog.node.api.client_api import ClientApi
 from quorumlog.util.clock import monotonic
 from tests.outages.scenes import play
@@ -54,7 +53,6 @@ def test_a_first_record_reaches_nodes_whose_hello_says_less(monkeypatch):
         return response
 
     monkeypatch.setattr(ClientApi, "hello", as_before)
-    monkeypatch.setattr(client_api, "FEATURES", ())
 
     async def act(scene):
         assert [(await send_one(machine)).offset for machine in scene.site.machines] == [0, 1, 2]

@@ -15,7 +15,6 @@ from quorumlog.node.api.context import RequestContext
 from quorumlog.node.broker.amqp.cluster import Cluster
 from quorumlog.node.broker.consuming.locator import TIMEOUT_SECONDS
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST, Topology
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.util.tasks import Callback, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.amqp_fields import check_table, decode_properties, decode_table, sorted_table
@@ -145,8 +144,6 @@ async def _change(request: pb.ChangeAmqpTopologyRequest, session: AmqpSession, c
             existed = policy.name in catalogue.amqp.policies_of(vhost)
             replaces = request.replaces if request.HasField("replaces") else None
             if replaces is not None:
-                if error := catalogue.require(FeatureLevel.POLICY_EDITS, "editing a policy in one step"):
-                    return pb.AmqpResult(error=error)
                 replaces.definition = checked_table(replaces.definition)
             await session.set_policy(policy, replaces)
         case "delete_policy":

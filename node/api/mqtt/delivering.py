@@ -16,7 +16,6 @@ from quorumlog.node.api.quotas import limiter_of
 from quorumlog.node.broker.mqtt.shares import SharedSubscriber
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
 from quorumlog.node.broker.mqtt.uplink import Answer, taken_over
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mqtt.flights import PACKET_IDS, Flights, MqttDelivery
 from quorumlog.node.mqtt.packets import PUBACK, PUBCOMP, PUBREC, PUBREL, Ack
 from quorumlog.node.mqtt.walks import WALK_BYTES
@@ -254,8 +253,6 @@ class Deliverer:
         if not self._client.is_persistent:
             return mq.Progress()
         progress = self.flights.progress(self.subscriber.next_offset, is_final=is_final)
-        if self._client.hub.context.catalogue.feature_level < FeatureLevel.MQTT_RESERVED_IDS:
-            del progress.reserved_ids[:], progress.reserved_for[:]
         progress.walk = self.subscriber.walk_mark.number
         progress.walk_topic = self.subscriber.walk_mark.topic
         progress.released.extend(self._released)

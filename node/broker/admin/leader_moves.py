@@ -12,9 +12,8 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.broker.core.registry import AdminReply
 from quorumlog.node.broker.leadership.transfers import Reply, Transfers
 from quorumlog.node.metadata.changes import Decision
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.placing import reassigning
-from quorumlog.node.util.tasks import Callback, check, uninterrupted
+from quorumlog.node.util.tasks import Callback, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.peer_pb2 import AdminRequest
 
@@ -35,7 +34,6 @@ class LeaderMoves:
             self._transfers.transfer(request, reply)
 
     async def _prefer_and_transfer(self, request: pb.TransferLeadershipRequest) -> pb.TransferLeadershipResponse:
-        check(self._context.catalogue.require(FeatureLevel.LASTING_TRANSFERS, "moving a leader so that it stays"))
         # A target that cannot lead now must not be preferred: the balancer would make the refused move later.
         trial = copy(request)
         trial.validate_only = True

@@ -11,11 +11,10 @@ from quorumlog.node.broker.core.context import BrokerContext
 from quorumlog.node.metadata import decisions
 from quorumlog.node.metadata.changes import Decision
 from quorumlog.node.metadata.configs import describe_configs
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.mirrors import alter_mirrored, refuse_more_partitions
 from quorumlog.node.metadata.teams import Use, refuse_team_growth
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID, RegisteredNode, Topic
-from quorumlog.node.util.tasks import Callback, Refused, check, uninterrupted
+from quorumlog.node.util.tasks import Callback, Refused, uninterrupted
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import internal_pb2
 from quorumlog.proto.errors import make_error
@@ -239,7 +238,6 @@ class AdminHandler:
             self._changes.answer(pb.AlterTopicResponse, decide, done, validate_only=request.validate_only)
 
         async def change_if_all_read(archive_id: str) -> pb.AlterTopicResponse:
-            check(self._catalogue.require(FeatureLevel.SERVED_ARCHIVES, "serving an archive"))
             if others := await self._archive_surveys.nodes_without(archive_id):
                 message = f"archive {archive_id:.40} cannot be read by {nodes_named(others)}"
                 hint = "start every node with the setting `archive` naming that archive's place; see quorumlog doctor"

@@ -82,12 +82,13 @@ class DeleteRecordsHandler:
 
     @property
     def _stores_orders(self) -> bool:
-        return self._router.catalogue.feature_level >= FeatureLevel.LASTING_DELETIONS
+        return self._router.catalogue.feature_level >= FeatureLevel.LASTING_DELETIONS  # until 0.10
 
     async def _refuse_archived(self, found: Found, leader: LeaderTerm, offset: int) -> pb.Error | None:
         """Unless the order is stored, an archive would bring the records back."""
         stored = [reader.archived for reader in await self._floor.readers(leader)]
         if ARCHIVE_ID in found.topic.configs or only_archived(stored, offset):
+            # until 0.10
             return self._router.catalogue.require(FeatureLevel.LASTING_DELETIONS, "deleting archived records")
         return None
 

@@ -18,7 +18,6 @@ from quorumlog.node.broker.queues.service import QueuesHandler
 from quorumlog.node.broker.readers.floor import Floor
 from quorumlog.node.broker.readers.reader import Reader
 from quorumlog.node.metadata.configs import compaction_config, effective, is_compacted
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.node.replica.records import extent_of
@@ -94,13 +93,8 @@ class PartitionLosses:
             return []  # its partitions are closed, and hold nothing that the backup lacks
         answers = await gather(partial(self._start, topic, number, query) for number, query in queries.items())
         rows = [row for answer in answers for row in answer.losses]
-        errors = {number: one.error.code for number, one in zip(queries, answers, strict=True) if one.error.code}
-        if pb.UNSUPPORTED_VERSION in errors.values():
-            rows.append(
-                unknown(Loss.TOPIC, topic.name, "other nodes can be asked only after quorumlog cluster upgrade")
-            )
-        elif errors:
-            partitions = first_few([str(number) for number in errors])
+        if failed := [str(number) for number, answer in zip(queries, answers, strict=True) if answer.error.code]:
+            partitions = first_few(failed)
             rows.append(
                 unknown(Loss.TOPIC, topic.name, f"no count has come from partition {partitions}; see quorumlog doctor")
             )
@@ -113,13 +107,7 @@ class PartitionLosses:
     def _start(self, topic: Topic, partition: int, query: LossQuery, done: _Reply) -> None:
         addressed = LossQuery(topic_id=topic.topic_id, partition=partition)
         addressed.MergeFrom(query)
-        group_id = topic.partitions[partition].group_id
-        if (too_old := self._catalogue.require(FeatureLevel.LOSS_PREVIEWS, "asking other nodes for losses")) is None:
-            self._rpc.start(group_id, addressed, CALL_SECONDS, done)
-        elif group_id in self._context.leaders.serving:
-            self._serve(addressed, done)
-        else:
-            done(pb.PreviewLossResponse(error=too_old))
+        self._rpc.start(topic.partitions[partition].group_id, addressed, CALL_SECONDS, done)
 
     def _serve(self, query: LossQuery, reply: _Reply) -> None:
         self._context.tasks.answer(pb.PreviewLossResponse, self._answer(query), reply)

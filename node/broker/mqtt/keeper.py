@@ -24,7 +24,6 @@ from quorumlog.node.broker.produce.exemptions import Exempt
 from quorumlog.node.broker.produce.handler import ProduceHandler
 from quorumlog.node.broker.produce.internal_producer import BATCH_BYTES
 from quorumlog.node.config.budgets import budgets_of
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.topics import Topic
 from quorumlog.node.mqtt.expiry import ExpiryLimits
 from quorumlog.node.mqtt.session import StoredSession
@@ -296,7 +295,7 @@ class Keeper:
         step.now_ms = self.context.clock.wall_ms()
         step.size_bytes_max = self._size_bytes_max
         step.fleets = True  # tells it from the stored steps of release 0.6, which are replayed by their own rules
-        step.keeps_backlogs = self.context.catalogue.feature_level >= FeatureLevel.MQTT_KEPT_BACKLOGS
+        step.keeps_backlogs = True  # and this from those of 0.7
         if not self.is_active:
             done(not_the_keeper())
         elif records:

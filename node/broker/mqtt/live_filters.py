@@ -8,7 +8,6 @@ from typing import Final
 from quorumlog.node.broker.mqtt.hub import Hub
 from quorumlog.node.broker.mqtt.keeper import Keeper
 from quorumlog.node.broker.mqtt.subscriber import Subscriber
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.mqtt.session import StoredSession
 from quorumlog.node.util.tasks import check
 from quorumlog.proto import mqtt_pb2 as mq
@@ -28,8 +27,6 @@ async def ask_hubs(keeper: Keeper, sessions: Iterable[StoredSession], having: st
         Refused: a hub does not answer. The keeper soon gives it up, and its sessions with it.
     """
     context = keeper.context
-    if context.catalogue.feature_level < FeatureLevel.MQTT_LIVE_FILTERS:
-        return {}
     keys_by_node = defaultdict(list)
     for session in sessions:
         if not session.expiry_seconds and (hub := keeper.state.hubs.get(session.hub)) is not None:

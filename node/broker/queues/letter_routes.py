@@ -11,7 +11,7 @@ from quorumlog.node.containment import RequestOwner
 from quorumlog.node.metadata.permissions import dead_letter_refusal
 from quorumlog.node.metadata.queues import no_queue
 from quorumlog.node.queues.dead_letters import ExhaustedOnly, LetterProgress, Route, dead_letter, names_dead_letters
-from quorumlog.node.queues.exhausted_letters import keeps_exhausted, require_level
+from quorumlog.node.queues.exhausted_letters import keeps_exhausted
 from quorumlog.node.queues.replicated.message import QueueMessage
 from quorumlog.node.util.drops import Drop
 from quorumlog.node.util.tasks import Callback, check, uninterrupted
@@ -60,8 +60,6 @@ class LetterRoutes:
         if progress.last_chance:  # the metadata cannot change while the queue's deletion waits
             self._context.drops[Drop.QUEUE_DELETED] += 1
             done(None)
-        elif (too_old := require_level(self._catalogue)) is not None:
-            done(too_old)
         else:
             containment = self._context.containment
             waiting = self._awaiting_target.setdefault(queue.queue_id, [])

@@ -212,7 +212,8 @@ class Floor(Service):
         ):
             if reader.standing is Standing.FIRM:
                 yield reader
-            elif self._catalogue.feature_level < FeatureLevel.SOFT_HOLDS:  # a coordinator of 0.8 judges by other rules
+            # until 0.10: a coordinator of 0.8 judges by other rules.
+            elif self._catalogue.feature_level < FeatureLevel.SOFT_HOLDS:
                 yield reader._replace(standing=Standing.FIRM)
             else:
                 yield reader._replace(offset=max(reader.offset, given_up))

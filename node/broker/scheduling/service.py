@@ -15,7 +15,6 @@ from quorumlog.node.broker.scheduling.findings import half_message_findings, sch
 from quorumlog.node.broker.scheduling.runner import Loaded, TimerRunner
 from quorumlog.node.metadata.changes import stale_edit
 from quorumlog.node.metadata.configs import MESSAGE_BYTES_MAX, effective
-from quorumlog.node.metadata.features import FeatureLevel, require_level
 from quorumlog.node.replica.replica import CommittedEntry, Replica
 from quorumlog.node.scheduling.cron import next_run_ms
 from quorumlog.node.scheduling.owners import Caller, may_write, set_owner
@@ -231,8 +230,7 @@ class SchedulingHandler(Service):
     ) -> internal_pb2.TimerCommand | pb.Error:
         if action == "note_run_of_schedule":
             run = internal_pb2.NoteRun(name=request.note_run_of_schedule, run_ms=self._context.clock.wall_ms())
-            error = require_level(self._context.catalogue.feature_level, FeatureLevel.MANUAL_RUNS, "noting a run")
-            return error or internal_pb2.TimerCommand(note_run=run)
+            return internal_pb2.TimerCommand(note_run=run)
         if action != "resume_schedule":
             return internal_pb2.TimerCommand(**{action: getattr(request, action)})
         resume = internal_pb2.ResumeSchedule(name=request.resume_schedule)

@@ -84,7 +84,7 @@ class GroupStarts(Service):
 
     @property
     def _is_enabled(self) -> bool:
-        return self._context.catalogue.feature_level >= FeatureLevel.GROUP_STARTS
+        return self._context.catalogue.feature_level >= FeatureLevel.GROUP_STARTS  # until 0.10
 
     @override
     def on_leader(self, leader: LeaderTerm) -> None:

@@ -79,7 +79,7 @@ class GroupRoom:
 
     def _make_room_for_group(self, refusal: pb.Error) -> pb.Error | None:
         context = self._context
-        if context.catalogue.feature_level < FeatureLevel.SOFT_HOLDS:
+        if context.catalogue.feature_level < FeatureLevel.SOFT_HOLDS:  # until 0.10
             return refusal
         if context.clock.now() < self._survey_ends_at:
             if not self._candidates:
@@ -130,7 +130,7 @@ class GroupRoom:
         return found
 
     async def _make_room_for_queue(self, queues: Sequence[pb.Queue]) -> bool:
-        if self._context.catalogue.feature_level < FeatureLevel.SOFT_HOLDS:
+        if self._context.catalogue.feature_level < FeatureLevel.SOFT_HOLDS:  # until 0.10
             return False
         names = [queue.group for queue in sorted(queues, key=lambda queue: queue.queue_id)]
         answers = await Callback[Sequence[ReadersAnswer]](partial(self._commits.ask, ReadersQuery(share_groups=names)))
@@ -162,7 +162,8 @@ class GroupRoom:
         self._context.containment.run(RequestOwner("making room for a group"), try_next)
 
     async def _serve(self, request: ReleaseGroup) -> ReleaseGroupAnswer:
-        check(self._context.catalogue.require(FeatureLevel.SOFT_HOLDS, "making room"))  # 0.8 also asks for its disk
+        # until 0.10: a node of 0.8 also asks for its disk.
+        check(self._context.catalogue.require(FeatureLevel.SOFT_HOLDS, "making room"))
         await self._context.metadata.current()
         at = self._groups.coordinator_of(request.group)
         is_share = not isinstance(at, pb.Error) and at.is_share_group(request.group)

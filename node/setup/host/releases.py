@@ -26,7 +26,7 @@ EXTRAS: Final = ("node", "otel", "top", "console", "mirror", "s3", "arrow", "sch
 """The extras (groups of optional dependencies) of quorumlog that every host gets."""
 _OPTIONAL_EXTRAS: Final = {"iceberg": "pyiceberg", "zmq": "zmq", "completion": "shtab"}
 """Further extras, each with a module that it brings. One is installed if the release being replaced has that module."""
-_OLDEST_RELEASE: Final = (0, 8)
+_OLDEST_RELEASE: Final = (0, 8)  # until 0.10
 """The oldest that this installer installs. It upgrades a host from any release."""
 _COMPLETE_MARKER: Final = "complete"
 """An empty file in a release's folder, written when its installation has finished."""
@@ -58,7 +58,9 @@ def works(release: Path) -> bool:
 def check_not_too_old(release_version: str, fix: str) -> None:
     """Raise SetupFailed with the advice `fix` if this installer cannot run nodes of that version."""
     if tuple(map(int, re.findall(r"\d+", release_version)[:2])) < _OLDEST_RELEASE:
-        raise SetupFailed(f"quorumlog {release_version} is too old for this installer, which needs 0.8 or later: {fix}")
+        needed = ".".join(map(str, _OLDEST_RELEASE))
+        message = f"quorumlog {release_version} is too old for this installer, which needs {needed} or later"
+        raise SetupFailed(f"{message}: {fix}")
 
 
 def _check_loads(release: Path) -> None:

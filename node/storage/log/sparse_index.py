@@ -68,10 +68,9 @@ LOG_BEGINNING: Final = Milestone(
 )
 
 
-def put_row(batch: WriteBatch, group_id: int, milestone: Milestone, span: Span | None = None) -> None:
-    """Write a row. Rows stored below feature level 13 have no `span`."""
+def put_row(batch: WriteBatch, group_id: int, milestone: Milestone, span: Span) -> None:
     index, *values = milestone
-    row = _ROW.pack(*values) if span is None else _ROW.pack(*values) + _SPAN.pack(*span)
+    row = _ROW.pack(*values) + _SPAN.pack(*span)
     batch.put(Family.INDEX, index_key(group_id, IndexRow.SPARSE, index), row)
 
 
@@ -105,11 +104,6 @@ def spanned_rows(
         (_milestone(key, value), Span(*_SPAN.unpack_from(value, _ROW.size)) if len(value) > _ROW.size else None)
         for key, value in _scan(storage, group_id, first, last, limit, reverse=False)
     ]
-
-
-def has_spans(storage: Storage, group_id: int, last: int) -> bool:
-    """Whether the last row up to log index `last` has a span, which shows that the feature level allows them."""
-    return any(len(value) > _ROW.size for _, value in _scan(storage, group_id, 0, last, 1, reverse=True))
 
 
 def _rows(storage: Storage, group_id: int, first: int, last: int, limit: int, *, reverse: bool) -> list[Milestone]:

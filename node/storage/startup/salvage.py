@@ -226,7 +226,6 @@ class _Copy:
         milestone: Milestone | None = row
         lost: list[int] = []
         span = Span(row.next_index, TIME_MIN)
-        with_spans = sparse_index.has_spans(self._source, group_id, log.end.next_index)
         known = dict(configurations.read(self._target, group_id))
         for item in survey(self._target, group_id, log.prefix.next_index, log.end.next_index - 1):
             if isinstance(item, EntryDamaged):
@@ -248,7 +247,7 @@ class _Copy:
                 continue
             far = milestone.next_index - row.next_index >= ENTRIES_PER_ROW
             if far or milestone.size_bytes - row.size_bytes >= BYTES_PER_ROW:
-                sparse_index.put_row(self._batch, group_id, milestone, span if with_spans else None)
+                sparse_index.put_row(self._batch, group_id, milestone, span)
                 row = milestone
                 span = Span(header.index, TIME_MIN)
             timestamp_ms = max_timestamp_of(header, entry.data) if header.count else TIME_MIN

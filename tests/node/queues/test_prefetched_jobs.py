@@ -23,7 +23,7 @@ class Program:
             session, inbox = WorkSession(pb.QueuePartition(), next(IDS), prefetch, lambda: None), deque()
             session.cooperative = True
             worker = queue.dispatcher.workers.attach(session.open_request().open, inbox.append)
-            session.on_response(pb.WorkResponse(lease_ms=inbox.popleft().lease_ms, cooperative=True))
+            session.on_response(pb.WorkResponse(lease_ms=inbox.popleft().lease_ms))
             self.links.append((queue, session, worker, inbox))
 
     def step(self, *, awaited=False):
@@ -90,7 +90,7 @@ def test_a_new_stream_tells_which_jobs_were_interrupted_or_never_seen():
     session = WorkSession(pb.QueuePartition(), 1, 5, lambda: None)
     session.cooperative = True
     new = pb.Deliveries(records=[{"offset": 0}, {"offset": 1}], attempts=[1, 1], redelivered=[False, False])
-    running, unstarted = session.on_response(pb.WorkResponse(lease_ms=1000, cooperative=True, deliveries=new))
+    running, unstarted = session.on_response(pb.WorkResponse(lease_ms=1000, deliveries=new))
     with pytest.raises(SystemExit), running:
         raise SystemExit
     session.give_back(unstarted)

@@ -60,7 +60,7 @@ class ArchiveSurveys:
         mailbox.receive_forwarded(self._on_report, "archive_report")
 
     async def nodes_without(self, archive_id: str) -> list[int]:
-        """Return the nodes that have not confirmed that they read this archive. It needs SERVED_ARCHIVES."""
+        """Return the nodes that have not confirmed that they read this archive."""
         now = self._clock.now()
         self._surveys = {name: one for name, one in self._surveys.items() if now < one.began_at + VALID_SECONDS}
         survey = self._surveys.get(archive_id) or self._begin(archive_id)

@@ -22,7 +22,6 @@ from quorumlog.node.broker.core.supervisor import Supervisor
 from quorumlog.node.errors import EntryDamaged
 from quorumlog.node.metadata.amqp_topology import DEFAULT_VHOST
 from quorumlog.node.metadata.catalogue import Catalogue, CatalogueChange
-from quorumlog.node.metadata.features import FeatureLevel
 from quorumlog.node.metadata.quotas import Team
 from quorumlog.node.metadata.teams import declared_as, teams_of
 from quorumlog.node.replica.records import Unneeded, extent_of, find_unneeded, kept_bytes
@@ -164,10 +163,9 @@ class StoredBytes(Service):
         for node_id in self._held.keys() - {self._node_id}:
             if not self._liveness.is_alive(node_id):
                 self._set_held(node_id, HeldBytes())
-        if self._catalogue.feature_level >= FeatureLevel.READER_FLOOR:
-            for node_id in self._catalogue.nodes:
-                if node_id != self._node_id and self._liveness.is_alive(node_id):
-                    self._mailbox.forward(node_id, Forwarded(held_bytes=report))
+        for node_id in self._catalogue.nodes:
+            if node_id != self._node_id and self._liveness.is_alive(node_id):
+                self._mailbox.forward(node_id, Forwarded(held_bytes=report))
 
     def _set_held(self, node_id: int, report: HeldBytes) -> None:
         self.totals.subtract(self._held.pop(node_id, {}))

@@ -15,12 +15,13 @@ from quorumlog.node.storage.log import sparse_index, time_search
 from quorumlog.node.storage.log.entry import encode_entry
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.log.reads import read_entries, read_records
-from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, put_row, spanned_rows
+from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW, spanned_rows
 from quorumlog.node.transactions.partition import AbortedRanges
 from quorumlog.proto.batch import header_of, pack_stored
 from quorumlog.proto.crc32c import crc32c
 from quorumlog.raft.types import Entry, EntryKind
 from tests.node.broker.lone_broker import batch as record_batch
+from tests.node.storage.time_search import put_row_without_span
 
 GROUP = 1
 TERM = 1
@@ -76,8 +77,8 @@ class Partition:
             entries.append(Entry(index, TERM, EntryKind.RECORDS, data))
             self.times_ms.append(time_ms)
         with pytest.MonkeyPatch.context() as patch:
-            if not with_spans:  # as release 0.6 stored them
-                patch.setattr(sparse_index, "put_row", lambda batch, group, row, _: put_row(batch, group, row))
+            if not with_spans:
+                patch.setattr(sparse_index, "put_row", put_row_without_span)
             self.change(self.log.append, entries)
 
     def seek(self, offset, end, time_ms):

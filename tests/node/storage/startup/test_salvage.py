@@ -40,7 +40,7 @@ from quorumlog.node.storage.kv.keys import (
 )
 from quorumlog.node.storage.kv.memory import MemoryStorage
 from quorumlog.node.storage.kv.rocks import DAMAGED_NAME, RocksStorage
-from quorumlog.node.storage.log import configurations
+from quorumlog.node.storage.log import configurations, sparse_index
 from quorumlog.node.storage.log.raft_log import StoredRaftLog
 from quorumlog.node.storage.log.reads import find_damage, survey
 from quorumlog.node.storage.log.sparse_index import spanned_rows
@@ -50,7 +50,7 @@ from quorumlog.node.storage.startup.salvage import copy_database
 from quorumlog.proto import internal_pb2
 from quorumlog.raft.types import LogIndex, NodeId, Term
 from tests.node.storage.startup.databases import CUT, GROUPS, LARGE, LAST, SMALL, entry, fill, replica, snapshot_at
-from tests.node.storage.time_search import search_start
+from tests.node.storage.time_search import put_row_without_span, search_start
 
 pytestmark = pytest.mark.slow
 
@@ -129,9 +129,13 @@ def test_entries_that_cannot_be_read_are_damaged_ones_of_the_copy(as_whole: bool
     check_copy(target, LARGE)
 
 
-def test_a_copied_log_is_cut_and_searched_as_before_once_what_was_missing_is_mended() -> None:
+@pytest.mark.parametrize("with_spans", [True, False])
+def test_a_copied_log_is_cut_and_searched_as_before_once_what_was_missing_is_mended(with_spans: bool) -> None:
     source, target = BadBlocks(), MemoryStorage()
-    fill(source, b"r" * 16)
+    with pytest.MonkeyPatch.context() as patch:
+        if not with_spans:
+            patch.setattr(sparse_index, "put_row", put_row_without_span)
+        fill(source, b"r" * 16)
     before = StoredRaftLog(source, LARGE)
     size_bytes = before.size_bytes // 2
     hole = [LogIndex(index) for index in range(160, 331)]
