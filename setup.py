@@ -15,7 +15,7 @@ def packages() -> list[str]:
     """Each folder that pyproject.toml gives an import name, and the packages within it."""
     folders = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["setuptools"]["package-dir"]
     if missing := [folder for folder in folders.values() if not Path(folder).is_dir()]:
-        # An older installer builds from a copy of only those folders that its own release has.
+        # until 0.10: the installer of 0.8 builds from a copy of only those folders that its own release has.
         raise SystemExit(
             f"this copy of the source lacks {', '.join(missing)}. If an older quorumlog has made it, use the new "
             "clone's own installer: sudo deploy/quorumlog-host upgrade ."
@@ -51,7 +51,5 @@ match os.environ.get("QUORUMLOG_COMPILE") or "0":
         raise SystemExit(f"QUORUMLOG_COMPILE is {other!r}: set it to 1 or 0")
 
 # setuptools packs whatever earlier builds left in its folder, so two releases built in one clone would be mixed.
-# Releases up to 0.5 leave their files in build/lib, where an even older one would find them.
-shutil.rmtree("build/lib", ignore_errors=True)
 with tempfile.TemporaryDirectory() as folder:
     setup(packages=packages(), ext_modules=extensions, options={"build": {"build_base": folder}})

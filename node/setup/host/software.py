@@ -9,6 +9,7 @@ import os
 import re
 import shutil
 import tempfile
+import tomllib
 import zipfile
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,11 +21,8 @@ from quorumlog.node.setup.host.machine import UNITS, SetupFailed, run
 OWN_WHEELS: Final = "quorumlog-*.whl"
 """Matches the wheels of quorumlog itself."""
 QUIET: Final = ("--quiet", "--disable-pip-version-check")
-_BUILT_FROM: Final = (
-    "pyproject.toml setup.py README.md LICENSE deploy/systemd"
-    " chaos cli client common console integrations node proto raft tools"
-)
-"""The parts of a clone that building a wheel needs."""
+_BUILD_FILES: Final = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
+"""What building a wheel needs of a clone, beside the folders of its packages."""
 PACKAGED_UNITS: Final = "quorumlog/node/setup/units"
 """Where a wheel of quorumlog has the systemd units."""
 
@@ -68,15 +66,25 @@ def gather(sources: Sequence[Path], folder: Path, python: Path) -> None:
 def _build(clone: Path, folder: Path, python: Path) -> None:
     # Build in a copy: the clone's build folder may hold files of another release, and we must leave none owned by root.
     with tempfile.TemporaryDirectory() as copy:
-        for name in _BUILT_FROM.split():
+        for name in (*_BUILD_FILES, *_package_folders(clone)):
             if is_folder(clone / name):
-                shutil.copytree(clone / name, Path(copy, name), ignore=shutil.ignore_patterns("__pycache__"))
+                caches = shutil.ignore_patterns("__pycache__")
+                shutil.copytree(clone / name, Path(copy, name), ignore=caches, dirs_exist_ok=True)
             elif exists(clone / name):
                 shutil.copyfile(clone / name, Path(copy, name))
         failure = f"cannot build {clone}; that needs pip, and setuptools from an index or among the wheels"
         options = "--no-deps", f"--wheel-dir={folder}", *index_options(folder)
         variables = {"QUORUMLOG_COMPILE": os.environ.get("QUORUMLOG_COMPILE", "")}
         run(failure, python, "-I", "-m", "pip", "wheel", *options, copy, variables=variables)
+
+
+def _package_folders(clone: Path) -> list[str]:
+    """Ask the clone, because a later release may have folders that this installer does not know."""
+    path = clone / "pyproject.toml"
+    try:
+        return list(tomllib.loads(path.read_text("utf-8"))["tool"]["setuptools"]["package-dir"].values())
+    except (ValueError, KeyError) as error:
+        raise SetupFailed(f"{path} does not list the folders of quorumlog ({error}): restore that file") from None
 
 
 def repack(site: Path, folder: Path) -> None:
