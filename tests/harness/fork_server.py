@@ -3,6 +3,7 @@
 Standard input is a socket. A request brings the child's standard streams, and a socket for its pid and exit code.
 """
 
+import atexit
 import gc
 import importlib
 import json
@@ -57,6 +58,13 @@ def report_exits(children):
                 replies.send(b"%d" % os.waitstatus_to_exitcode(status))
 
 
+def spare_at_exit(modules):
+    """Python takes apart each module in `sys.modules` at its exit. For the inherited ones, that would copy nearly all
+    of the server's memory, and cost more than most commands do. All else is finalized as usual."""
+    for name in modules:
+        sys.modules.pop(name, None)
+
+
 def run(request, streams):
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)
@@ -73,8 +81,12 @@ def run(request, streams):
 
 if __name__ == "__main__":
     gc.disable()
+    preloaded = {}
+    atexit.register(spare_at_exit, preloaded)  # before any other function, so that it runs last
+    at_start = set(sys.modules)
     for module in sys.argv[1:]:
         importlib.import_module(module)
+    preloaded.update({name: module for name, module in sys.modules.items() if name not in at_start})
     gc.freeze()
     gc.enable()
     assert len(os.listdir("/proc/self/task")) == 1, "an import has started a thread, which a fork would lose"

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.harness.forking import run_cli
+from tests.harness.forking import PipedCommand, run_cli
 from tests.harness.node import NodeProcess
 
 SECONDS = 60.0
@@ -27,18 +27,7 @@ class Program:
 
     def run(self, *arguments: object, stdin: str = "", code: int = 0) -> subprocess.CompletedProcess[str]:
         """Run it to its end. Its exit code must be `code`."""
-        if stdin:
-            done = subprocess.run(
-                command(*arguments),
-                input=stdin,
-                env=self.environment,
-                capture_output=True,
-                text=True,
-                timeout=SECONDS,
-                check=False,
-            )
-        else:
-            done = run_cli(arguments, self.environment, SECONDS)
+        done = run_cli(arguments, self.environment, SECONDS, stdin)
         assert done.returncode == code, f"{arguments}: exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done
 
@@ -49,21 +38,13 @@ class Program:
         return json.loads(self.run(*arguments, "--output", "json").stdout)
 
     @contextlib.contextmanager
-    def running(self, *arguments: object, stdin: int | None = None) -> Iterator[subprocess.Popen[str]]:
+    def running(self, *arguments: object, stdin: int | None = None) -> Iterator[PipedCommand]:
         """Run it in the background; it is killed at the end of the block if it still runs."""
-        process = subprocess.Popen(
-            command(*arguments),
-            env=self.environment,
-            stdin=stdin,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
+        process = PipedCommand(arguments, self.environment, has_input=stdin == subprocess.PIPE)
         try:
             yield process
         finally:
-            if process.poll() is None:
-                process.kill()
+            process.kill()
             process.communicate()
 
 
