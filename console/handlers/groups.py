@@ -157,7 +157,6 @@ async def reset(account: Account, arguments: Arguments, name: str) -> Json:
     }
     to = exact or arguments.position("to")
     only = arguments.number("partition")
-    await account.client.groups.describe(name, timeout=TIMEOUT)
     try:
         result = await reset_group(account.client, guard, name, topic, to, partitions=[] if only is None else [only])
     except OffsetOutOfRange as error:
@@ -173,7 +172,7 @@ async def reset(account: Account, arguments: Arguments, name: str) -> Json:
         for number, offset in moved.offsets.items()
     ]
     shown = {"group": name, "topic": topic, "dry_run": guard.dry_run, "offsets": moved.offsets, "changes": changes}
-    return shown | preview_json(guard, result) | {"warnings": result.warnings}
+    return shown | preview_json(guard, result) | {"new_group": moved.is_new, "warnings": result.warnings}
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:

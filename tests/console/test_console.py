@@ -94,6 +94,7 @@ def test_a_reset_applies_what_its_preview_showed(browser, visit, client, http):
     http("DELETE /api/groups/billing%0A", status=None)  # another name
     http("DELETE /api/groups/billing")
     http("GET /api/groups/billing", status=404)
+    assert http("POST /api/groups/billing/reset", {"topic": "bills", "to": "end", "dry_run": True})["new_group"]
 
 
 def test_inspect_and_redrive_a_dead_letter(browser, visit, client, http):
