@@ -8,10 +8,11 @@ import difflib
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from quorumlog.common.amqp.arguments import age_ms
 from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE
+from quorumlog.common.ignored_configs import IGNORED_CONFIGS
 from quorumlog.common.topic_defaults import DEFAULT_RETENTION_MS
 from quorumlog.common.units import UnitInvalid, parse_milliseconds, parse_size
 from quorumlog.node.util.ignored import log_ignored
@@ -174,14 +175,14 @@ _ROWS: Final = (
     ),
 )
 
+
+def _ignored(name: str, default: str, **rules: Any) -> _Config:
+    return _Config(name, default, f"No effect: {IGNORED_CONFIGS[name]}", **rules)
+
+
 _NEVER: Final = str(2**63 - 1)
 _BOOLEAN: Final = ("true", "false")
-_FIXED_LEVEL: Final = "No effect: the leader compresses at a fixed level."
 _CODECS: Final = {"gzip": pb.GZIP, "snappy": pb.SNAPPY, "lz4": pb.LZ4, "zstd": pb.ZSTD}
-_NO_TIERS: Final = "No effect: the options of quorumlog archive run decide that."
-_ONE_FORMAT: Final = "No effect: only the message format of Kafka 0.11 and later is served."
-_NO_SEGMENTS: Final = "No effect: logs are stored in RocksDB, not in segment files."
-_ALWAYS_SYNCED: Final = "No effect: every write is synced before it is acknowledged."
 _COMPACTION_ROWS: Final = (
     _Config(
         "cleanup.policy",
@@ -215,24 +216,18 @@ _KAFKA_ROWS: Final = (
         "producer, uncompressed: batches are stored as they arrive.",
         choices=("producer", "uncompressed", *_CODECS),
     ),
-    _Config("file.delete.delay.ms", "60000", _NO_SEGMENTS, minimum=0),
-    _Config("flush.messages", "1", _ALWAYS_SYNCED),
-    _Config("flush.ms", "0", _ALWAYS_SYNCED, minimum=0),
-    _Config("index.interval.bytes", "4096", _NO_SEGMENTS, minimum=0),
-    _Config(
-        MIN_IN_SYNC,
-        "1",
-        "No effect: every write waits for a majority. Unless it is set, Kafka clients read that majority here. "
-        "A higher value is refused.",
-    ),
-    _Config("preallocate", "false", _NO_SEGMENTS, choices=_BOOLEAN),
-    _Config("segment.bytes", "1073741824", _NO_SEGMENTS),
-    _Config("segment.index.bytes", "10485760", _NO_SEGMENTS),
-    _Config("segment.jitter.ms", "0", _NO_SEGMENTS, minimum=0),
-    _Config(
+    _ignored("file.delete.delay.ms", "60000", minimum=0),
+    _ignored("flush.messages", "1"),
+    _ignored("flush.ms", "0", minimum=0),
+    _ignored("index.interval.bytes", "4096", minimum=0),
+    _ignored(MIN_IN_SYNC, "1"),
+    _ignored("preallocate", "false", choices=_BOOLEAN),
+    _ignored("segment.bytes", "1073741824"),
+    _ignored("segment.index.bytes", "10485760"),
+    _ignored("segment.jitter.ms", "0", minimum=0),
+    _ignored(
         "unclean.leader.election.enable",
         "false",
-        "No effect: a replica that lacks acknowledged records leads only after quorumlog cluster recover.",
         choices=_BOOLEAN,
     ),
     _Config(
@@ -253,34 +248,32 @@ _KAFKA_ROWS: Final = (
         "Stands in for either timestamp bound that is not set.",
         minimum=0,
     ),
-    _Config("compression.gzip.level", "-1", _FIXED_LEVEL, minimum=-1, maximum=9),
-    _Config("compression.lz4.level", "9", _FIXED_LEVEL, maximum=17),
-    _Config("compression.zstd.level", "3", _FIXED_LEVEL, minimum=-131_072, maximum=22),
-    _Config("errors.deadletterqueue.group.enable", "false", "No effect: ACLs decide that.", choices=_BOOLEAN),
+    _ignored("compression.gzip.level", "-1", minimum=-1, maximum=9),
+    _ignored("compression.lz4.level", "9", maximum=17),
+    _ignored("compression.zstd.level", "3", minimum=-131_072, maximum=22),
+    _ignored("errors.deadletterqueue.group.enable", "false", choices=_BOOLEAN),
     *(
-        _Config(
+        _ignored(
             f"{role}.replication.throttled.replicas",
             "",
-            "No effect: replication is not throttled by topic.",
             pattern=r"\*?|[0-9]+:[0-9]+(,[0-9]+:[0-9]+)*",
             example="0:1,1:2 (partition:node), or *",
         )
         for role in ("follower", "leader")
     ),
-    _Config("local.retention.bytes", "-2", _NO_TIERS, minimum=-2),
-    _Config("local.retention.ms", "-2", _NO_TIERS, minimum=-2),
-    _Config("max.decompressed.message.bytes", "2147483639", "No effect: the node's batch_inflated_bytes_max applies."),
-    _Config("message.downconversion.enable", "true", _ONE_FORMAT, choices=_BOOLEAN),
-    _Config(
+    _ignored("local.retention.bytes", "-2", minimum=-2),
+    _ignored("local.retention.ms", "-2", minimum=-2),
+    _ignored("max.decompressed.message.bytes", "2147483639"),
+    _ignored("message.downconversion.enable", "true", choices=_BOOLEAN),
+    _ignored(
         "message.format.version",
         "3.0-IV1",
-        _ONE_FORMAT,
         pattern=r"[0-9](\.[0-9]{1,2}){1,3}(-IV[0-9])?",
         example="3.0-IV1",
     ),
-    _Config("remote.copy.lag.bytes", "-1", _NO_TIERS, minimum=-1),
-    _Config("remote.copy.lag.ms", "0", _NO_TIERS, minimum=-1),
-    _Config("remote.log.copy.disable", "false", _NO_TIERS, choices=_BOOLEAN),
+    _ignored("remote.copy.lag.bytes", "-1", minimum=-1),
+    _ignored("remote.copy.lag.ms", "0", minimum=-1),
+    _ignored("remote.log.copy.disable", "false", choices=_BOOLEAN),
     _Config(
         "remote.log.delete.on.disable",
         "false",
@@ -367,8 +360,8 @@ def list_items(value: str) -> list[str]:
 def check_for_cluster(configs: Mapping[str, str], replicas: int) -> pb.Error | None:
     """Return why valid configs cannot be set on a topic with this many replicas."""
     for name in configs:
-        if (why := CONFIGS[name].help).startswith("No effect"):
-            log_ignored("topic config", name, why.removeprefix("No effect: "))
+        if name in IGNORED_CONFIGS:
+            log_ignored("topic config", name, IGNORED_CONFIGS[name])
     wanted = int(configs.get(MIN_IN_SYNC, 1))
     majority = majority_of(replicas)
     if wanted > majority:
