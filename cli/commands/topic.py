@@ -2,36 +2,23 @@
 
 import argparse
 from contextlib import suppress
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from quorumlog.aio.archived import ASKING_SECONDS, deletion_offsets
-from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.managing import losses
+from quorumlog.aio.archived import ASKING_SECONDS
 from quorumlog.cli.archive.offsets import note_archived
 from quorumlog.cli.arguments import add_common, deletion_position, open_client, pair, pairs, positive_32, whole_32
 from quorumlog.cli.errors import CommandFailed, UsageError
-from quorumlog.cli.losses import add_dry_run, add_guard, check_losses, losses_json, print_losses, report_losses
+from quorumlog.cli.losses import add_dry_run, add_guard, losses_json, print_losses, report_losses
+from quorumlog.cli.operating import perform
 from quorumlog.cli.output import note, plain, print_json, print_table
 from quorumlog.common.findings.replication import two_replicas_finding
 from quorumlog.common.text import first_few, size
-from quorumlog.core.consumer.positions import to_start
-from quorumlog.core.refusals import needing
 from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
-from quorumlog.errors import QuorumlogError, Retriable, TopicExists, UnknownTopic
-from quorumlog.sync import Client
+from quorumlog.errors import Retriable, TopicExists
 from quorumlog.tools.forms.descriptions import archived_json, holders_json, periods_text, topic_json
-from quorumlog.tools.forms.effects import (
-    REMARK_SECONDS,
-    RETENTION_CONFIGS,
-    SERVING_CONFIGS,
-    check_serving_ends,
-    config_remarks,
-)
-from quorumlog.tools.forms.positions import choose_offsets, look_up, lookup_for
-from quorumlog.tools.operations.previews import Preview
+from quorumlog.tools.operations.topics import alter_topic, delete_records, delete_topic
 from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
@@ -244,97 +231,47 @@ def run_alter(arguments: argparse.Namespace) -> int:
     if not configs and not arguments.reset and not arguments.partitions:
         raise UsageError("nothing to change", "give -c KEY=VALUE, --reset KEY or --partitions TOTAL")
     with open_client(arguments) as client:
-        name, timeout = arguments.name, arguments.timeout
-        alter = partial(client.topics.alter, name, set=configs, reset=arguments.reset, timeout=timeout)
-        grow = partial(client.topics.add_partitions, name, total=arguments.partitions, timeout=timeout)
-        preview = Preview(losses.alter_topic(name, configs, arguments.reset), [])
-        if SERVING_CONFIGS.intersection(arguments.reset):
-            check_serving_ends(alter(validate_only=True))
-        if configs or arguments.reset:
-            preview = check_losses(client, arguments, preview.call)
-        if not arguments.partitions:
-            altered = alter(validate_only=arguments.dry_run)
-        elif not configs and not arguments.reset:
-            altered = grow(validate_only=arguments.dry_run)
-        else:
-            grow(validate_only=True)  # so that a bad count leaves the configs unchanged
-            new_configs = alter(validate_only=arguments.dry_run).configs
-            altered = replace(grow(validate_only=arguments.dry_run), configs=new_configs)
-        _warn_of_configs(client, altered, [name for name in configs if altered.configs.get(name) != "-1"])
-    text = _summary(altered, "would be changed" if arguments.dry_run else "changed")
-    report_losses(arguments, preview, topic_json(altered), text)
+        result = perform(
+            client,
+            arguments,
+            alter_topic,
+            arguments.name,
+            configs=configs,
+            reset=arguments.reset,
+            partitions=arguments.partitions,
+        )
+    text = _summary(result.value, "would be changed" if arguments.dry_run else "changed")
+    report_losses(arguments, result.preview, topic_json(result.value), text)
     return 0
-
-
-def _warn_of_configs(client: Client, topic: TopicDescription, names: list[str]) -> None:
-    """Say which configs have no effect, or may not last. The change is made, so a failure to find out is no error."""
-    is_trimmed = False
-    with suppress(QuorumlogError):
-        if any(name not in RETENTION_CONFIGS for name in names):
-            entries = client.topics.describe(topic.name, timeout=REMARK_SECONDS).config_entries
-            topic = replace(topic, config_entries=entries)
-        if any(name in RETENTION_CONFIGS for name in names):
-            is_trimmed = client.topics.is_trimmed_by_archiver(topic.name, timeout=REMARK_SECONDS)
-    for remark in config_remarks(topic, names, is_trimmed=is_trimmed).values():
-        note(f"warning: {remark}")
 
 
 def run_delete(arguments: argparse.Namespace) -> int:
     """Delete a topic."""
-    call = losses.delete_topic(arguments.name)
-    preview = Preview(call, [])
-    outcome = "would be deleted" if arguments.dry_run else "deleted"
     with open_client(arguments) as client:
-        try:
-            preview = check_losses(client, arguments, call)
-            if not arguments.dry_run:
-                client.topics.delete(arguments.name, timeout=arguments.timeout)
-        except UnknownTopic:
-            if not arguments.if_exists:
-                raise
-            outcome = "does not exist"
-    result = {"topic": arguments.name, "deleted": outcome == "deleted"}
-    report_losses(arguments, preview, result, f"topic {arguments.name} {outcome}")
+        result = perform(client, arguments, delete_topic, arguments.name, if_exists=arguments.if_exists)
+    outcome = "would be deleted" if arguments.dry_run else "deleted"
+    fields = {"topic": arguments.name, "deleted": result.value and not arguments.dry_run}
+    report_losses(
+        arguments, result.preview, fields, f"topic {arguments.name} {outcome if result.value else 'does not exist'}"
+    )
     return 0
-
-
-def _deletion_offsets(client: Client, arguments: argparse.Namespace) -> dict[int, int]:
-    """An offset may lie before the log's start, since an archive may have those records."""
-    session = client._session
-    cluster = session.client._cluster
-    deadline = Deadline(arguments.timeout)
-    before = arguments.before
-    partitions = arguments.partition or ()
-    if before.offset is not None:
-        ends = client.offsets(arguments.topic, at="latest", timeout=arguments.timeout)
-        return choose_offsets(arguments.topic, before, partitions, dict.fromkeys(ends, 0), ends)
-    known = session.call(look_up(cluster, arguments.topic, before, deadline), None)
-    found = choose_offsets(arguments.topic, before, partitions, known, {})
-    position = to_start("--before", lookup_for(before))
-    return session.call(deletion_offsets(cluster, arguments.topic, position, found, deadline), None)
 
 
 def run_delete_records(arguments: argparse.Namespace) -> int:
     """Move the log start offsets forward."""
     with open_client(arguments) as client:
-        with needing("delete"):
-            before = _deletion_offsets(client, arguments)
-        topics = client.topics.list(timeout=arguments.timeout)  # `describe` needs one more permission
-        if any(one.name == arguments.topic and one.configs.get("cleanup.policy") == "compact" for one in topics):
-            note(f"warning: topic {arguments.topic} is compacted: keys without a later record lose their current value")
-        delete = partial(client.topics.delete_records, arguments.topic, before=before, timeout=arguments.timeout)
-        starts = delete(validate_only=True)  # what no confirmation would allow is refused first
-        preview = check_losses(client, arguments, losses.delete_records(arguments.topic, before))
-        if not arguments.dry_run:
-            starts = delete()
+        result = perform(
+            client, arguments, delete_records, arguments.topic, arguments.before, arguments.partition or ()
+        )
+    starts = result.value
     if arguments.output == "json":
         partitions = [{"partition": partition, "log_start_offset": start} for partition, start in starts.items()]
-        result = {"topic": arguments.topic, "partitions": partitions, "dry_run": arguments.dry_run}
-        print_json(result | losses_json(arguments, preview))
+        fields = {"topic": arguments.topic, "partitions": partitions, "dry_run": arguments.dry_run}
+        print_json(fields | losses_json(arguments, result.preview))
     else:
         column = "would start at" if arguments.dry_run else "starts at"
         print_table(("topic", "partition", column), [(arguments.topic, *entry) for entry in starts.items()])
-        print_losses(arguments, preview)
+        print_losses(arguments, result.preview)
     return 0
 
 

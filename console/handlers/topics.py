@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 
 from quorumlog.aio.activity.admin import ask_activity
-from quorumlog.aio.managing import losses
 from quorumlog.aio.queueing.names import delayed_exchanges, is_stream
 from quorumlog.common.findings.archives import is_archive_group, only_archived
 from quorumlog.common.text import first_few
@@ -13,8 +12,8 @@ from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.groups import standings_of
-from quorumlog.console.handlers.losses import check_losses
-from quorumlog.console.handlers.topic_settings import given_configs, warnings_on
+from quorumlog.console.handlers.operating import guard_of, preview_json
+from quorumlog.console.handlers.topic_settings import given_configs
 from quorumlog.errors import NotAuthorized, Retriable
 from quorumlog.proto import activity_pb2 as ap
 from quorumlog.records import TopicPartition
@@ -22,6 +21,8 @@ from quorumlog.tools.diagnosis.consumers import first_readable
 from quorumlog.tools.diagnosis.sample import Sample
 from quorumlog.tools.diagnosis.view import TopicRow
 from quorumlog.tools.forms.descriptions import archived_json, holders_json, topic_json
+from quorumlog.tools.operations.topic_configs import config_warnings
+from quorumlog.tools.operations.topics import delete_topic
 from quorumlog.util.durations import period_seconds
 
 _ARCHIVED_SECONDS = 2.0
@@ -190,13 +191,12 @@ async def create(account: Account, arguments: Arguments) -> Json:
         configs=configs,
         timeout=TIMEOUT,
     )
-    warnings = await warnings_on(account, topic, configs)
+    warnings = await config_warnings(account.client, topic, configs)
     return topic_json(topic) | ({"warnings": warnings} if warnings else {})
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:
     """Delete a topic."""
-    if previewed := await check_losses(account, arguments, losses.delete_topic(name)):
-        return {"topic": name, "deleted": False} | previewed
-    await account.client.topics.delete(name, timeout=TIMEOUT)
-    return {"topic": name, "deleted": True}
+    guard = guard_of(arguments)
+    result = await delete_topic(account.client, guard, name)
+    return {"topic": name, "deleted": not guard.dry_run} | preview_json(guard, result)

@@ -1,6 +1,6 @@
 """Says how long a change lasts, and which settings have no effect, for the command line and the console."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from quorumlog.aio.managing.amqp import AmqpQueue
 from quorumlog.common.amqp.arguments import (
@@ -13,22 +13,8 @@ from quorumlog.common.amqp.arguments import (
     STREAM_KEYS,
     is_policy_for,
 )
-from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
 from quorumlog.common.text import first_few
-from quorumlog.descriptions import TopicDescription
-from quorumlog.errors import InvalidRequest
 
-REMARK_SECONDS = 2.0
-"""How long to wait for an answer that can only add a remark."""
-RETENTION_CONFIGS = ("retention.ms", "retention.bytes")
-SERVING_CONFIGS = frozenset({ARCHIVE_ID, REMOTE_STORAGE})
-"""A node keeps these through a reset, for the sake of Kafka's tools."""
-_COMPACTION_CONFIGS = (
-    *("delete.retention.ms", "max.compaction.lag.ms", "min.compaction.lag.ms"),
-    *("min.cleanable.dirty.ratio", "segment.ms"),
-)
-_NO_EFFECT = "No effect: "
-"""How the help of a config begins that is accepted only for Kafka's sake."""
 _EFFECTIVE_KEYS = {
     "classic_queues": {*QUEUE_KEYS, *LIMIT_KEYS} - {"delivery-limit"},
     "quorum_queues": {*QUEUE_KEYS, *LIMIT_KEYS},
@@ -44,37 +30,6 @@ def transfer_outlook(node_id: int) -> str:
         f"Node {node_id} stays the leader until the partition is transferred or reassigned again, "
         "except while it is down or much slower than another."
     )
-
-
-def config_remarks(topic: TopicDescription, names: Iterable[str], *, is_trimmed: bool = False) -> dict[str, str]:
-    """Return a sentence for each of these configs that has no effect on a described topic, or may not last.
-
-    `is_trimmed` says that an archiver with `--local` governs it.
-    """
-    helps = {entry.name: entry.help for entry in topic.config_entries}
-    cleanup = topic.configs.get("cleanup.policy", "delete")
-    remarks = {}
-    for name in names:
-        if helps.get(name, "").startswith(_NO_EFFECT):
-            remarks[name] = f"{name} has no effect: {helps[name].removeprefix(_NO_EFFECT)}"
-        elif name in _COMPACTION_CONFIGS and "compact" not in cleanup:
-            remarks[name] = f"{name} has no effect unless cleanup.policy includes compact."
-        elif name in RETENTION_CONFIGS and "delete" not in cleanup:
-            remarks[name] = f"{name} has no effect unless cleanup.policy includes delete."
-        elif name in RETENTION_CONFIGS and is_trimmed:
-            remarks[name] = (
-                f"An archiver with --local deletes this topic's records, and sets {name} to -1 whenever it starts. "
-                "Until then, another value may delete records before they are archived. Change --local instead."
-            )
-    return remarks
-
-
-def check_serving_ends(altered: TopicDescription) -> None:
-    """Refuse a reset of `SERVING_CONFIGS` after which, as its dry run shows, the topic would be served as before."""
-    if ARCHIVE_ID in altered.configs:
-        message = f"topic {altered.name!r} is served from an archive, which a reset does not end; nothing was changed"
-        hint = f"to let its consumers skip the archived records: {stop_serving_command(altered.name)}"
-        raise InvalidRequest(message, hint=hint, code="INVALID_CONFIG")
 
 
 def policy_kind(queue: AmqpQueue) -> str:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing.losses import Call, ask_losses
 from quorumlog.errors import QuorumlogError
-from quorumlog.tools.operations.previews import Preview
+from quorumlog.tools.operations.previews import NotConfirmed, Preview
 
 type Unknown = Mapping[str, str]
 """`what` could not be found out, and the `reason`."""
@@ -43,9 +43,17 @@ class Result[T]:
     """Set if so much is unknown that a script must not go on. A command shows the value, and then fails with this."""
 
 
-async def check_losses(client: Client, guard: Guard, call: Call) -> Preview:
-    """Ask what a call would destroy. Unless this is a dry run, raises NotConfirmed if that is more than it may."""
+async def check_losses(client: Client, guard: Guard, call: Call, warnings: Sequence[str] = ()) -> Preview:
+    """Ask what a call would destroy. Unless this is a dry run, raises NotConfirmed if that is more than it may.
+
+    A refusal carries `warnings` as notes, so that the user reads them before confirming.
+    """
     preview = Preview(call, await ask_losses(client._cluster, call, guard.timeout))
-    if not guard.dry_run:
-        preview.require(guard.confirm, guard.confirm_option)
+    try:
+        if not guard.dry_run:
+            preview.require(guard.confirm, guard.confirm_option)
+    except NotConfirmed as refusal:
+        for warning in warnings:
+            refusal.add_note(f"warning: {warning}")
+        raise
     return preview

@@ -92,7 +92,7 @@ async def reset_group(
             remark = await check_rewind(client._cluster, name, topic, chosen.offsets, Deadline(guard.timeout))
             warnings += [remark] if remark else []
     before = await _offsets_of(client, guard, name, topic)
-    preview = await check_losses(client, guard, losses.reset_group(name, topic, chosen.offsets))
+    preview = await check_losses(client, guard, losses.reset_group(name, topic, chosen.offsets), warnings)
     if not guard.dry_run:
         await client.groups.reset(name, topic, to=chosen.offsets, timeout=guard.timeout)
     if before is None:

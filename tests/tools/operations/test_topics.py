@@ -1,0 +1,45 @@
+"""Operations on topics, against whole servers under virtual time."""
+
+from dataclasses import replace
+
+import pytest
+
+from quorumlog.errors import InvalidRequest
+from quorumlog.tools.operations.action import Guard
+from quorumlog.tools.operations.previews import NotConfirmed
+from quorumlog.tools.operations.topics import alter_topic, delete_topic
+from tests.outages.scenes import play
+
+GUARD = Guard(timeout=10.0)
+DRY_RUN = Guard(timeout=10.0, dry_run=True)
+
+
+def warned_of(result):
+    return [warning.split()[0] for warning in result.warnings]
+
+
+def test_an_alteration_warns_of_configs_that_are_set_or_reset_and_is_whole_or_nothing():
+    async def act(scene):
+        client = scene.client
+        with pytest.raises(InvalidRequest):
+            await alter_topic(client, GUARD, "t", configs={"segment.ms": "1h"}, partitions=1)
+        assert (await client.topics.describe("t")).configs == {}
+        result = await alter_topic(client, GUARD, "t", configs={"flush.ms": "5"}, reset=["segment.ms"], partitions=3)
+        assert (len(result.value.partitions), result.value.configs) == (3, {"flush.ms": "5"})
+        assert warned_of(result) == ["flush.ms", "segment.ms"]
+
+    play(act)
+
+
+def test_a_deletion_that_takes_unread_records_needs_the_code_of_its_dry_run():
+    async def act(scene):
+        client = scene.client
+        await client.groups.reset("behind", "t", to="earliest")
+        await scene.send()
+        with pytest.raises(NotConfirmed):
+            await delete_topic(client, GUARD, "t")
+        code = (await delete_topic(client, DRY_RUN, "t")).preview.confirmation
+        assert (await delete_topic(client, replace(GUARD, confirm=code), "t")).value
+        assert not (await delete_topic(client, GUARD, "t", if_exists=True)).value
+
+    play(act)

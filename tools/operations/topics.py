@@ -1,0 +1,105 @@
+"""Topics."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from quorumlog.aio.archived import deletion_offsets
+from quorumlog.aio.client import Client
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.managing import losses
+from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
+from quorumlog.core.consumer.positions import to_start
+from quorumlog.core.refusals import needing
+from quorumlog.descriptions import TopicDescription
+from quorumlog.errors import InvalidRequest, UnknownTopic
+from quorumlog.tools.forms.positions import Position, choose_offsets, look_up, lookup_for
+from quorumlog.tools.operations.action import Guard, Result, check_losses
+from quorumlog.tools.operations.previews import Preview
+from quorumlog.tools.operations.topic_configs import config_warnings
+
+_SERVING_CONFIGS: Final = frozenset({ARCHIVE_ID, REMOTE_STORAGE})
+"""A node keeps these through a reset, for the sake of Kafka's tools."""
+
+
+async def alter_topic(
+    client: Client,
+    guard: Guard,
+    name: str,
+    *,
+    configs: Mapping[str, str],
+    reset: Sequence[str] = (),
+    partitions: int | None = None,
+    expected: Mapping[str, str] | None = None,
+) -> Result[TopicDescription]:
+    """Set and reset configs, raise the number of partitions to `partitions`, or both.
+
+    With `expected`, the node refuses to change the configs unless they are still these.
+    """
+    alter = partial(client.topics.alter, name, set=configs, reset=reset, timeout=guard.timeout)
+    grow = partial(client.topics.add_partitions, name, timeout=guard.timeout)
+    call = losses.alter_topic(name, configs, reset)
+    if partitions is not None and not configs and not reset:
+        return Result(await grow(total=partitions, validate_only=guard.dry_run), Preview(call, []))
+    if _SERVING_CONFIGS.intersection(reset):
+        _check_serving_ends(await alter(validate_only=True))
+    preview = await check_losses(client, guard, call)
+    if partitions is not None:
+        await grow(total=partitions, validate_only=True)  # so that a bad count leaves the configs unchanged
+    altered = await alter(expected=expected, validate_only=guard.dry_run)
+    if partitions is not None:
+        altered = replace(await grow(total=partitions, validate_only=guard.dry_run), configs=altered.configs)
+    return Result(altered, preview, await config_warnings(client, altered, [*configs, *reset]))
+
+
+def _check_serving_ends(altered: TopicDescription) -> None:
+    """Refuse a reset of `_SERVING_CONFIGS` after which, as its dry run shows, the topic would be served as before."""
+    if ARCHIVE_ID in altered.configs:
+        message = f"topic {altered.name!r} is served from an archive, which a reset does not end; nothing was changed"
+        hint = f"to let its consumers skip the archived records: {stop_serving_command(altered.name)}"
+        raise InvalidRequest(message, hint=hint, code="INVALID_CONFIG")
+
+
+async def delete_topic(client: Client, guard: Guard, name: str, *, if_exists: bool = False) -> Result[bool]:
+    """Delete a topic with its records. The value says whether it existed."""
+    call = losses.delete_topic(name)
+    try:
+        preview = await check_losses(client, guard, call)
+        if not guard.dry_run:
+            await client.topics.delete(name, timeout=guard.timeout)
+    except UnknownTopic:
+        if not if_exists:
+            raise
+        return Result(False, Preview(call, []))
+    return Result(True, preview)
+
+
+async def delete_records(
+    client: Client, guard: Guard, name: str, before: Position, partitions: Sequence[int] = ()
+) -> Result[dict[int, int]]:
+    """Delete the records before a position in `partitions`, or in all. The value has where each then starts."""
+    with needing("delete"):
+        offsets = await _deletion_offsets(client, guard, name, before, partitions)
+    warnings = []
+    topics = await client.topics.list(timeout=guard.timeout)  # `describe` needs one more permission
+    if any(topic.name == name and topic.configs.get("cleanup.policy") == "compact" for topic in topics):
+        warnings.append(f"topic {name} is compacted: keys without a later record lose their current value")
+    delete = partial(client.topics.delete_records, name, before=offsets, timeout=guard.timeout)
+    starts = await delete(validate_only=True)  # what no confirmation would allow is refused first
+    preview = await check_losses(client, guard, losses.delete_records(name, offsets), warnings)
+    if not guard.dry_run:
+        starts = await delete()
+    return Result(starts, preview, warnings)
+
+
+async def _deletion_offsets(
+    client: Client, guard: Guard, name: str, before: Position, partitions: Sequence[int]
+) -> dict[int, int]:
+    """An offset may lie before the log's start, since an archive may have those records."""
+    if before.offset is not None:
+        ends = await client.offsets(name, at="latest", timeout=guard.timeout)
+        return choose_offsets(name, before, partitions, dict.fromkeys(ends, 0), ends)
+    deadline = Deadline(guard.timeout)
+    found = choose_offsets(name, before, partitions, await look_up(client._cluster, name, before, deadline), {})
+    return await deletion_offsets(client._cluster, name, to_start("--before", lookup_for(before)), found, deadline)
