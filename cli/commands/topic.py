@@ -18,7 +18,7 @@ from quorumlog.common.text import first_few, size
 from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
 from quorumlog.errors import Retriable, TopicExists
 from quorumlog.tools.forms.descriptions import archived_json, holders_json, periods_text, topic_json
-from quorumlog.tools.operations.topics import alter_topic, delete_records, delete_topic
+from quorumlog.tools.operations.topics import alter_topic, delete_records, delete_topic, replication_factor
 from quorumlog.util.clock import monotonic
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
@@ -118,7 +118,7 @@ def run_create(arguments: argparse.Namespace) -> int:
             f"{len(created.partitions)} partitions",
             "run quorumlog doctor; if nodes are permanently lost, delete the topic, drain them and create it again",
         )
-    if _replicas(created) == 2:
+    if replication_factor(created) == 2:
         warning = two_replicas_finding([created.name])
         note(f"warning: {warning.message}; with three nodes or more, {warning.fix}")
     return _changed(arguments, created, "would be created" if arguments.dry_run else "created")
@@ -137,7 +137,7 @@ def run_list(arguments: argparse.Namespace) -> int:
                 (
                     one.name,
                     len(one.partitions),
-                    _replicas(one),
+                    replication_factor(one),
                     sum(part.leader is None for part in one.partitions),
                     plain(one.configs),
                 )
@@ -285,8 +285,5 @@ def _changed(arguments: argparse.Namespace, changed: TopicDescription, what: str
 
 def _summary(changed: TopicDescription, what: str) -> str:
     configs = f", {plain(changed.configs)}{periods_text(changed.configs)}" if changed.configs else ""
-    return f"topic {changed.name} {what}: {len(changed.partitions)} partitions, {_replicas(changed)} replicas{configs}"
-
-
-def _replicas(one: TopicDescription) -> int:
-    return min((len(part.replicas) for part in one.partitions), default=0)
+    replicas = replication_factor(changed)
+    return f"topic {changed.name} {what}: {len(changed.partitions)} partitions, {replicas} replicas{configs}"

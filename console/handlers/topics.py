@@ -22,7 +22,7 @@ from quorumlog.tools.diagnosis.sample import Sample
 from quorumlog.tools.diagnosis.view import TopicRow
 from quorumlog.tools.forms.descriptions import archived_json, holders_json, topic_json
 from quorumlog.tools.operations.topic_configs import config_warnings
-from quorumlog.tools.operations.topics import delete_topic
+from quorumlog.tools.operations.topics import delete_topic, replication_factor
 from quorumlog.util.durations import period_seconds
 
 _ARCHIVED_SECONDS = 2.0
@@ -47,7 +47,7 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
             "topic": topic.name,
             "display_name": (queues.get(topic.name) or exchanges.get(topic.name, {})).get("name", topic.name),
             "partitions": len(topic.partitions),
-            "replicas": max((len(one.replicas) for one in topic.partitions), default=0),
+            "replicas": replication_factor(topic),
             "configs": dict(topic.configs),
             "records": records.get(topic.name),
             "has_unserved_archive": None if unserved is None else topic.name in unserved,

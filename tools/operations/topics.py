@@ -23,6 +23,11 @@ _SERVING_CONFIGS: Final = frozenset({ARCHIVE_ID, REMOTE_STORAGE})
 """A node keeps these through a reset, for the sake of Kafka's tools."""
 
 
+def replication_factor(topic: TopicDescription) -> int:
+    """The fewest replicas of any partition, which decide what the topic survives."""
+    return min((len(partition.replicas) for partition in topic.partitions), default=0)
+
+
 async def alter_topic(
     client: Client,
     guard: Guard,

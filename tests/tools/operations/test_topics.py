@@ -4,10 +4,12 @@ from dataclasses import replace
 
 import pytest
 
+from quorumlog.core.metadata import describe
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.previews import NotConfirmed
-from quorumlog.tools.operations.topics import alter_topic, delete_topic
+from quorumlog.tools.operations.topics import alter_topic, delete_topic, replication_factor
 from tests.outages.scenes import play
 
 GUARD = Guard(timeout=10.0)
@@ -43,3 +45,11 @@ def test_a_deletion_that_takes_unread_records_needs_the_code_of_its_dry_run():
         assert not (await delete_topic(client, GUARD, "t", if_exists=True)).value
 
     play(act)
+
+
+def test_a_topic_has_as_many_replicas_as_its_weakest_partition():
+    partitions = [
+        pb.PartitionMetadata(partition=0, replicas=[1, 2, 3]),
+        pb.PartitionMetadata(partition=1, replicas=[1]),
+    ]
+    assert replication_factor(describe(pb.TopicMetadata(name="t", partitions=partitions))) == 1
