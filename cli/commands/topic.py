@@ -3,23 +3,26 @@
 import argparse
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from typing import Any
 
 from quorumlog.aio.archived import ASKING_SECONDS
 from quorumlog.cli.archive.offsets import note_archived
 from quorumlog.cli.arguments import add_common, deletion_position, open_client, pair, pairs, positive_32, whole_32
-from quorumlog.cli.errors import CommandFailed, UsageError
+from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_dry_run, add_guard, losses_json, print_losses, report_losses
 from quorumlog.cli.operating import perform
 from quorumlog.cli.output import note, plain, print_json, print_table
-from quorumlog.common.findings.replication import two_replicas_finding
 from quorumlog.common.text import first_few, size
 from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
-from quorumlog.errors import Retriable, TopicExists
+from quorumlog.errors import Retriable
 from quorumlog.tools.forms.descriptions import archived_json, holders_json, periods_text, topic_json
-from quorumlog.tools.operations.topics import alter_topic, delete_records, delete_topic, replication_factor
-from quorumlog.util.clock import monotonic
+from quorumlog.tools.operations.topics import (
+    alter_topic,
+    create_topic,
+    delete_records,
+    delete_topic,
+    replication_factor,
+)
 
 CONFIG_HELP = "a topic config, such as retention.ms=7d; repeatable; `quorumlog topic describe` lists them all"
 
@@ -90,38 +93,30 @@ def run_create(arguments: argparse.Namespace) -> int:
     """Create a topic."""
     configs = pairs("-c", arguments.config)
     with open_client(arguments) as client:
-        began = monotonic()
-        create = partial(
-            client.topics.create,
+        result = perform(
+            client,
+            arguments,
+            create_topic,
             arguments.name,
             partitions=arguments.partitions,
             replicas=arguments.replicas,
             configs=configs,
-            validate_only=arguments.dry_run,
-            timeout=arguments.timeout,
+            if_not_exists=arguments.if_not_exists,
         )
-        try:
-            created = create()
-        except TopicExists:
-            if not arguments.if_not_exists:
-                raise
-            before = client.topics.describe(arguments.name, timeout=arguments.timeout)
-            found = create(if_not_exists=True)
-            raised = "would keep more" if arguments.dry_run else "now keeps more"
-            outcome = "is unchanged" if found.configs == before.configs else raised
-            return _changed(arguments, found, f"already exists, and {outcome}")
-    # A dry run is not waited for.
-    time_is_over = monotonic() - began >= arguments.timeout and not arguments.dry_run
-    if time_is_over and (leaderless := sum(part.leader is None for part in created.partitions)):
-        raise CommandFailed(
-            f"topic {created.name} was created, but there is no leader for {leaderless} of its "
-            f"{len(created.partitions)} partitions",
-            "run quorumlog doctor; if nodes are permanently lost, delete the topic, drain them and create it again",
-        )
-    if replication_factor(created) == 2:
-        warning = two_replicas_finding([created.name])
-        note(f"warning: {warning.message}; with three nodes or more, {warning.fix}")
-    return _changed(arguments, created, "would be created" if arguments.dry_run else "created")
+    if result.failure is not None:
+        raise result.failure
+    created = result.value
+    if created.before is None:
+        outcome = "would be created" if arguments.dry_run else "created"
+    elif created.before.configs == created.topic.configs:
+        outcome = "already exists, and is unchanged"
+    else:
+        outcome = f"already exists, and {'would keep more' if arguments.dry_run else 'now keeps more'}"
+    if arguments.output == "json":
+        print_json(topic_json(created.topic))
+    else:
+        print(_summary(created.topic, outcome))
+    return 0
 
 
 def run_list(arguments: argparse.Namespace) -> int:
@@ -272,14 +267,6 @@ def run_delete_records(arguments: argparse.Namespace) -> int:
         column = "would start at" if arguments.dry_run else "starts at"
         print_table(("topic", "partition", column), [(arguments.topic, *entry) for entry in starts.items()])
         print_losses(arguments, result.preview)
-    return 0
-
-
-def _changed(arguments: argparse.Namespace, changed: TopicDescription, what: str) -> int:
-    if arguments.output == "json":
-        print_json(topic_json(changed))
-    else:
-        print(_summary(changed, what))
     return 0
 
 

@@ -23,8 +23,9 @@ def preview_json(guard: Guard, result: Result[Any]) -> Json:
 
 
 def warnings_json(result: Result[Any]) -> Json:
-    """Return the key `warnings`, if there are any."""
-    return {"warnings": list(result.warnings)} if result.warnings else {}
+    """Return the key `warnings`, if there are any. A failure is one of them, because the change is made."""
+    warnings = [*([str(result.failure)] if result.failure else []), *result.warnings]
+    return {"warnings": warnings} if warnings else {}
 
 
 def unknown_json(unknown: Sequence[Unknown]) -> list[Json]:

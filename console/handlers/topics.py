@@ -12,7 +12,7 @@ from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.groups import standings_of
-from quorumlog.console.handlers.operating import guard_of, preview_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
 from quorumlog.console.handlers.topic_settings import given_configs
 from quorumlog.errors import NotAuthorized, Retriable
 from quorumlog.proto import activity_pb2 as ap
@@ -21,8 +21,7 @@ from quorumlog.tools.diagnosis.consumers import first_readable
 from quorumlog.tools.diagnosis.sample import Sample
 from quorumlog.tools.diagnosis.view import TopicRow
 from quorumlog.tools.forms.descriptions import archived_json, holders_json, topic_json
-from quorumlog.tools.operations.topic_configs import config_warnings
-from quorumlog.tools.operations.topics import delete_topic, replication_factor
+from quorumlog.tools.operations.topics import create_topic, delete_topic, replication_factor
 from quorumlog.util.durations import period_seconds
 
 _ARCHIVED_SECONDS = 2.0
@@ -184,15 +183,15 @@ async def create(account: Account, arguments: Arguments) -> Json:
         if retention != "-1":
             period_seconds("retention", retention)
         configs["retention.ms"] = retention
-    topic = await account.client.topics.create(
+    result = await create_topic(
+        account.client,
+        guard_of(arguments),
         arguments.text("name").strip(),
         partitions=arguments.number("partitions", 1),
         replicas=arguments.number("replicas", 1),
         configs=configs,
-        timeout=TIMEOUT,
     )
-    warnings = await config_warnings(account.client, topic, configs)
-    return topic_json(topic) | ({"warnings": warnings} if warnings else {})
+    return topic_json(result.value.topic) | warnings_json(result)
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:

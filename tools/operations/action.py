@@ -40,7 +40,7 @@ class Result[T]:
     unknown: Sequence[Unknown] = ()
     """What is missing from the value, so that a gap never passes for zero."""
     failure: QuorumlogError | None = None
-    """Set if so much is unknown that a script must not go on. A command shows the value, and then fails with this."""
+    """Set if a script must not go on, although there is a value to show. A command exits with this error."""
 
 
 async def check_losses(client: Client, guard: Guard, call: Call, warnings: Sequence[str] = ()) -> Preview:

@@ -1,7 +1,7 @@
 """Topics."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -10,10 +10,11 @@ from quorumlog.aio.client import Client
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
 from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, stop_serving_command
+from quorumlog.common.findings.replication import two_replicas_finding
 from quorumlog.core.consumer.positions import to_start
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import TopicDescription
-from quorumlog.errors import InvalidRequest, UnknownTopic
+from quorumlog.errors import InvalidRequest, NoLeader, TopicExists, UnknownTopic
 from quorumlog.tools.forms.positions import Position, choose_offsets, look_up, lookup_for
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.previews import Preview
@@ -23,9 +24,65 @@ _SERVING_CONFIGS: Final = frozenset({ARCHIVE_ID, REMOTE_STORAGE})
 """A node keeps these through a reset, for the sake of Kafka's tools."""
 
 
+@dataclass(frozen=True, slots=True)
+class CreatedTopic:
+    """A topic as it is after `create_topic`."""
+
+    topic: TopicDescription
+    before: TopicDescription | None
+    """How it was, if it existed already."""
+
+
 def replication_factor(topic: TopicDescription) -> int:
     """The fewest replicas of any partition, which decide what the topic survives."""
     return min((len(partition.replicas) for partition in topic.partitions), default=0)
+
+
+async def create_topic(
+    client: Client,
+    guard: Guard,
+    name: str,
+    *,
+    partitions: int | None = None,
+    replicas: int | None = None,
+    configs: Mapping[str, str],
+    if_not_exists: bool = False,
+) -> Result[CreatedTopic]:
+    """Create a topic, and wait for its leaders. If that takes too long, the topic exists and the result has a failure.
+
+    With `if_not_exists`, an existing topic is made to keep at least what `configs` ask for.
+    """
+    deadline = Deadline(guard.timeout)
+    create = partial(
+        client.topics.create,
+        name,
+        partitions=partitions,
+        replicas=replicas,
+        configs=configs,
+        validate_only=guard.dry_run,
+        timeout=guard.timeout,
+    )
+    try:
+        topic = await create()
+    except TopicExists:
+        if not if_not_exists:
+            raise
+        before = await client.topics.describe(name, timeout=guard.timeout)
+        return Result(CreatedTopic(await create(if_not_exists=True), before))
+    failure = None
+    leaderless = sum(partition.leader is None for partition in topic.partitions)
+    if leaderless and deadline.passed and not guard.dry_run:
+        failure = NoLeader(
+            f"topic {name} was created, but there is no leader for {leaderless} of its "
+            f"{len(topic.partitions)} partitions",
+            hint="run quorumlog doctor; if nodes are permanently lost, "
+            "delete the topic, drain them and create it again",
+        )
+    warnings = await config_warnings(client, topic, configs)
+    if replication_factor(topic) == 2:
+        finding = two_replicas_finding([name])
+        warnings.append(f"{finding.message}; with three nodes or more, {finding.fix}")
+    return Result(CreatedTopic(topic, before=None), warnings=warnings, failure=failure)
 
 
 async def alter_topic(

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from quorumlog.core.metadata import describe
-from quorumlog.errors import InvalidRequest
+from quorumlog.errors import InvalidRequest, NoLeader
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.previews import NotConfirmed
-from quorumlog.tools.operations.topics import alter_topic, delete_topic, replication_factor
+from quorumlog.tools.operations.topics import alter_topic, create_topic, delete_topic, replication_factor
 from tests.outages.scenes import play
 
 GUARD = Guard(timeout=10.0)
@@ -53,3 +53,17 @@ def test_a_topic_has_as_many_replicas_as_its_weakest_partition():
         pb.PartitionMetadata(partition=1, replicas=[1]),
     ]
     assert replication_factor(describe(pb.TopicMetadata(name="t", partitions=partitions))) == 1
+
+
+def test_creating_warns_of_idle_configs_two_replicas_and_missing_leaders():
+    async def act(scene):
+        client = scene.client
+        for guard in DRY_RUN, GUARD:
+            result = await create_topic(client, guard, "two", replicas=2, configs={"segment.bytes": "1048576"})
+            assert (warned_of(result)[0], len(result.warnings), result.failure) == ("segment.bytes", 2, None)
+        with scene.fault("stopped", scene.site.others(scene.leader("__cluster"))[0]):
+            result = await create_topic(client, GUARD, "stranded", partitions=3, replicas=1, configs={})
+        assert isinstance(result.failure, NoLeader)
+        assert "stranded" in [topic.name for topic in await client.topics.list()]
+
+    play(act)
