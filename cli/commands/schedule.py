@@ -5,13 +5,11 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import partial
 
-from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.queueing.delayed import pending_among
-from quorumlog.aio.queueing.scan import Scan
 from quorumlog.cli.arguments import add_common, open_client, pair, positive
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.filters import add_filter, reader_of, searching
 from quorumlog.cli.losses import add_dry_run, report_dry_run
+from quorumlog.cli.operating import perform
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.cli.people import labels_of
 from quorumlog.cli.queue_names import add_vhost, resolve
@@ -21,6 +19,11 @@ from quorumlog.sync import Client
 from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
 from quorumlog.tools.forms.records import content_fields
 from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.tools.operations.schedules import (
+    cancel_delayed,
+    delete_schedule,
+    find_schedule,
+)
 
 
 def delayed(parser: argparse.ArgumentParser) -> None:
@@ -73,31 +76,20 @@ def cancel(parser: argparse.ArgumentParser) -> None:
 
 def run_cancel(arguments: argparse.Namespace) -> int:
     """Cancel each message. Raises CommandFailed if it is too late for any."""
-    handles = [str(Handle.parse(text)) for text in arguments.handles]
+    handles = [Handle.parse(text) for text in arguments.handles]
     with open_client(arguments) as client:
-        if arguments.dry_run:
-            return _preview_cancel(client, arguments, handles)
-        results = {handle: client.cancel(handle, timeout=arguments.timeout) for handle in handles}
+        in_time = perform(client, arguments, cancel_delayed, handles).value
     if arguments.output == "json":
-        print_json([{"handle": handle, "cancelled": done} for handle, done in results.items()])
+        dry_run = {"dry_run": True} if arguments.dry_run else {}
+        print_json([{"handle": handle, "cancelled": done} | dry_run for handle, done in in_time.items()])
     else:
-        print_table(("handle", "result"), [(one, "cancelled" if done else "too late") for one, done in results.items()])
-    if late := len(results) - sum(results.values()):
+        yes, no = ("would be cancelled", "not pending") if arguments.dry_run else ("cancelled", "too late")
+        print_table(("handle", "result"), [(handle, yes if done else no) for handle, done in in_time.items()])
+    late = len(in_time) - sum(in_time.values())
+    if late and not arguments.dry_run:
         raise CommandFailed(
             f"too late for {counted(late, 'message')}", "a message can be cancelled only until it is due"
         )
-    return 0
-
-
-def _preview_cancel(client: Client, arguments: argparse.Namespace, handles: list[str]) -> int:
-    session = client._session
-    scan = Scan({}, None, arguments.timeout, long=True)
-    pending = session.call(pending_among(session.client._cluster, list(map(Handle.parse, handles)), scan), None)
-    if arguments.output == "json":
-        print_json([{"handle": handle, "cancelled": handle in pending, "dry_run": True} for handle in handles])
-    else:
-        rows = [(handle, "would be cancelled" if handle in pending else "not pending") for handle in handles]
-        print_table(("handle", "result"), rows)
     return 0
 
 
@@ -169,21 +161,13 @@ def run_put(arguments: argparse.Namespace) -> int:
 
 
 def _preview_put(client: Client, arguments: argparse.Namespace) -> int:
-    old = _find(client, arguments)
+    old = perform(client, arguments, find_schedule, arguments.name, arguments.topic).value
     if old is None:
         text = f"create schedule {arguments.name}"
     else:
         text = f"replace schedule {arguments.name}, {old.cron!r} in {old.zone}, and its record"
     report_dry_run(arguments, text, name=arguments.name, replaces=None if old is None else schedule_json(old))
     return 0
-
-
-def _find(client: Client, arguments: argparse.Namespace) -> Schedule | None:
-    session = client._session
-    lookup = session.client.schedules._find(
-        arguments.name, arguments.topic, Deadline(arguments.timeout), required=False
-    )
-    return next(iter(session.call(lookup, None)), None)
 
 
 def run_list(arguments: argparse.Namespace) -> int:
@@ -201,10 +185,7 @@ def run_list(arguments: argparse.Namespace) -> int:
 def run_delete(arguments: argparse.Namespace) -> int:
     """Delete a schedule. Raises CommandFailed if there is none."""
     with open_client(arguments) as client:
-        if arguments.dry_run:
-            deleted = _find(client, arguments) is not None
-        else:
-            deleted = client.schedules.delete(arguments.name, arguments.topic, timeout=arguments.timeout)
+        deleted = perform(client, arguments, delete_schedule, arguments.name, arguments.topic).value.existed
     if not deleted and not arguments.if_exists:
         raise CommandFailed(f"no schedule {arguments.name!r}", "see quorumlog schedule list")
     if arguments.output == "json":

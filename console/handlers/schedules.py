@@ -3,14 +3,12 @@
 import asyncio
 from base64 import b64encode
 from contextlib import suppress
-from copy import copy
 from functools import partial
-from typing import NamedTuple
 
 from quorumlog.aio.admin import LEADERS_SECONDS
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing.people import label_owners
-from quorumlog.aio.queueing.delayed import Place, pending_among, search_delayed
+from quorumlog.aio.queueing.delayed import Place, search_delayed
 from quorumlog.aio.queueing.scan import WITHHELD, Scan
 from quorumlog.aio.schedules import CONCURRENT_CALLS
 from quorumlog.common.text import first_few
@@ -19,6 +17,7 @@ from quorumlog.console.arguments import OFFSET_MAX, PAGE_ROWS, Arguments, Json, 
 from quorumlog.console.errors import HttpError, invalid
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES, record_from, searches
+from quorumlog.console.handlers.operating import guard_of, warnings_json
 from quorumlog.console.handlers.queues import topic_named
 from quorumlog.console.handlers.topics import queues_by_topic
 from quorumlog.console.monitor import MonitorSnapshot
@@ -27,11 +26,19 @@ from quorumlog.console.viewing import View
 from quorumlog.core.cron import remarks_on
 from quorumlog.core.handles import Handle
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
-from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Record, Schedule
 from quorumlog.tools.diagnosis.partitions import Partition
 from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
 from quorumlog.tools.forms.text import as_text, shortened
+from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.tools.operations.schedules import (
+    StoredSchedule,
+    cancel_delayed,
+    delete_schedule,
+    find_schedule,
+    read_schedule,
+    revise_schedule,
+)
 
 SEARCH_PAGE_MAX = 250
 
@@ -113,7 +120,7 @@ async def put(account: Account, arguments: Arguments) -> Json:
     schedules = account.client.schedules
     name = arguments.text("name").strip()
     topic = await topic_named(account, arguments.text("topic"), arguments.vhost())
-    if arguments.flag("only_new") and await schedules._find(name, topic, Deadline(TIMEOUT), required=False):
+    if arguments.flag("only_new") and (await find_schedule(account.client, Guard(TIMEOUT), name, topic)).value:
         raise HttpError(
             409, "SCHEDULE_EXISTS", f"there is a schedule {name!r} already", "edit it, or choose another name"
         )
@@ -135,19 +142,11 @@ def _remarks(arguments: Arguments) -> Json:
     return {"warnings": remarks} if remarks else {}
 
 
-class _Stored(NamedTuple):
-    schedule: Schedule
-    record: pb.Record
+async def _read(account: Account, topic: str, name: str) -> StoredSchedule:
+    return (await read_schedule(account.client, Guard(TIMEOUT), name, topic)).value
 
 
-async def _read(account: Account, topic: str, name: str) -> _Stored:
-    schedules = account.client.schedules
-    deadline = Deadline(TIMEOUT)
-    schedule, *_ = await schedules._find(name, topic, deadline)
-    return _Stored(schedule, await schedules._required_record(schedule, deadline))
-
-
-def _stored_json(stored: _Stored) -> Json:
+def _stored_json(stored: StoredSchedule) -> Json:
     value = stored.record.value if stored.record.HasField("value") else None
     text = None if value is None else as_text(value)
     encoded = b64encode(value).decode() if value is not None and text is None else None
@@ -162,25 +161,31 @@ async def describe(account: Account, _: Arguments, topic: str, name: str) -> Jso
 async def alter(account: Account, arguments: Arguments, topic: str, name: str) -> Json:
     """Pause or resume a schedule, or change its rule, zone or value. The rest stays."""
     schedules = account.client.schedules
+    guard = guard_of(arguments)
     paused = arguments.flag("paused")
     fields = [one for one in ("cron", "zone") if arguments.has(one)]
     if arguments.given.get("value") is not None:
         fields += ["value", "value_base64"]
 
-    async def write(old: _Stored) -> None:
-        record = copy(old.record)
-        if "value" in fields:
-            record.value = arguments.text("value", "").encode()
-        cron = arguments.text("cron", old.schedule.cron)
-        zone = arguments.text("zone", old.schedule.zone)
-        await schedules._revise(old.schedule, record, cron, zone, Deadline(TIMEOUT))
+    async def write(old: StoredSchedule) -> Result[None]:
+        return await revise_schedule(
+            account.client,
+            guard,
+            old,
+            cron=arguments.text("cron", "") or None,
+            zone=arguments.text("zone", "") or None,
+            value=arguments.text("value", "").encode() if "value" in fields else None,
+        )
 
+    warnings = {}
     if fields:
         read = partial(_read, account, topic, name)
-        await Edit(arguments, f"schedule {name!r}", fields, read, _stored_json).apply(write)
+        warnings = warnings_json(await Edit(arguments, f"schedule {name!r}", fields, read, _stored_json).apply(write))
     if arguments.has("paused"):
         await (schedules.pause if paused else schedules.resume)(name, topic, timeout=TIMEOUT)
-    return schedule_json((await schedules._find(name, topic, Deadline(TIMEOUT)))[0]) | _remarks(arguments)
+    if (schedule := (await find_schedule(account.client, guard, name, topic)).value) is None:
+        raise invalid(f"no schedule {name!r}", "see quorumlog schedule list")
+    return schedule_json(schedule) | warnings
 
 
 async def run(account: Account, _: Arguments, topic: str, name: str) -> Json:
@@ -191,10 +196,11 @@ async def run(account: Account, _: Arguments, topic: str, name: str) -> Json:
 
 async def delete(account: Account, arguments: Arguments, topic: str, name: str) -> Json:
     """Delete a schedule."""
-    if arguments.flag("dry_run"):
-        found = await account.client.schedules._find(name, topic, Deadline(TIMEOUT), required=False)
-        return {"deleted": False, "dry_run": True, "schedule": schedule_json(found[0]) if found else None}
-    return {"deleted": await account.client.schedules.delete(name, topic, timeout=TIMEOUT)}
+    guard = guard_of(arguments)
+    found = (await delete_schedule(account.client, guard, name, topic)).value
+    if guard.dry_run:
+        return {"deleted": False, "dry_run": True, "schedule": found.schedule and schedule_json(found.schedule)}
+    return {"deleted": found.existed}
 
 
 async def delayed(account: Account, arguments: Arguments, name: str) -> Json:
@@ -243,11 +249,15 @@ async def delayed(account: Account, arguments: Arguments, name: str) -> Json:
 
 async def cancel(account: Account, arguments: Arguments, handle: str) -> Json:
     """Cancel a delayed message."""
-    if arguments.flag("dry_run"):
+    guard = guard_of(arguments)
+    handles = [Handle.parse(handle)]
+    if guard.dry_run:
         async with account.searching, searches:
-            if await pending_among(account.cluster, [Handle.parse(handle)], Scan({}, None, TIMEOUT)):
-                return {"cancelled": False, "dry_run": True}
-        raise HttpError(409, "ALREADY_RESOLVED", "this message is not pending", "it was due or cancelled already")
-    if not await account.client.cancel(handle, timeout=TIMEOUT):
+            if not all((await cancel_delayed(account.client, guard, handles)).value.values()):
+                raise HttpError(
+                    409, "ALREADY_RESOLVED", "this message is not pending", "it was due or cancelled already"
+                )
+        return {"cancelled": False, "dry_run": True}
+    if not all((await cancel_delayed(account.client, guard, handles)).value.values()):
         raise HttpError(409, "ALREADY_RESOLVED", "it is too late to cancel this message", "it was due already")
     return {"cancelled": True}

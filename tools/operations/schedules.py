@@ -1,0 +1,77 @@
+"""Cron schedules and delayed messages."""
+
+from collections.abc import Sequence
+from copy import copy
+from dataclasses import dataclass
+
+from quorumlog.aio.client import Client
+from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.queueing.delayed import pending_among
+from quorumlog.aio.queueing.scan import Scan
+from quorumlog.core.cron import remarks_on
+from quorumlog.core.handles import Handle
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.records import Schedule
+from quorumlog.tools.operations.action import Guard, Result
+
+
+@dataclass(frozen=True, slots=True)
+class StoredSchedule:
+    """A schedule with the record that it sends."""
+
+    schedule: Schedule
+    record: pb.Record
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleDeletion:
+    """What `delete_schedule` has found."""
+
+    existed: bool
+    schedule: Schedule | None
+    """Only a dry run tells."""
+
+
+async def find_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[Schedule | None]:
+    """Look for a schedule. The topic is needed only if several have one of that name."""
+    found = await client.schedules._find(name, topic, Deadline(guard.timeout), required=False)
+    return Result(found[0] if found else None)
+
+
+async def read_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[StoredSchedule]:
+    """Read a schedule that must exist, with its record."""
+    deadline = Deadline(guard.timeout)
+    schedule, *_ = await client.schedules._find(name, topic, deadline)
+    return Result(StoredSchedule(schedule, await client.schedules._required_record(schedule, deadline)))
+
+
+async def revise_schedule(
+    client: Client, guard: Guard, old: StoredSchedule, *, cron: str | None, zone: str | None, value: bytes | None
+) -> Result[None]:
+    """Change what is not None. Raises InvalidRequest if the schedule was put or deleted since `old` was read."""
+    record = copy(old.record)
+    if value is not None:
+        record.value = value
+    schedule = old.schedule
+    deadline = Deadline(guard.timeout)
+    await client.schedules._revise(schedule, record, cron or schedule.cron, zone or schedule.zone, deadline)
+    return Result(None, warnings=remarks_on(cron or ""))
+
+
+async def delete_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[ScheduleDeletion]:
+    """Delete a schedule, if it exists."""
+    if guard.dry_run:
+        found = (await find_schedule(client, guard, name, topic)).value
+        return Result(ScheduleDeletion(existed=found is not None, schedule=found))
+    existed = await client.schedules.delete(name, topic, timeout=guard.timeout)
+    return Result(ScheduleDeletion(existed=existed, schedule=None))
+
+
+async def cancel_delayed(client: Client, guard: Guard, handles: Sequence[Handle]) -> Result[dict[str, bool]]:
+    """Cancel delayed messages. The value says for each handle whether that was in time."""
+    if guard.dry_run:
+        pending = await pending_among(client._cluster, list(handles), Scan({}, None, guard.timeout, long=True))
+        return Result({handle: handle in pending for handle in map(str, handles)})
+    return Result(
+        {handle: await client.cancel(handle, timeout=guard.timeout) for handle in dict.fromkeys(map(str, handles))}
+    )
