@@ -20,9 +20,10 @@ from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
 from quorumlog.tools.forms.records import content_fields
 from quorumlog.tools.forms.text import counted, shortened
 from quorumlog.tools.operations.schedules import (
+    NewSchedule,
     cancel_delayed,
     delete_schedule,
-    find_schedule,
+    put_schedule,
 )
 
 
@@ -139,20 +140,21 @@ def schedule(parser: argparse.ArgumentParser) -> None:
 
 def run_put(arguments: argparse.Namespace) -> int:
     """Put a schedule, and show when it runs next."""
+    new = NewSchedule(
+        name=arguments.name,
+        topic=arguments.topic,
+        cron=arguments.cron,
+        zone=arguments.zone,
+        value=arguments.value,
+        key=arguments.key,
+        headers=arguments.header,
+        skip_if_pending=arguments.skip_if_pending,
+    )
     with open_client(arguments) as client:
-        if arguments.dry_run:
-            return _preview_put(client, arguments)
-        stored = client.schedules.put(
-            arguments.name,
-            arguments.topic,
-            arguments.value,
-            cron=arguments.cron,
-            zone=arguments.zone,
-            key=arguments.key,
-            headers=arguments.header,
-            skip_if_pending=arguments.skip_if_pending,
-            timeout=arguments.timeout,
-        )
+        stored = perform(client, arguments, put_schedule, new).value
+    if arguments.dry_run:
+        return _print_replaced(arguments, stored)
+    assert stored is not None
     if arguments.output == "json":
         print_json(schedule_json(stored))
     else:
@@ -160,8 +162,7 @@ def run_put(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _preview_put(client: Client, arguments: argparse.Namespace) -> int:
-    old = perform(client, arguments, find_schedule, arguments.name, arguments.topic).value
+def _print_replaced(arguments: argparse.Namespace, old: Schedule | None) -> int:
     if old is None:
         text = f"create schedule {arguments.name}"
     else:

@@ -75,6 +75,27 @@ class Schedules:
             UnknownTopic: there is no such topic.
         """
         value, key = Serializer(value_codec, key_codec).record(topic, value, key)
+        stored = await self._put(
+            name, topic, value, key, headers, cron=cron, zone=zone, skip_if_pending=skip_if_pending, timeout=timeout
+        )
+        for remark in remarks_on(cron):
+            logging.getLogger("quorumlog").warning("schedule %s: %s", name, remark)
+        return stored
+
+    async def _put(
+        self,
+        name: str,
+        topic: str,
+        value: Any,
+        key: Any,
+        headers: HeadersLike | None,
+        *,
+        cron: str,
+        zone: str | tzinfo,
+        skip_if_pending: bool,
+        timeout: Timeout,
+    ) -> Schedule:
+        """`put` for an encoded record, and for a caller that shows the remarks on the rule itself."""
         deadline = Deadline(limit("timeout", timeout))
         # With an id, the inbox would take every later run for a repeat.
         row = row_of(value, key, without_id(headers_for(topic, value, key, headers)))
@@ -85,10 +106,7 @@ class Schedules:
         partition = 0 if key is None else partition_for_key(row.key, len(known.leaders))
         delayed = pb.DelayedBatch(rows=pb.Rows(records=[row]), schedule=schedule)
         batch = pb.PartitionBatch(topic_id=known.topic_id, topic=topic, partition=partition, delayed=delayed)
-        stored = await self._store_only_copy(name, batch, deadline)
-        for remark in remarks_on(cron):
-            logging.getLogger("quorumlog").warning("schedule %s: %s", name, remark)
-        return stored
+        return await self._store_only_copy(name, batch, deadline)
 
     async def _store_only_copy(self, name: str, batch: pb.PartitionBatch, deadline: Deadline) -> Schedule:
         """Store a schedule in its partition, and delete the copies that earlier keys have left in others.

@@ -23,7 +23,6 @@ from quorumlog.console.handlers.topics import queues_by_topic
 from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
 from quorumlog.console.viewing import View
-from quorumlog.core.cron import remarks_on
 from quorumlog.core.handles import Handle
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
 from quorumlog.records import Record, Schedule
@@ -32,10 +31,12 @@ from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
 from quorumlog.tools.forms.text import as_text, shortened
 from quorumlog.tools.operations.action import Guard, Result
 from quorumlog.tools.operations.schedules import (
+    NewSchedule,
     StoredSchedule,
     cancel_delayed,
     delete_schedule,
     find_schedule,
+    put_schedule,
     read_schedule,
     revise_schedule,
 )
@@ -117,29 +118,25 @@ def _missing_partitions(account: Account, snapshot: MonitorSnapshot, partitions:
 async def put(account: Account, arguments: Arguments) -> Json:
     """Create a schedule, or without `only_new` also replace one."""
     record = record_from(arguments)
-    schedules = account.client.schedules
+    guard = guard_of(arguments)
     name = arguments.text("name").strip()
     topic = await topic_named(account, arguments.text("topic"), arguments.vhost())
-    if arguments.flag("only_new") and (await find_schedule(account.client, Guard(TIMEOUT), name, topic)).value:
+    if arguments.flag("only_new") and (await find_schedule(account.client, guard, name, topic)).value:
         raise HttpError(
             409, "SCHEDULE_EXISTS", f"there is a schedule {name!r} already", "edit it, or choose another name"
         )
-    schedule = await schedules.put(
-        name,
-        topic,
-        record.value,
+    new = NewSchedule(
+        name=name,
+        topic=topic,
         cron=arguments.text("cron"),
         zone=arguments.text("zone", "UTC"),
+        value=record.value,
         key=record.key,
         headers=record.headers,
-        timeout=TIMEOUT,
     )
-    return schedule_json(schedule) | _remarks(arguments)
-
-
-def _remarks(arguments: Arguments) -> Json:
-    remarks = remarks_on(arguments.text("cron", ""))
-    return {"warnings": remarks} if remarks else {}
+    result = await put_schedule(account.client, guard, new)
+    assert result.value is not None
+    return schedule_json(result.value) | warnings_json(result)
 
 
 async def _read(account: Account, topic: str, name: str) -> StoredSchedule:

@@ -10,6 +10,7 @@ from quorumlog.aio.queueing.delayed import pending_among
 from quorumlog.aio.queueing.scan import Scan
 from quorumlog.core.cron import remarks_on
 from quorumlog.core.handles import Handle
+from quorumlog.core.producer.send_plan import HeadersLike
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Schedule
 from quorumlog.tools.operations.action import Guard, Result
@@ -30,6 +31,39 @@ class ScheduleDeletion:
     existed: bool
     schedule: Schedule | None
     """Only a dry run tells."""
+
+
+@dataclass(frozen=True, slots=True)
+class NewSchedule:
+    """The arguments of `client.schedules.put`."""
+
+    name: str
+    topic: str
+    cron: str
+    zone: str
+    value: bytes | str | None
+    key: bytes | str | None = None
+    headers: HeadersLike | None = None
+    skip_if_pending: bool = False
+
+
+async def put_schedule(client: Client, guard: Guard, new: NewSchedule) -> Result[Schedule | None]:
+    """Create or replace a schedule, and return it. A dry run returns the one that it would replace, if any."""
+    if guard.dry_run:
+        schedule = (await find_schedule(client, guard, new.name, new.topic)).value
+    else:
+        schedule = await client.schedules._put(
+            new.name,
+            new.topic,
+            new.value,
+            new.key,
+            new.headers,
+            cron=new.cron,
+            zone=new.zone,
+            skip_if_pending=new.skip_if_pending,
+            timeout=guard.timeout,
+        )
+    return Result(schedule, warnings=remarks_on(new.cron))
 
 
 async def find_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[Schedule | None]:
