@@ -11,6 +11,7 @@ from quorumlog.cli.arguments import add_common, open_client
 from quorumlog.cli.commands import definitions
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_guard, check_losses, report_losses
+from quorumlog.cli.operating import perform
 from quorumlog.cli.output import Cell, note, print_json, print_table
 from quorumlog.cli.people import labels_of
 from quorumlog.common.amqp.arguments import APPLY_TO, QUEUE_TYPES, STREAM
@@ -18,6 +19,7 @@ from quorumlog.common.text import printable
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.tools.forms.descriptions import periods_text
 from quorumlog.tools.forms.effects import policy_remarks
+from quorumlog.tools.operations.amqp import delete_exchange, delete_policy, delete_vhost
 from quorumlog.tools.operations.previews import Preview
 
 _LISTED = {"exchanges": AmqpExchange, "queues": AmqpQueue, "bindings": AmqpBinding, "policies": AmqpPolicy}
@@ -125,33 +127,23 @@ def _delete_policy(arguments: argparse.Namespace) -> int:
     name = arguments.name
     vhost = arguments.vhost
     with open_client(arguments) as client:
-        preview = check_losses(client, arguments, losses.delete_policy(vhost, name))
-        if arguments.dry_run:
-            policies = client.amqp.describe(timeout=arguments.timeout).policies
-            exists = any((one.vhost, one.name) == (vhost, name) for one in policies)
-        else:
-            exists = client.amqp.delete_policy(name, vhost=vhost, timeout=arguments.timeout)
-    if not exists:
+        result = perform(client, arguments, delete_policy, vhost, name)
+    if not result.value:
         raise UsageError(f"virtual host {vhost!r} has no policy {name!r}", "list them: quorumlog amqp policies")
-    return _report_deleted(arguments, preview, "policy")
+    return _report_deleted(arguments, result.preview, "policy")
 
 
 def _delete_exchange(arguments: argparse.Namespace) -> int:
     name = arguments.name
     vhost = arguments.vhost
     with open_client(arguments) as client:
-        preview = check_losses(client, arguments, losses.delete_exchange(vhost, name))
-        if arguments.dry_run:
-            exchanges = client.amqp.describe(timeout=arguments.timeout).exchanges
-            exists = any((one.vhost, one.name) == (vhost, name) for one in exchanges)
-        else:
-            exists = client.amqp.delete_exchange(name, vhost=vhost, timeout=arguments.timeout)
-    if not exists:
+        result = perform(client, arguments, delete_exchange, vhost, name)
+    if not result.value:
         raise UsageError(f"virtual host {vhost!r} has no exchange {name!r}", "list them: quorumlog amqp exchanges")
-    return _report_deleted(arguments, preview, "exchange")
+    return _report_deleted(arguments, result.preview, "exchange")
 
 
-def _report_deleted(arguments: argparse.Namespace, preview: Preview, kind: str) -> int:
+def _report_deleted(arguments: argparse.Namespace, preview: Preview | None, kind: str) -> int:
     verb = "would delete" if arguments.dry_run else "deleted"
     report_losses(arguments, preview, {"deleted": arguments.name}, f"{verb} {kind} {arguments.name}")
     return 0
@@ -180,7 +172,5 @@ def _create_vhost(arguments: argparse.Namespace) -> int:
 
 def _delete_vhost(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
-        preview = check_losses(client, arguments, losses.delete_vhost(arguments.name))
-        if not arguments.dry_run:
-            client.amqp.delete_vhost(arguments.name, timeout=arguments.timeout)
+        preview = perform(client, arguments, delete_vhost, arguments.name).preview
     return _report_deleted(arguments, preview, "virtual host")

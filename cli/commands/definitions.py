@@ -3,26 +3,27 @@
 import argparse
 import asyncio
 import sys
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 
 from quorumlog import aio
-from quorumlog.aio.managing import losses
 from quorumlog.cli.arguments import CLIENT_ID, CONNECT_SECONDS
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_files import STDIN, located
 from quorumlog.cli.losses import add_confirm, add_dry_run, losses_json, print_losses, require_confirmed
+from quorumlog.cli.operating import guard_of
 from quorumlog.cli.output import Progress, print_json, print_table
 from quorumlog.cli.streams import reason
 from quorumlog.cli.waiting import Waiting
 from quorumlog.common.files import replace_file
 from quorumlog.common.paths import path_argument
 from quorumlog.common.text import FILE_BYTES_MAX, printable
-from quorumlog.errors import AmqpRefused, LimitExceeded, QuorumlogError
+from quorumlog.errors import QuorumlogError
 from quorumlog.tools.definitions.document import SECURITY_LISTS, DefinitionsInvalid, Entry, Json, parse
 from quorumlog.tools.definitions.plan import KINDS, Plan
 from quorumlog.tools.definitions.transfer import carry_out, export_definitions, plan_import
 from quorumlog.tools.forms.text import counted, to_json
+from quorumlog.tools.operations.amqp import preview_imported_policies
 from quorumlog.tools.operations.previews import Preview
 
 
@@ -81,7 +82,7 @@ async def _import(arguments: argparse.Namespace, document: Entry) -> tuple[Plan,
         plan, progress = await plan_import(client, document, arguments.vhost, arguments.timeout), Progress()
         if not arguments.dry_run:
             plan.check_enforced()  # outside the `try`, whose note says that a part was imported
-        preview = await _preview_policies(client, plan, arguments.timeout)
+        preview = await preview_imported_policies(client, guard_of(arguments), plan)
         require_confirmed(arguments, preview)
         try:
             if not arguments.dry_run:
@@ -92,18 +93,6 @@ async def _import(arguments: argparse.Namespace, document: Entry) -> tuple[Plan,
         finally:
             progress.clear()
     return plan, preview
-
-
-async def _preview_policies(client: aio.Client, plan: Plan, timeout: float) -> Preview:
-    """An imported policy applies to the queues that exist, and may lower their limits."""
-    rows = []
-    if plan.steps["policies"]:
-        in_use = {one.vhost for one in (await client.amqp.describe(timeout=timeout)).queues}
-        for _, policy in plan.steps["policies"]:
-            if policy["vhost"] in in_use:
-                with suppress(AmqpRefused, LimitExceeded):  # the import reports it as refused
-                    rows += await losses.ask_losses(client._cluster, losses.set_policy(**policy), timeout)
-    return Preview(losses.Call(), rows)
 
 
 def _print_report(plan: Plan, *, dry_run: bool) -> None:

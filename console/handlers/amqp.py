@@ -7,16 +7,16 @@ from dataclasses import asdict
 from hashlib import sha256
 from typing import Any, cast
 
-from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
 from quorumlog.aio.managing.people import label_owners
 from quorumlog.common.amqp.arguments import check_exchange_arguments, meaningful
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import HttpError, invalid, not_found
-from quorumlog.console.handlers.losses import check_losses
 from quorumlog.console.handlers.messages import record_from
+from quorumlog.console.handlers.operating import guard_of, preview_json
 from quorumlog.proto.amqp_headers import to_json
+from quorumlog.tools.operations import amqp as operations
 
 
 def plain(one: AmqpExchange | AmqpQueue | AmqpBinding | AmqpPolicy) -> Json:
@@ -109,10 +109,11 @@ async def declare_exchange(account: Account, arguments: Arguments) -> Json:
 
 async def delete_exchange(account: Account, arguments: Arguments) -> Json:
     """Delete an exchange with its bindings."""
-    call = losses.delete_exchange(arguments.text("vhost", "/"), arguments.text("name"))
-    if previewed := await check_losses(account, arguments, call):
-        return {"deleted": False} | previewed
-    return {"deleted": await account.client.amqp.delete_exchange(arguments.text("name"), **_where(arguments))}
+    guard = guard_of(arguments)
+    result = await operations.delete_exchange(
+        account.client, guard, arguments.text("vhost", "/"), arguments.text("name")
+    )
+    return {"deleted": result.value and not guard.dry_run} | preview_json(guard, result)
 
 
 async def declare_queue(account: Account, arguments: Arguments) -> Json:
@@ -168,10 +169,9 @@ async def create_vhost(account: Account, arguments: Arguments) -> Json:
 
 async def delete_vhost(account: Account, arguments: Arguments) -> Json:
     """Delete a virtual host that has no queues."""
-    if previewed := await check_losses(account, arguments, losses.delete_vhost(arguments.text("name"))):
-        return {"deleted": False} | previewed
-    await account.client.amqp.delete_vhost(arguments.text("name"), timeout=TIMEOUT)
-    return {"deleted": True}
+    guard = guard_of(arguments)
+    result = await operations.delete_vhost(account.client, guard, arguments.text("name"))
+    return {"deleted": not guard.dry_run} | preview_json(guard, result)
 
 
 async def publish(account: Account, arguments: Arguments) -> Json:

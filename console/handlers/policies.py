@@ -14,9 +14,11 @@ from quorumlog.console.errors import invalid, not_found
 from quorumlog.console.handlers.amqp import plain
 from quorumlog.console.handlers.editing import Edit, change_rows
 from quorumlog.console.handlers.losses import check_losses, with_losses
+from quorumlog.console.handlers.operating import guard_of, preview_json
 from quorumlog.node.util.patterns import matcher
 from quorumlog.tools.forms.descriptions import periods_in_words
 from quorumlog.tools.forms.effects import policy_kind, policy_remarks
+from quorumlog.tools.operations import amqp as operations
 
 _FIELDS: Final = ("name", "pattern", "apply_to", "priority", "definition")
 PARAMETERS: Final = " ".join(("vhost", *_FIELDS, "replaces", "expected", "dry_run", "confirm"))
@@ -150,7 +152,6 @@ def _fits(policy: AmqpPolicy, name: str, kind: str) -> bool:
 
 async def delete(account: Account, arguments: Arguments) -> Json:
     """Delete a policy."""
-    vhost = arguments.text("vhost", "/")
-    if previewed := await check_losses(account, arguments, losses.delete_policy(vhost, arguments.text("name"))):
-        return {"deleted": False} | previewed
-    return {"deleted": await account.client.amqp.delete_policy(arguments.text("name"), vhost=vhost, timeout=TIMEOUT)}
+    guard = guard_of(arguments)
+    result = await operations.delete_policy(account.client, guard, arguments.text("vhost", "/"), arguments.text("name"))
+    return {"deleted": result.value and not guard.dry_run} | preview_json(guard, result)
