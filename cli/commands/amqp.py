@@ -18,8 +18,8 @@ from quorumlog.common.amqp.arguments import APPLY_TO, QUEUE_TYPES, STREAM
 from quorumlog.common.text import printable
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.tools.forms.descriptions import periods_text
-from quorumlog.tools.forms.effects import policy_remarks
 from quorumlog.tools.operations.amqp import delete_exchange, delete_policy, delete_vhost
+from quorumlog.tools.operations.policy_remarks import policy_remarks
 from quorumlog.tools.operations.previews import Preview
 
 _LISTED = {"exchanges": AmqpExchange, "queues": AmqpQueue, "bindings": AmqpBinding, "policies": AmqpPolicy}

@@ -13,13 +13,14 @@ from quorumlog.cli.commands.members import add_verbs
 from quorumlog.cli.commands.upgrade import add_upgrade
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.losses import add_dry_run
+from quorumlog.cli.operating import guard_of, wait_for
 from quorumlog.cli.output import Progress, note, print_json, print_table
 from quorumlog.cli.waiting import Waiting
 from quorumlog.common.text import printable, size
 from quorumlog.descriptions import ClusterStatus, MovingPartition, NodeStatus
 from quorumlog.errors import QuorumlogError
 from quorumlog.tools.diagnosis.folding import folded
-from quorumlog.tools.forms.effects import transfer_outlook
+from quorumlog.tools.operations.cluster import transfer_leadership
 
 HANDING_OVER_SECONDS = 5.0
 """Within this time, every uninitialized node of a new cluster receives the bootstrap record."""
@@ -231,13 +232,14 @@ def run_transfer(arguments: argparse.Namespace) -> int:
         if not arguments.dry_run:
             progress.show(f"transferring the leadership of {name} to node {arguments.to}")
         try:
-            stays = client.cluster.transfer(
+            result = wait_for(
+                client,
+                transfer_leadership,
+                guard_of(arguments),
                 arguments.topic,
                 arguments.partition,
                 arguments.to,
                 temporary=arguments.temporary,
-                validate_only=arguments.dry_run,
-                timeout=arguments.timeout,
             )
         finally:
             progress.clear()
@@ -247,15 +249,15 @@ def run_transfer(arguments: argparse.Namespace) -> int:
                 "topic": arguments.topic,
                 "partition": arguments.partition,
                 "leader": arguments.to,
-                "stays": stays,
+                "stays": result.value,
                 "dry_run": arguments.dry_run,
             }
         )
     else:
         leads = "would lead" if arguments.dry_run else "leads"
         print(f"node {arguments.to} {leads} {name}")
-    if not arguments.temporary:
-        note(transfer_outlook(arguments.to))
+    for text in result.notes:
+        note(text)
     return 0
 
 

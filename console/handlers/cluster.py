@@ -5,6 +5,7 @@ from dataclasses import asdict
 
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json, whole_number
+from quorumlog.console.handlers.operating import guard_of
 from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.core.status import feature_level, moving_partitions
 from quorumlog.errors import Retriable
@@ -12,7 +13,7 @@ from quorumlog.proto.names import is_internal
 from quorumlog.tools.diagnosis.backups import last_backup_json
 from quorumlog.tools.diagnosis.consumers import first_readable
 from quorumlog.tools.diagnosis.partitions import Partition
-from quorumlog.tools.forms.effects import transfer_outlook
+from quorumlog.tools.operations.cluster import transfer_leadership
 
 _COPIED = ("topic", "partition", "commit_index", "log_start_offset", "high_watermark", "size_bytes")
 OFFSETS_SECONDS = 3.0
@@ -150,10 +151,8 @@ async def transfer(account: Account, arguments: Arguments, name: str, partition:
     """Make another replica the leader. `effects` says for how long."""
     number = whole_number("partition", partition)
     to = whole_number("to", arguments.given.get("to"), 1)
-    dry_run = arguments.flag("dry_run")
-    stays = await account.client.cluster.transfer(name, number, to, validate_only=dry_run, timeout=TIMEOUT)
-    effects = [transfer_outlook(to)]
-    return {"topic": name, "partition": number, "leader": to, "stays": stays, "effects": effects}
+    result = await transfer_leadership(account.client, guard_of(arguments), name, number, to)
+    return {"topic": name, "partition": number, "leader": to, "stays": result.value, "effects": result.notes}
 
 
 async def drain(account: Account, arguments: Arguments, node: str) -> Json:

@@ -17,8 +17,8 @@ from quorumlog.console.handlers.losses import check_losses, with_losses
 from quorumlog.console.handlers.operating import guard_of, preview_json
 from quorumlog.node.util.patterns import matcher
 from quorumlog.tools.forms.descriptions import periods_in_words
-from quorumlog.tools.forms.effects import policy_kind, policy_remarks
 from quorumlog.tools.operations import amqp as operations
+from quorumlog.tools.operations.policy_remarks import policy_kind, policy_remarks
 
 _FIELDS: Final = ("name", "pattern", "apply_to", "priority", "definition")
 PARAMETERS: Final = " ".join(("vhost", *_FIELDS, "replaces", "expected", "dry_run", "confirm"))

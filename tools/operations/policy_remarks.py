@@ -1,4 +1,4 @@
-"""Says how long a change lasts, and which settings have no effect, for the command line and the console."""
+"""Says which parts of an AMQP policy have no effect."""
 
 from collections.abc import Collection, Iterator, Mapping
 
@@ -22,14 +22,6 @@ _EFFECTIVE_KEYS = {
     "exchanges": {ALTERNATE},
 }
 """The keys of a policy that do something, by the kind of thing that it applies to."""
-
-
-def transfer_outlook(node_id: int) -> str:
-    """Return how long a node keeps a leadership that is moved to it."""
-    return (
-        f"Node {node_id} stays the leader until the partition is transferred or reassigned again, "
-        "except while it is down or much slower than another."
-    )
 
 
 def policy_kind(queue: AmqpQueue) -> str:
