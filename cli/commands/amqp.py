@@ -5,21 +5,19 @@ import json
 from dataclasses import asdict, fields
 from functools import partial
 
-from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.amqp import AmqpBinding, AmqpExchange, AmqpPolicy, AmqpQueue
 from quorumlog.cli.arguments import add_common, open_client
 from quorumlog.cli.commands import definitions
 from quorumlog.cli.errors import UsageError
-from quorumlog.cli.losses import add_guard, check_losses, report_losses
+from quorumlog.cli.losses import add_guard, report_losses
 from quorumlog.cli.operating import perform
-from quorumlog.cli.output import Cell, note, print_json, print_table
+from quorumlog.cli.output import Cell, print_json, print_table
 from quorumlog.cli.people import labels_of
-from quorumlog.common.amqp.arguments import APPLY_TO, QUEUE_TYPES, STREAM
+from quorumlog.common.amqp.arguments import APPLY_TO, QUEUE_TYPES
 from quorumlog.common.text import printable
 from quorumlog.proto.amqp_headers import to_json
 from quorumlog.tools.forms.descriptions import periods_text
-from quorumlog.tools.operations.amqp import delete_exchange, delete_policy, delete_vhost
-from quorumlog.tools.operations.policy_remarks import policy_remarks
+from quorumlog.tools.operations.amqp import delete_exchange, delete_policy, delete_vhost, set_policy
 from quorumlog.tools.operations.previews import Preview
 
 _LISTED = {"exchanges": AmqpExchange, "queues": AmqpQueue, "bindings": AmqpBinding, "policies": AmqpPolicy}
@@ -89,7 +87,8 @@ def _cell(value: Cell | dict[str, object]) -> Cell:
 
 
 def _set_policy(arguments: argparse.Namespace) -> int:
-    name, vhost, timeout, hint = arguments.name, arguments.vhost, arguments.timeout, f"give one such as {_EXAMPLE}"
+    name = arguments.name
+    hint = f"give one such as {_EXAMPLE}"
     try:
         definition = json.loads(arguments.definition)
     except (ValueError, RecursionError) as error:
@@ -98,24 +97,21 @@ def _set_policy(arguments: argparse.Namespace) -> int:
         raise UsageError("the definition is not a JSON object", hint)
     if abs(arguments.priority) >= 2**63:
         raise UsageError("the priority is out of range", "give a 64-bit integer")
+    policy = AmqpPolicy(
+        vhost=arguments.vhost,
+        name=name,
+        pattern=arguments.pattern,
+        apply_to=arguments.apply_to,
+        priority=arguments.priority,
+        definition=definition,
+    )
     with open_client(arguments) as client:
-        options = {"apply_to": arguments.apply_to, "priority": arguments.priority}
-        call = losses.set_policy(name, arguments.pattern, definition, **options, vhost=vhost)
-        preview = check_losses(client, arguments, call)
-        if arguments.dry_run:
-            report_losses(arguments, preview, {"set": name}, f"would set policy {name}{periods_text(definition)}")
-            return 0
-        client.amqp.set_policy(name, arguments.pattern, definition, **options, vhost=vhost, timeout=timeout)
-        topology = client.amqp.describe(timeout=timeout)
-    queues = [one.name for one in topology.queues if (one.vhost, one.policy) == (vhost, name)]
-    exchanges = [one.name for one in topology.exchanges if (one.vhost, one.policy) == (vhost, name)]
-    streams = [one.name for one in topology.queues if (one.vhost, one.policy, one.type) == (vhost, name, STREAM)]
-    if streams and arguments.apply_to != "streams" and "max-age" not in definition:  # perhaps meant only for queues
-        fix = "to leave them out, use --apply-to classic_queues or quorum_queues"
-        note(f"this policy also applies to streams, such as {streams[0]!r}, and can change their retention; {fix}")
-    for remark in policy_remarks(arguments.apply_to, definition):
-        note(f"warning: {remark}")
-    if arguments.output == "json":
+        result = perform(client, arguments, set_policy, policy)
+    queues = result.value.queues
+    exchanges = result.value.exchanges
+    if arguments.dry_run:
+        report_losses(arguments, result.preview, {"set": name}, f"would set policy {name}{periods_text(definition)}")
+    elif arguments.output == "json":
         print_json({"set": name, "queues": queues, "exchanges": exchanges})
     else:
         reach = f"queues: {len(queues)}, exchanges: {len(exchanges)}"

@@ -4,7 +4,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final
 
-from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.amqp import AmqpPolicy, AmqpQueue, AmqpTopology
 from quorumlog.common.amqp.arguments import APPLY_TO, check_policy_definition, is_policy_for
 from quorumlog.common.text import first_few
@@ -13,8 +12,8 @@ from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_numbe
 from quorumlog.console.errors import invalid, not_found
 from quorumlog.console.handlers.amqp import plain
 from quorumlog.console.handlers.editing import Edit, change_rows
-from quorumlog.console.handlers.losses import check_losses, with_losses
-from quorumlog.console.handlers.operating import guard_of, preview_json
+from quorumlog.console.handlers.losses import with_losses
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
 from quorumlog.node.util.patterns import matcher
 from quorumlog.tools.forms.descriptions import periods_in_words
 from quorumlog.tools.operations import amqp as operations
@@ -34,13 +33,13 @@ async def page(account: Account, arguments: Arguments) -> Json:
     for row in shown["items"]:
         policy = row.pop("found")
         row["used_by"] = uses[policy.vhost, policy.name]
-        row["remarks"] = list(_remarks(topology, policy))
+        row["remarks"] = list(policy_remarks(policy.apply_to, policy.definition, _matched(topology, policy)))
     return {"policies": shown, "vhosts": topology.vhosts}
 
 
 async def put(account: Account, arguments: Arguments) -> Json:
     """Create or replace a policy. With `replaces`, change the given fields of that one, its name too."""
-    amqp = account.client.amqp
+    guard = guard_of(arguments)
     vhost = arguments.text("vhost", "/")
     is_edit = arguments.has("replaces")
     old_name = arguments.text("replaces" if is_edit else "name")
@@ -48,7 +47,7 @@ async def put(account: Account, arguments: Arguments) -> Json:
 
     async def read() -> AmqpPolicy | None:
         nonlocal topology
-        topology = await amqp.describe(timeout=TIMEOUT)
+        topology = await account.client.amqp.describe(timeout=TIMEOUT)
         found = {one.name: one for one in topology.policies if one.vhost == vhost}
         if is_edit and old_name not in found:
             raise not_found(f"there is no policy {old_name!r}", "it may have been renamed or deleted")
@@ -58,43 +57,24 @@ async def put(account: Account, arguments: Arguments) -> Json:
 
     async def write(old: AmqpPolicy | None) -> Json:
         new = _wanted(arguments, vhost, old if is_edit else None)
-        await check_losses(account, arguments, _setting(new, old))
-        created = await amqp.set_policy(
-            new.name,
-            new.pattern,
-            new.definition,
-            apply_to=new.apply_to,
-            priority=new.priority,
-            vhost=vhost,
-            replaces=old,
-            timeout=TIMEOUT,
-        )
-        warnings = list(_remarks(topology, new))
-        return {"created": created and not is_edit, **({"warnings": warnings} if warnings else {})}
+        result = await operations.set_policy(account.client, guard, new, replaces=old, matched=_matched(topology, new))
+        return {"created": result.value.created and not is_edit} | warnings_json(result)
 
     fields = [name for name in _FIELDS if name in arguments.given or not is_edit]
     edit = Edit(arguments, f"policy {old_name!r}", fields, read, lambda old: plain(old) if old else {})
-    if not arguments.flag("dry_run"):
+    if not guard.dry_run:
         return await edit.apply(write)
     old = await edit.current()
     new = _wanted(arguments, vhost, old if is_edit else None)
     check_policy_definition(new.definition)
+    result = await operations.set_policy(account.client, guard, new, replaces=old, matched=_matched(topology, new))
     plan = {
         "name": new.name,
         "changes": change_rows(_settings(old) if old else {}, _settings(new)),
-        "effects": [*_reach(topology, new, old_name), *_remarks(topology, new)],
+        "effects": [*_reach(topology, new, old_name), *result.warnings],
         "confirmed": edit.confirmed(old),
     }
-    return with_losses(plan, await check_losses(account, arguments, _setting(new, old)))
-
-
-def _setting(new: AmqpPolicy, old: AmqpPolicy | None) -> losses.Call:
-    call = losses.set_policy(
-        new.name, new.pattern, new.definition, apply_to=new.apply_to, priority=new.priority, vhost=new.vhost
-    )
-    if old is not None and old.name != new.name:
-        call.change_amqp.replaces.name = old.name
-    return call
+    return with_losses(plan, preview_json(guard, result))
 
 
 def _wanted(arguments: Arguments, vhost: str, old: AmqpPolicy | None) -> AmqpPolicy:
@@ -124,10 +104,6 @@ def _settings(policy: AmqpPolicy) -> Json:
 def _matched(topology: AmqpTopology, policy: AmqpPolicy) -> list[AmqpQueue]:
     matches = matcher(policy.pattern)
     return [one for one in topology.queues if one.vhost == policy.vhost and matches(one.name)]
-
-
-def _remarks(topology: AmqpTopology, policy: AmqpPolicy) -> Iterator[str]:
-    return policy_remarks(policy.apply_to, policy.definition, _matched(topology, policy))
 
 
 def _reach(topology: AmqpTopology, policy: AmqpPolicy, old_name: str) -> Iterator[str]:
