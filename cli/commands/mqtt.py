@@ -10,6 +10,7 @@ from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
 from quorumlog.cli.arguments import add_common, argument_type, duration, period, with_client
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_dry_run
+from quorumlog.cli.operating import perform
 from quorumlog.cli.output import Cell, print_json, print_table
 from quorumlog.cli.parser import utf8
 from quorumlog.common.numbers import parse_whole
@@ -19,6 +20,7 @@ from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.sync import Client
 from quorumlog.tools.forms.mqtt import parse_user, retained_json
 from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.tools.operations.mqtt import clear_retained, end_sessions
 from quorumlog.util.clock import wall_seconds
 
 FILTERS_SHOWN: Final = 3
@@ -145,10 +147,7 @@ def _end(client: Client, arguments: argparse.Namespace) -> None:
     conditions = _session_conditions(arguments)
     if not (conditions or arguments.all):
         raise UsageError("no session was selected", "add a condition such as --for-user or --offline-for, or --all")
-    # `everything` only permits a call without conditions. Those that are given still apply.
-    count = client.mqtt.end_sessions(
-        **conditions, everything=True, dry_run=arguments.dry_run, timeout=arguments.timeout
-    )
+    count = perform(client, arguments, end_sessions, conditions, everything=arguments.all).value.count
     if arguments.output == "json":
         print_json({"ended": count, "dry_run": arguments.dry_run})
     else:
@@ -175,9 +174,7 @@ def _clear(client: Client, arguments: argparse.Namespace) -> None:
     user = arguments.for_user
     if arguments.filter is None and user is None:
         raise UsageError("no message was selected", "add a filter such as 'devices/7/#', or --for-user")
-    count = client.mqtt.clear_retained(
-        arguments.filter, user=user, dry_run=arguments.dry_run, timeout=arguments.timeout
-    )
+    count = perform(client, arguments, clear_retained, arguments.filter, user).value.count
     if arguments.output == "json":
         print_json({"cleared": count, "dry_run": arguments.dry_run})
     else:

@@ -9,10 +9,13 @@ from quorumlog.common.numbers import parse_positive_duration, parse_positive_per
 from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
-from quorumlog.console.handlers.matches import act_on_matches, fingerprint
+from quorumlog.console.handlers.operating import guard_of, warnings_json
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.tools.forms.mqtt import parse_user, retained_json
-from quorumlog.tools.forms.text import shortened
+from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.tools.operations import mqtt as operations
+from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.tools.operations.matches import Matches
 from quorumlog.util.clock import wall_ms
 from quorumlog.util.durations import Duration
 
@@ -80,17 +83,30 @@ async def end_sessions(account: Account, arguments: Arguments) -> Json:
     conditions = _session_conditions(arguments, parse_positive_period)
     if not conditions:
         raise invalid("no session was selected", "give a condition, such as user or offline_for")
-    mqtt = account.client.mqtt
+    guard = guard_of(arguments)
+    result = await operations.end_sessions(
+        account.client, guard, conditions, listed=True, selection=_selection(arguments)
+    )
+    return _matches_json(guard, result, "ended", "session", _session_row)
 
-    async def find(limit: int) -> dict[str, Json]:
-        found = await mqtt.sessions(**conditions, limit=limit, timeout=TIMEOUT)
-        return {fingerprint(one.user, one.client_id): _session_row(one) for one in found}
 
-    async def end(row: Json | None, dry_run: bool) -> int:
-        only = {"user": parse_user(row["user"]), "client_id": row["client_id"]} if row else {}
-        return await mqtt.end_sessions(**conditions | only, dry_run=dry_run, timeout=TIMEOUT)
+def _selection(arguments: Arguments) -> list[str] | None:
+    return arguments.texts("selection") if "selection" in arguments.given else None
 
-    return await act_on_matches(arguments, "ended", "session", find, end)
+
+def _matches_json[T](guard: Guard, result: Result[Matches[T]], verb: str, noun: str, row: Callable[[T], Json]) -> Json:
+    """The count is under the key `verb`."""
+    count = result.value.count
+    shown = result.value.shown
+    if not guard.dry_run:
+        return {verb: count, "summary": counted(count, noun)} | warnings_json(result)
+    return {
+        verb: count,
+        "summary": counted(len(shown), noun),
+        "changes": [row(match) for match in shown.values()],
+        "effects": [f"These are the first of {count:,}. Repeat this for the others."] if count > len(shown) else [],
+        "confirmed": {"selection": list(shown)},
+    }
 
 
 def _session_row(session: MqttSession) -> Json:
@@ -112,16 +128,11 @@ async def clear_retained(account: Account, arguments: Arguments) -> Json:
     user = _user(arguments)
     if pattern is None and user is None:
         raise invalid("no message was selected", "give a filter or a user")
-    mqtt = account.client.mqtt
-
-    async def find(limit: int) -> dict[str, Json]:
-        found = await mqtt.retained(pattern, user=user, limit=limit, timeout=TIMEOUT)
-        return {fingerprint(one.topic, one.user, one.size_bytes, one.payload): _retained_row(one) for one in found}
-
-    async def clear(row: Json | None, dry_run: bool) -> int:
-        return await mqtt.clear_retained(row["topic"] if row else pattern, user=user, dry_run=dry_run, timeout=TIMEOUT)
-
-    return await act_on_matches(arguments, "cleared", "retained message", find, clear)
+    guard = guard_of(arguments)
+    result = await operations.clear_retained(
+        account.client, guard, pattern, user, listed=True, selection=_selection(arguments)
+    )
+    return _matches_json(guard, result, "cleared", "retained message", _retained_row)
 
 
 def _retained_row(message: RetainedMessage) -> Json:

@@ -1,0 +1,51 @@
+"""Acts on all that match a search, or with a `selection` only on those that a dry run has shown."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Final
+
+from quorumlog.tools.operations.action import Guard, Result
+
+SHOWN_MAX: Final = 2000
+CONCURRENT_CALLS: Final = 16
+
+type Find[T] = Callable[[int], Awaitable[dict[str, T]]]
+"""Returns up to so many matches, by their fingerprints."""
+type Act[T] = Callable[[T | None], Awaitable[int]]
+"""Acts on one if it still matches, or with None on all matches, and counts them. In a dry run it only counts."""
+
+
+@dataclass(frozen=True, slots=True)
+class Matches[T]:
+    """What was acted on, or would be."""
+
+    count: int
+    shown: Mapping[str, T]
+    """The first of them, in a dry run that was asked to list them. Their keys make a `selection`."""
+
+
+def fingerprint(*identity: object) -> str:
+    """Return a short text that stands for a match. Names may be too long to send back."""
+    return blake2b(ascii(identity).encode(), digest_size=12).hexdigest()
+
+
+async def act_on_matches[T](
+    guard: Guard, find: Find[T], act: Act[T], *, listed: bool, selection: Collection[str] | None
+) -> Result[Matches[T]]:
+    """With `listed`, a dry run shows the matches. With `selection`, a real run leaves all others alone."""
+    if guard.dry_run and listed:
+        shown = await find(SHOWN_MAX)
+        return Result(Matches(await act(None) if len(shown) == SHOWN_MAX else len(shown), shown))
+    if guard.dry_run or selection is None:
+        return Result(Matches(await act(None), {}))
+    selected = set(selection)
+    # Newer matches may sort before those that were shown.
+    matches = [match for key, match in (await find(2 * SHOWN_MAX)).items() if key in selected]
+    done = 0
+    for first in range(0, len(matches), CONCURRENT_CALLS):
+        done += sum(await asyncio.gather(*map(act, matches[first : first + CONCURRENT_CALLS])))
+    left = len(selected) - done
+    warnings = [f"Changed or gone since the preview, and left alone: {left:,}"] if left else []
+    return Result(Matches(done, {}), warnings=warnings)
