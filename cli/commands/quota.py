@@ -10,6 +10,7 @@ from quorumlog.aio.managing.quotas import Amount, Quota, TeamLimit
 from quorumlog.cli.arguments import add_common, argument_type, open_client
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_dry_run
+from quorumlog.cli.operating import perform
 from quorumlog.cli.output import Cell, note, print_json, print_table
 from quorumlog.cli.parser import utf8
 from quorumlog.common.text import size
@@ -23,9 +24,8 @@ from quorumlog.proto.quotas import (
     TEAM_LIMITS,
     UNLIMITED,
 )
-from quorumlog.sync import Client
 from quorumlog.tools.forms.numbers import parse_amount
-from quorumlog.tools.forms.unknown_names import limit_remarks
+from quorumlog.tools.operations.quotas import delete_quota, set_limits, set_quota
 
 
 def quota(parser: argparse.ArgumentParser) -> None:
@@ -110,19 +110,17 @@ def _set_quota(arguments: argparse.Namespace) -> int:
     if not (rates := _given(arguments, RATES)):
         raise UsageError("no rate was given", "add --produce-bytes, --fetch-bytes or --requests")
     with open_client(arguments) as client:
-        client.quotas.set(arguments.name, timeout=arguments.timeout, **rates)
-        _warn_of_unknown(client, arguments, arguments.name)
+        perform(client, arguments, set_quota, arguments.name, rates)
         quotas = client.quotas.list(timeout=arguments.timeout)
     return _print_quotas(arguments, [one for one in quotas if one.user in (None, arguments.name)])
 
 
 def _delete_quota(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
+        present = perform(client, arguments, delete_quota, arguments.name, _given(arguments, RATES)).value
         if arguments.dry_run:
             note("dry run: nothing was changed; these are its present rates")
-            quotas = client.quotas.list(timeout=arguments.timeout)
-            return _print_quotas(arguments, [one for one in quotas if one.user == arguments.name])
-        client.quotas.delete(arguments.name, *_given(arguments, RATES), timeout=arguments.timeout)
+            return _print_quotas(arguments, [present] if present else [])
         return _print_quotas(arguments, client.quotas.list(timeout=arguments.timeout))
 
 
@@ -178,18 +176,11 @@ def _set_limits(arguments: argparse.Namespace) -> int:
     if not limits:
         some = ", ".join(map(_flag, TEAM_LIMITS[scope])) if team else "--topics 500, or --defaults"
         raise UsageError("no limit was given", f"add one such as {some}")
+    with open_client(arguments) as client:
+        perform(client, arguments, set_limits, team, limits)
     if arguments.dry_run:
         return _preview_limits(arguments, only_teams=bool(team))
-    with open_client(arguments) as client:
-        client.limits.set(timeout=arguments.timeout, **team, **limits)
-        _warn_of_unknown(client, arguments, arguments.team_user, arguments.team_vhost)
     return _list_limits(arguments, bool(team))
-
-
-def _warn_of_unknown(client: Client, arguments: argparse.Namespace, user: str | None, vhost: str | None = None) -> None:
-    session = client._session
-    for remark in session.call(limit_remarks(session.client, arguments.timeout, user=user, vhost=vhost), None):
-        note(f"warning: {remark}")
 
 
 def _preview_limits(arguments: argparse.Namespace, *, only_teams: bool) -> int:

@@ -21,7 +21,7 @@ from quorumlog.common.text import printable
 from quorumlog.errors import AuthenticationFailed, QuorumlogError
 from quorumlog.sync import Client
 from quorumlog.tools.forms.text import counted
-from quorumlog.tools.forms.unknown_names import acl_remarks
+from quorumlog.tools.operations.unknown_names import acl_remarks
 
 _RESOURCES = {
     "topic": "a topic",

@@ -14,9 +14,11 @@ from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.auth.rights import DESCRIBE_CLUSTER
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.editing import Edit
+from quorumlog.console.handlers.operating import guard_of, warnings_json
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
 from quorumlog.tools.forms.numbers import parse_amount
-from quorumlog.tools.forms.unknown_names import acl_remarks, limit_remarks
+from quorumlog.tools.operations import quotas as quota_operations
+from quorumlog.tools.operations.unknown_names import acl_remarks
 
 
 async def users(account: Account, arguments: Arguments) -> Json:
@@ -156,17 +158,17 @@ async def set_quota(account: Account, arguments: Arguments) -> Json:
 
     if arguments.has("expected"):
         await Edit(arguments, "the quota", rates, read, dict).current()
-    await account.client.quotas.set(user, timeout=TIMEOUT, **rates)
-    return _with_warnings({"user": user, **rates}, await limit_remarks(account.client, TIMEOUT, user=user))
+    result = await quota_operations.set_quota(account.client, guard_of(arguments), user, rates)
+    return {"user": user, **rates} | warnings_json(result)
 
 
 async def delete_quota(account: Account, arguments: Arguments) -> Json:
     """Remove a user's rates, or the default ones."""
     user = arguments.text("user", "") or None
-    if arguments.flag("dry_run"):
-        found = (asdict(one) for one in await account.client.quotas.list(timeout=TIMEOUT) if one.user == user)
-        return {"deleted": False, "dry_run": True, "quota": next(found, None)}
-    await account.client.quotas.delete(user, timeout=TIMEOUT)
+    guard = guard_of(arguments)
+    present = (await quota_operations.delete_quota(account.client, guard, user)).value
+    if guard.dry_run:
+        return {"deleted": False, "dry_run": True, "quota": present and asdict(present)}
     return {"deleted": True}
 
 
@@ -177,9 +179,8 @@ async def set_limit(account: Account, arguments: Arguments) -> Json:
     arguments.choice("name", TEAM_LIMITS.get(scope) or tuple(DEFAULT_LIMITS))
     if arguments.has("team") == (scope == "cluster"):
         raise invalid("team is required with the scopes prefix, vhost and user, and only with those")
-    given: Json = {name: _amount(name, arguments.given.get("maximum", ""))}
-    if scope != "cluster":
-        given[scope] = arguments.text("team")
+    maximum = _amount(name, arguments.given.get("maximum", ""))
+    team = {} if scope == "cluster" else {scope: arguments.text("team")}
 
     async def read() -> Json:
         key = scope, arguments.text("team", ""), name
@@ -189,6 +190,5 @@ async def set_limit(account: Account, arguments: Arguments) -> Json:
 
     if arguments.has("expected"):
         await Edit(arguments, "the limit", ["maximum"], read, dict).current()
-    await account.client.limits.set(timeout=TIMEOUT, **given)
-    remarks = await limit_remarks(account.client, TIMEOUT, user=given.get("user"), vhost=given.get("vhost"))
-    return _with_warnings({"name": name, "maximum": given[name]}, remarks)
+    result = await quota_operations.set_limits(account.client, guard_of(arguments), team, {name: maximum})
+    return {"name": name, "maximum": maximum} | warnings_json(result)
