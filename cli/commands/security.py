@@ -2,25 +2,27 @@
 
 import argparse
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from datetime import UTC, datetime
 
 from quorumlog.aio.credentials import COMMAND_LINE, Credentials, password_from_environment
 from quorumlog.aio.managing.people import user_rows
-from quorumlog.aio.managing.security import change_acls, deletable_names, delete_user, deleted_with
+from quorumlog.aio.managing.security import change_acls
 from quorumlog.cli.arguments import ClientCommand, add_common, duration, with_client
 from quorumlog.cli.commands import user_grants
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.login import confirm_password, new_password
 from quorumlog.cli.losses import add_dry_run, report_dry_run
+from quorumlog.cli.operating import perform
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.cli.people import labels_of
 from quorumlog.common.acls import OPERATIONS, ROLES, WILDCARD, Acl
-from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.oidc.names import labelled
 from quorumlog.common.text import printable
 from quorumlog.errors import AuthenticationFailed, QuorumlogError
 from quorumlog.sync import Client
 from quorumlog.tools.forms.text import counted
+from quorumlog.tools.operations.security import Rules, SwitchPreview, delete_user, switch_permissions
 from quorumlog.tools.operations.unknown_names import acl_remarks
 
 _RESOURCES = {
@@ -146,29 +148,21 @@ def _set_password(client: Client, arguments: argparse.Namespace) -> None:
     _report(arguments, f"changed the password of {name}", changed=name)
 
 
-def _preview_deletion(client: Client, arguments: argparse.Namespace) -> None:
-    name = arguments.name
-    state = user_grants.state_of(client, arguments)
-    if arguments.if_exists and name not in deletable_names(state):
-        report_dry_run(arguments, f"change nothing: user {name} does not exist", deleted=name, existed=False)
-        return
-    counts = deleted_with(state, name)
-    text = f"delete user {name} with {counted(counts['acls'], 'ACL')} and {counted(counts['grants'], 'RabbitMQ grant')}"
-    report_dry_run(arguments, text, deleted=name, existed=True, **counts)
-
-
 def _delete(client: Client, arguments: argparse.Namespace) -> None:
-    if arguments.dry_run:
-        _preview_deletion(client, arguments)
-        return
-    name, session = arguments.name, client._session
-    deletion = delete_user(session.client._cluster, name, arguments.timeout, if_exists=arguments.if_exists)
-    warnings = session.call(deletion, None)
-    existed = warnings is not None
-    text = f"deleted user {name}" if existed else f"user {name} does not exist; any ACLs of that name stay"
-    _report(arguments, text, deleted=name, existed=existed)
-    for warning in warnings or ():
-        note(f"warning: {warning}")
+    name = arguments.name
+    found = perform(client, arguments, delete_user, name, if_exists=arguments.if_exists).value
+    if not arguments.dry_run:
+        text = f"deleted user {name}" if found.existed else f"user {name} does not exist; any ACLs of that name stay"
+        _report(arguments, text, deleted=name, existed=found.existed)
+    elif found.rules is None:
+        report_dry_run(arguments, f"change nothing: user {name} does not exist", deleted=name, existed=False)
+    else:
+        text = f"delete user {name} with {_counted_rules(found.rules)}"
+        report_dry_run(arguments, text, deleted=name, existed=True, **asdict(found.rules))
+
+
+def _counted_rules(rules: Rules) -> str:
+    return f"{counted(rules.acls, 'ACL')} and {counted(rules.grants, 'RabbitMQ grant')}"
 
 
 def _resources(arguments: argparse.Namespace) -> list[tuple[str, str, bool]]:
@@ -277,10 +271,7 @@ def _enable(client: Client, arguments: argparse.Namespace) -> None:
         message = f"you are {principal or 'anonymous'}, not {name}, and could be locked out"
         hint = "pass --tls with the administrator's certificate; nodes ignore it without tls_client_certificates"
         raise CommandFailed(message, hint)
-    if arguments.dry_run:
-        _preview_switch(client, arguments, f"make {name} an administrator, and allow others only what", enabled=True)
-        return
-    if not arguments.certificate and name not in client.users.list(timeout=timeout):
+    if not (arguments.dry_run or arguments.certificate) and name not in client.users.list(timeout=timeout):
         if isinstance(login, Credentials) and login.user == name and not path:
             password = login.password
             if not (arguments.login_file or password_from_environment()):  # a typo would lock the operator out
@@ -288,22 +279,19 @@ def _enable(client: Client, arguments: argparse.Namespace) -> None:
         else:
             password = new_password(name, path)
         client.users.create(name, password, if_not_exists=True, timeout=timeout)
-    client.acls.enable(name, timeout=timeout)
-    _report(arguments, f"permissions are on; {name} is an administrator", enabled=True, admin=name)
+    if preview := perform(client, arguments, switch_permissions, name).value:
+        _print_switch(arguments, preview, f"make {name} an administrator, and allow others only what", enabled=True)
+    else:
+        _report(arguments, f"permissions are on; {name} is an administrator", enabled=True, admin=name)
 
 
-def _preview_switch(client: Client, arguments: argparse.Namespace, effect: str, *, enabled: bool) -> None:
-    state = user_grants.state_of(client, arguments)
-    acls = len(state.acls)
-    grants = len(by_key(state.grants))
-    rules = f"{counted(acls, 'ACL')} and {counted(grants, 'RabbitMQ grant')}"
-    text = f"{effect} {rules} say; permissions are {'on' if state.enabled else 'off'} now"
-    report_dry_run(arguments, text, enabled=enabled, acls=acls, grants=grants)
+def _print_switch(arguments: argparse.Namespace, preview: SwitchPreview, effect: str, *, enabled: bool) -> None:
+    text = f"{effect} {_counted_rules(preview.rules)} say; permissions are {'on' if preview.is_enabled else 'off'} now"
+    report_dry_run(arguments, text, enabled=enabled, **asdict(preview.rules))
 
 
 def _disable(client: Client, arguments: argparse.Namespace) -> None:
-    if arguments.dry_run:
-        _preview_switch(client, arguments, "let every client do everything, whatever", enabled=False)
-        return
-    client.acls.disable(timeout=arguments.timeout)
-    _report(arguments, "permissions are off: every client may do everything", enabled=False)
+    if preview := perform(client, arguments, switch_permissions, None).value:
+        _print_switch(arguments, preview, "let every client do everything, whatever", enabled=False)
+    else:
+        _report(arguments, "permissions are off: every client may do everything", enabled=False)

@@ -3,18 +3,18 @@
 import argparse
 from collections.abc import Callable, Iterable, Mapping
 
-from quorumlog.aio.managing.security import alter_security, describe_security, user_names
 from quorumlog.cli.arguments import ClientCommand
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.losses import add_dry_run, report_dry_run
-from quorumlog.cli.output import note, print_json, print_table
+from quorumlog.cli.operating import perform
+from quorumlog.cli.output import print_json, print_table
 from quorumlog.common.amqp.grants import RIGHTS, Grant, as_dict, by_key
-from quorumlog.common.oidc.names import is_sign_on_name
 from quorumlog.common.text import printable
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.sync import Client
 from quorumlog.tools.definitions.changes import clear_permission, set_permission, set_tags
 from quorumlog.tools.forms.text import counted
+from quorumlog.tools.operations.security import change_grants, describe_security
 
 
 def add_commands(add: Callable[[str, str, ClientCommand], argparse.ArgumentParser]) -> None:
@@ -40,14 +40,7 @@ def grants_of(client: Client, arguments: argparse.Namespace, user: str | None) -
 
 
 def state_of(client: Client, arguments: argparse.Namespace) -> pb.SecuritySettings:
-    return client._session.call(describe_security(client._session.client._cluster, arguments.timeout), None)
-
-
-def _state_with_user(client: Client, arguments: argparse.Namespace) -> pb.SecuritySettings:
-    state = state_of(client, arguments)
-    if arguments.name not in user_names(state) and not is_sign_on_name(arguments.name):
-        raise CommandFailed(f"user {arguments.name!r} does not exist", "see quorumlog user list")
-    return state
+    return perform(client, arguments, describe_security).value
 
 
 def _list(client: Client, arguments: argparse.Namespace) -> None:
@@ -68,23 +61,13 @@ def _cell(value: object) -> str | None:
 def _change(
     client: Client, arguments: argparse.Namespace, make: Callable[[pb.SecuritySettings], pb.AlterSecurityRequest]
 ) -> None:
-    session, before = client._session, _state_with_user(client, arguments)
-    request = make(before)
+    change = perform(client, arguments, change_grants, arguments.name, make).value
     if arguments.dry_run:
-        _preview(arguments, before, request)
-        return
-    response = session.call(alter_security(session.client._cluster, request, arguments.timeout), None)
-    if arguments.output == "json":
-        print_json({"name": arguments.name, "changed": response.changed})
+        _preview(arguments, change.before, change.request)
+    elif arguments.output == "json":
+        print_json({"name": arguments.name, "changed": change.changed})
     else:
-        print(printable(f"changed user {arguments.name}" if response.changed else "nothing had to change"))
-    for acl in request.remove_acls:
-        if acl in before.acls:
-            note(f"removed the ACL for {acl.operation} on {acl.resource_type} {acl.name + '*' * acl.prefixed!r}")
-    for warning in response.warnings:
-        note(f"warning: {warning}")
-    if not before.enabled:
-        note("permissions are off, so this has no effect yet: see quorumlog acl enable")
+        print(printable(f"changed user {arguments.name}" if change.changed else "nothing had to change"))
 
 
 def _preview(arguments: argparse.Namespace, state: pb.SecuritySettings, request: pb.AlterSecurityRequest) -> None:

@@ -3,10 +3,9 @@
 from collections import Counter, defaultdict
 from dataclasses import asdict
 
-from quorumlog.aio.managing import security
 from quorumlog.aio.managing.people import labels, user_rows
 from quorumlog.aio.managing.quotas import Amount, TeamLimit, team_limits
-from quorumlog.aio.managing.security import change_acls, describe_security
+from quorumlog.aio.managing.security import change_acls
 from quorumlog.common.acls import RESOURCE_TYPES, ROLES, WILDCARD, Acl
 from quorumlog.common.amqp.grants import as_dict, by_key
 from quorumlog.console.accounts import TIMEOUT, Account
@@ -18,6 +17,7 @@ from quorumlog.console.handlers.operating import guard_of, warnings_json
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
 from quorumlog.tools.forms.numbers import parse_amount
 from quorumlog.tools.operations import quotas as quota_operations
+from quorumlog.tools.operations import security
 from quorumlog.tools.operations.unknown_names import acl_remarks
 
 
@@ -27,7 +27,7 @@ async def users(account: Account, arguments: Arguments) -> Json:
     if DESCRIBE_CLUSTER in account.refused:
         rows: list[Json] = [{"name": await client.acls.whoami(timeout=TIMEOUT), "acls": None, "grants": []}]
     else:
-        state = await describe_security(account.cluster, TIMEOUT)
+        state = (await security.describe_security(client, guard_of(arguments))).value
         counts = Counter(one.principal for one in state.acls)
         grants = defaultdict(list)
         for grant in by_key(state.grants).values():
@@ -56,11 +56,10 @@ async def set_password(account: Account, arguments: Arguments, name: str) -> Jso
 
 async def delete_user(account: Account, arguments: Arguments, name: str) -> Json:
     """Delete a user with its ACLs."""
-    if arguments.flag("dry_run"):
-        state = await describe_security(account.cluster, TIMEOUT)
-        return {"deleted": False, "dry_run": True, **security.deleted_with(state, name)}
-    warnings = await security.delete_user(account.cluster, name, TIMEOUT)
-    return _with_warnings({"deleted": True}, warnings or [])
+    result = await security.delete_user(account.client, guard_of(arguments), name)
+    if result.value.rules is not None:
+        return {"deleted": False, "dry_run": True, **asdict(result.value.rules)}
+    return {"deleted": True} | warnings_json(result)
 
 
 async def acls(account: Account, arguments: Arguments) -> Json:
@@ -121,10 +120,8 @@ def _with_warnings(result: Json, warnings: list[str]) -> Json:
 async def enable(account: Account, arguments: Arguments) -> Json:
     """Turn permissions on."""
     admin = arguments.text("admin").strip()
-    if arguments.flag("dry_run"):
-        state = await describe_security(account.cluster, TIMEOUT)
-        return {"enabled": state.enabled, "dry_run": True, "acls": len(state.acls), "grants": len(by_key(state.grants))}
-    await account.client.acls.enable(admin, timeout=TIMEOUT)
+    if preview := (await security.switch_permissions(account.client, guard_of(arguments), admin)).value:
+        return {"enabled": preview.is_enabled, "dry_run": True, **asdict(preview.rules)}
     return {"enabled": True}
 
 

@@ -1,0 +1,95 @@
+"""Users, ACLs, and RabbitMQ's tags and permissions."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from quorumlog.aio.client import Client
+from quorumlog.aio.managing import security
+from quorumlog.common.amqp.grants import by_key
+from quorumlog.common.oidc.names import is_sign_on_name
+from quorumlog.errors import InvalidRequest
+from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.operations.action import Guard, Result
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """How many ACLs and RabbitMQ grants a change concerns."""
+
+    acls: int
+    grants: int
+
+
+@dataclass(frozen=True, slots=True)
+class UserDeletion:
+    """What `delete_user` has found."""
+
+    existed: bool
+    rules: Rules | None = None
+    """Those that go with the user. Only a dry run counts them."""
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchPreview:
+    """What turning permissions on or off would concern."""
+
+    is_enabled: bool
+    rules: Rules
+
+
+@dataclass(frozen=True, slots=True)
+class GrantChange:
+    """A request, and the settings for which it was made."""
+
+    before: pb.SecuritySettings
+    request: pb.AlterSecurityRequest
+    changed: bool
+
+
+async def describe_security(client: Client, guard: Guard) -> Result[pb.SecuritySettings]:
+    """The users without their hashes, the ACLs, and RabbitMQ's tags and permissions."""
+    return Result(await security.describe_security(client._cluster, guard.timeout))
+
+
+async def delete_user(client: Client, guard: Guard, name: str, *, if_exists: bool = False) -> Result[UserDeletion]:
+    """Delete a user with its ACLs, tags and permissions."""
+    if not guard.dry_run:
+        warnings = await security.delete_user(client._cluster, name, guard.timeout, if_exists=if_exists)
+        return Result(UserDeletion(existed=warnings is not None), warnings=warnings or ())
+    state = await security.describe_security(client._cluster, guard.timeout)
+    if if_exists and name not in security.deletable_names(state):
+        return Result(UserDeletion(existed=False))
+    return Result(UserDeletion(existed=True, rules=Rules(**security.deleted_with(state, name))))
+
+
+async def switch_permissions(client: Client, guard: Guard, admin: str | None) -> Result[SwitchPreview | None]:
+    """Turn permissions on, with `admin` as an administrator, or with None turn them off. Only a dry run has a value."""
+    if guard.dry_run:
+        state = await security.describe_security(client._cluster, guard.timeout)
+        return Result(SwitchPreview(state.enabled, Rules(acls=len(state.acls), grants=len(by_key(state.grants)))))
+    if admin is None:
+        await client.acls.disable(timeout=guard.timeout)
+    else:
+        await client.acls.enable(admin, timeout=guard.timeout)
+    return Result(None)
+
+
+async def change_grants(
+    client: Client, guard: Guard, user: str, make: Callable[[pb.SecuritySettings], pb.AlterSecurityRequest]
+) -> Result[GrantChange]:
+    """Change a user's tags or permissions with the request that `make` returns for the present settings."""
+    before = await security.describe_security(client._cluster, guard.timeout)
+    if user not in security.user_names(before) and not is_sign_on_name(user):
+        raise InvalidRequest(f"user {user!r} does not exist", hint="see quorumlog user list", code="UNKNOWN_USER")
+    request = make(before)
+    if guard.dry_run:
+        return Result(GrantChange(before, request, changed=False))
+    response = await security.alter_security(client._cluster, request, guard.timeout)
+    notes = [
+        f"removed the ACL for {acl.operation} on {acl.resource_type} {acl.name + '*' * acl.prefixed!r}"
+        for acl in request.remove_acls
+        if acl in before.acls
+    ]
+    if not before.enabled:
+        notes.append("permissions are off, so this has no effect yet: see quorumlog acl enable")
+    return Result(GrantChange(before, request, response.changed), warnings=list(response.warnings), notes=notes)
