@@ -19,10 +19,10 @@ from quorumlog.cli.people import labels_of
 from quorumlog.common.acls import OPERATIONS, ROLES, WILDCARD, Acl
 from quorumlog.common.oidc.names import labelled
 from quorumlog.common.text import printable
-from quorumlog.errors import AuthenticationFailed, QuorumlogError
+from quorumlog.errors import AuthenticationFailed
 from quorumlog.sync import Client
 from quorumlog.tools.forms.text import counted
-from quorumlog.tools.operations.security import Rules, SwitchPreview, delete_user, switch_permissions
+from quorumlog.tools.operations.security import Rules, SwitchPreview, create_user, delete_user, switch_permissions
 from quorumlog.tools.operations.unknown_names import acl_remarks
 
 _RESOURCES = {
@@ -114,21 +114,8 @@ def _report(arguments: argparse.Namespace, text: str, **fields: object) -> None:
 
 def _create(client: Client, arguments: argparse.Namespace) -> None:
     name, password = arguments.name, new_password(arguments.name, arguments.new_password_file)
-    created = client.users.create(name, password, if_not_exists=arguments.if_not_exists, timeout=arguments.timeout)
+    created = perform(client, arguments, create_user, name, password, if_not_exists=arguments.if_not_exists).value
     _report(arguments, f"created user {name}" if created else f"user {name} exists", name=name, created=created)
-    if created and _requires_certificates(client, arguments):
-        note(
-            f"warning: the nodes require a client certificate, so {name} can use the password alone only in the "
-            "console, and over MQTT if mqtt_client_certificates is optional or none. For other clients, issue one "
-            "with `quorumlog cert`, or set tls_client_certificates = false on the nodes"
-        )
-
-
-def _requires_certificates(client: Client, arguments: argparse.Namespace) -> bool:
-    try:
-        return bool(client.acls._who_am_i(timeout=arguments.timeout).certificate_required)
-    except QuorumlogError:  # creating the first user may have ended this login
-        return False
 
 
 def _list_users(client: Client, arguments: argparse.Namespace) -> None:

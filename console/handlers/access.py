@@ -41,10 +41,9 @@ async def users(account: Account, arguments: Arguments) -> Json:
 
 async def create_user(account: Account, arguments: Arguments) -> Json:
     """Create a user, without permissions."""
-    await account.client.users.create(
-        name := arguments.text("name").strip(), arguments.text("password"), timeout=TIMEOUT
-    )
-    return {"name": name}
+    name = arguments.text("name").strip()
+    result = await security.create_user(account.client, guard_of(arguments), name, arguments.text("password"))
+    return {"name": name} | warnings_json(result)
 
 
 async def set_password(account: Account, arguments: Arguments, name: str) -> Json:

@@ -120,6 +120,7 @@ def test_every_request_acts_as_its_own_user(site):
 
     check_health_over_tls(Http(management, "team:s3cret", tls))
     check_failed_handshakes_are_found(admin, management)
+    assert "certificate" in admin("POST /api/users", {"name": "newcomer", "password": "s3cret"})["warnings"][0]
     nodes = admin("GET /api/overview", headers={"Host": "console.example"})["nodes"]
     assert [node["state"] for node in nodes] == ["member", "member"]
     for partition in (0, 1):  # one on each node

@@ -1,13 +1,14 @@
 """Users, ACLs, and RabbitMQ's tags and permissions."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing import security
 from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.oidc.names import is_sign_on_name
-from quorumlog.errors import InvalidRequest
+from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.action import Guard, Result
 
@@ -49,6 +50,23 @@ class GrantChange:
 async def describe_security(client: Client, guard: Guard) -> Result[pb.SecuritySettings]:
     """The users without their hashes, the ACLs, and RabbitMQ's tags and permissions."""
     return Result(await security.describe_security(client._cluster, guard.timeout))
+
+
+async def create_user(
+    client: Client, guard: Guard, name: str, password: str, *, if_not_exists: bool = False
+) -> Result[bool]:
+    """Create a user without permissions. The value says whether it is new. It has no dry run."""
+    assert not guard.dry_run
+    created = await client.users.create(name, password, if_not_exists=if_not_exists, timeout=guard.timeout)
+    warnings = []
+    with suppress(QuorumlogError):  # creating the first user may have ended this login
+        if created and (await client.acls._who_am_i(timeout=guard.timeout)).certificate_required:
+            warnings.append(
+                f"the nodes require a client certificate, so {name} can use the password alone only in the "
+                "console, and over MQTT if mqtt_client_certificates is optional or none. For other clients, issue one "
+                "with `quorumlog cert`, or set tls_client_certificates = false on the nodes"
+            )
+    return Result(created, warnings=warnings)
 
 
 async def delete_user(client: Client, guard: Guard, name: str, *, if_exists: bool = False) -> Result[UserDeletion]:
