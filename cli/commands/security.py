@@ -7,7 +7,6 @@ from datetime import UTC, datetime
 
 from quorumlog.aio.credentials import COMMAND_LINE, Credentials, password_from_environment
 from quorumlog.aio.managing.people import user_rows
-from quorumlog.aio.managing.security import change_acls
 from quorumlog.cli.arguments import ClientCommand, add_common, duration, with_client
 from quorumlog.cli.commands import user_grants
 from quorumlog.cli.errors import CommandFailed, UsageError
@@ -22,8 +21,15 @@ from quorumlog.common.text import printable
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.sync import Client
 from quorumlog.tools.forms.text import counted
-from quorumlog.tools.operations.security import Rules, SwitchPreview, create_user, delete_user, switch_permissions
-from quorumlog.tools.operations.unknown_names import acl_remarks
+from quorumlog.tools.operations.security import (
+    Rules,
+    SwitchPreview,
+    add_acls,
+    create_user,
+    delete_user,
+    remove_acls,
+    switch_permissions,
+)
 
 _RESOURCES = {
     "topic": "a topic",
@@ -201,34 +207,25 @@ def _print_acls(client: Client, arguments: argparse.Namespace, acls: Sequence[Ac
         note("permissions are off, so ACLs have no effect yet: see quorumlog acl enable")
 
 
-def _change(client: Client, arguments: argparse.Namespace, add: Sequence[Acl] = (), remove: Sequence[Acl] = ()) -> None:
-    if arguments.dry_run:
-        _print_acls(client, arguments, [*add, *remove])
-        note(f"dry run: these would be {'added' if add else 'removed'}")
-        return
-    session = client._session
-    response = session.call(change_acls(session.client._cluster, arguments.timeout, add=add, remove=remove), None)
-    _print_acls(client, arguments, [*add, *remove])
-    for warning in response.warnings:
-        note(f"warning: {warning}")
-
-
 def _add(client: Client, arguments: argparse.Namespace) -> None:
     acls = _acls(arguments)
     if not (arguments.deny or _resources(arguments)):
         everything = "--any '*'" + " --cluster" * any(one.resource_type == "cluster" for one in acls)
         hint = f"name them, such as --topic orders or --any 'shop.*'; for everything, pass {everything}"
         raise UsageError("--role needs the resources that it is for", hint)
-    remarks = client._session.call(acl_remarks(client._session.client, acls, arguments.timeout), None)
-    _change(client, arguments, add=acls)
-    for remark in remarks:
-        note(remark)
+    perform(client, arguments, add_acls, acls)
+    _print_acls(client, arguments, acls)
+    if arguments.dry_run:
+        note("dry run: these would be added")
 
 
 def _remove(client: Client, arguments: argparse.Namespace) -> None:
-    if not (acls := sorted(set(_acls(arguments)) & set(client.acls.list(timeout=arguments.timeout)))):
+    change = perform(client, arguments, remove_acls, _acls(arguments)).value
+    if not (change.acls or change.changed):
         raise CommandFailed("no such ACL exists, so nothing was removed", "see quorumlog acl list")
-    _change(client, arguments, remove=acls)
+    _print_acls(client, arguments, change.acls)
+    if arguments.dry_run:
+        note("dry run: these would be removed")
 
 
 def _list_acls(client: Client, arguments: argparse.Namespace) -> None:

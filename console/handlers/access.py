@@ -5,7 +5,6 @@ from dataclasses import asdict
 
 from quorumlog.aio.managing.people import labels, user_rows
 from quorumlog.aio.managing.quotas import Amount, TeamLimit, team_limits
-from quorumlog.aio.managing.security import change_acls
 from quorumlog.common.acls import RESOURCE_TYPES, ROLES, WILDCARD, Acl
 from quorumlog.common.amqp.grants import as_dict, by_key
 from quorumlog.console.accounts import TIMEOUT, Account
@@ -18,7 +17,6 @@ from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
 from quorumlog.tools.forms.numbers import parse_amount
 from quorumlog.tools.operations import quotas as quota_operations
 from quorumlog.tools.operations import security
-from quorumlog.tools.operations.unknown_names import acl_remarks
 
 
 async def users(account: Account, arguments: Arguments) -> Json:
@@ -91,29 +89,18 @@ def _acls(arguments: Arguments) -> list[Acl]:
 
 async def add_acls(account: Account, arguments: Arguments) -> Json:
     """Add an ACL, or those of a role."""
-    found = _acls(arguments)
-    remarks = await acl_remarks(account.client, found, TIMEOUT)
-    result: Json = {"changed": False} if arguments.flag("dry_run") else await _change(account, add=found)
-    result = _with_warnings(result, remarks)
-    return {**result, "changes": [one._asdict() for one in found]}
+    result = await security.add_acls(account.client, guard_of(arguments), _acls(arguments))
+    changes = [acl._asdict() for acl in result.value.acls]
+    return {"changed": result.value.changed, "changes": changes} | warnings_json(result)
 
 
 async def remove_acls(account: Account, arguments: Arguments) -> Json:
     """Remove an ACL, or those of a role."""
-    found = _acls(arguments)
-    if arguments.flag("dry_run"):
-        stored = set(found).intersection(await account.client.acls.list(timeout=TIMEOUT))
-        return {"changed": False, "dry_run": True, "changes": [one._asdict() for one in sorted(stored)]}
-    return await _change(account, remove=found)
-
-
-async def _change(account: Account, **change: list[Acl]) -> Json:
-    response = await change_acls(account.cluster, TIMEOUT, **change)
-    return _with_warnings({"changed": response.changed}, list(response.warnings))
-
-
-def _with_warnings(result: Json, warnings: list[str]) -> Json:
-    return result | {"warnings": [*result.get("warnings", ()), *warnings]} if warnings else result
+    guard = guard_of(arguments)
+    result = await security.remove_acls(account.client, guard, _acls(arguments))
+    if guard.dry_run:
+        return {"changed": False, "dry_run": True, "changes": [acl._asdict() for acl in result.value.acls]}
+    return {"changed": result.value.changed} | warnings_json(result)
 
 
 async def enable(account: Account, arguments: Arguments) -> Json:

@@ -1,16 +1,19 @@
 """Users, ACLs, and RabbitMQ's tags and permissions."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 from quorumlog.aio.client import Client
 from quorumlog.aio.managing import security
+from quorumlog.common.acls import Acl
 from quorumlog.common.amqp.grants import by_key
 from quorumlog.common.oidc.names import is_sign_on_name
+from quorumlog.core.refusals import needing
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.tools.operations.unknown_names import acl_remarks
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,14 @@ class UserDeletion:
     existed: bool
     rules: Rules | None = None
     """Those that go with the user. Only a dry run counts them."""
+
+
+@dataclass(frozen=True, slots=True)
+class AclChange:
+    """The ACLs that are added or removed, and whether the cluster has changed."""
+
+    acls: Sequence[Acl]
+    changed: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +89,26 @@ async def delete_user(client: Client, guard: Guard, name: str, *, if_exists: boo
     if if_exists and name not in security.deletable_names(state):
         return Result(UserDeletion(existed=False))
     return Result(UserDeletion(existed=True, rules=Rules(**security.deleted_with(state, name))))
+
+
+async def add_acls(client: Client, guard: Guard, acls: Sequence[Acl]) -> Result[AclChange]:
+    """Add ACLs of one principal."""
+    remarks = await acl_remarks(client, acls, guard.timeout)
+    if guard.dry_run:
+        return Result(AclChange(acls, changed=False), warnings=remarks)
+    response = await security.change_acls(client._cluster, guard.timeout, add=acls)
+    return Result(AclChange(acls, response.changed), warnings=[*response.warnings, *remarks])
+
+
+async def remove_acls(client: Client, guard: Guard, acls: Sequence[Acl]) -> Result[AclChange]:
+    """Remove ACLs. The value has those of them that were listed."""
+    with needing("alter"):
+        stored = sorted(set(acls).intersection(await client.acls.list(timeout=guard.timeout)))
+    if guard.dry_run:
+        return Result(AclChange(stored, changed=False))
+    # All are named, so that one which was added since the listing goes too.
+    response = await security.change_acls(client._cluster, guard.timeout, remove=acls)
+    return Result(AclChange(stored, response.changed), warnings=list(response.warnings))
 
 
 async def switch_permissions(client: Client, guard: Guard, admin: str | None) -> Result[SwitchPreview | None]:
