@@ -11,8 +11,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from quorumlog.aio.admin import DEFAULT_TIMEOUT
-from quorumlog.aio.archived import ASKING_SECONDS, starts_for
-from quorumlog.aio.cluster import Deadline
+from quorumlog.aio.archived import ASKING_SECONDS
 from quorumlog.cli.archive.offsets import add_archive_option, note_archived
 from quorumlog.cli.arguments import add_bootstrap, open_client, position, positive, positive_32, whole_32
 from quorumlog.cli.errors import UsageError
@@ -30,7 +29,7 @@ from quorumlog.schemas.reading import Reader
 from quorumlog.sync import Client, Consumer
 from quorumlog.tools.forms.positions import Position
 from quorumlog.tools.forms.text import counted
-from quorumlog.tools.operations.archived import offsets_with_archive
+from quorumlog.tools.operations.archived import first_offsets, offsets_with_archive
 from quorumlog.util.signals import exiting_on_sigterm
 
 RECORDS_AT_ONCE = 1000
@@ -289,8 +288,7 @@ def _start_offsets(client: Client, topic: str, arguments: argparse.Namespace, of
         return dict.fromkeys(partitions, offset)
     ends = client.offsets(topic, at="latest")
     wanted = {number: ends[number] + offset for number in partitions if number in ends}
-    session = client._session
-    starts = session.call(starts_for(session.client._cluster, topic, wanted, Deadline(DEFAULT_TIMEOUT)), None)
+    starts = wait_for(client, first_offsets, topic, wanted, DEFAULT_TIMEOUT)
     short = [number for number in wanted if wanted[number] < starts[number]]
     if arguments.archive is not None:
         starts |= wait_for(client, offsets_with_archive, arguments.archive, topic, short, "earliest", None)

@@ -26,6 +26,7 @@ from quorumlog.cli.arguments import CLIENT_ID, add_bootstrap, add_output, durati
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.loading import load_function
 from quorumlog.cli.losses import add_dry_run
+from quorumlog.cli.operating import wait_for
 from quorumlog.cli.output import note, print_json, print_table
 from quorumlog.cli.working.options import set_up_logging
 from quorumlog.common.text import printable
@@ -160,9 +161,9 @@ def _adopt(open_database: Open, arguments: argparse.Namespace) -> None:
     identity = _use(open_database, read_identity if arguments.dry_run else partial(ensure_identity, name=name))
     with connect(arguments.bootstrap, tls=arguments.tls, client_id=CLIENT_ID) as client:
         if arguments.dry_run:
-            print(printable(f"would {client._session.call(describe_adoption(client._client, name, identity))}"))
+            print(printable(f"would {wait_for(client, describe_adoption, name, identity)}"))
             return
-        client._session.call(adopt(client._client, name, identity))
+        wait_for(client, adopt, name, identity)
     print(printable(f"the name {name} now belongs to {identity.location}"))
 
 

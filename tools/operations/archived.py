@@ -2,8 +2,9 @@
 
 from collections.abc import Mapping, Sequence
 
-from quorumlog.aio.archived import archived_text
+from quorumlog.aio.archived import archived_text, starts_for
 from quorumlog.aio.client import Client
+from quorumlog.aio.cluster import Deadline
 from quorumlog.archive.location import Location
 from quorumlog.core.consumer.positions import Where
 from quorumlog.errors import TimedOut
@@ -14,6 +15,11 @@ def archived_notes(topic: str, archived: Mapping[int, range] | None) -> list[str
     if not archived:
         return []
     return [f"{archived_text(topic, archived)}; consume and group reset reach them with --archive PLACE"]
+
+
+async def first_offsets(client: Client, topic: str, wanted: Mapping[int, int], timeout: float) -> dict[int, int]:
+    """Return where each partition begins. A served archive counts only where the log lacks the `wanted` offset."""
+    return await starts_for(client._cluster, topic, wanted, Deadline(timeout))
 
 
 async def offsets_with_archive(
