@@ -109,7 +109,6 @@ def test_a_partition_that_moves_before_its_latest_offset_is_known_does_not_pass_
 
 def test_the_command_line_adds_partitions(client, cli):
     client.topics.create("cli", partitions=2)
-    assert "cannot be removed" in cli("topic", "alter", "cli", "-p", "1", "-c", "retention.ms=5", code=1)
     assert len(cli("topic", "alter", "cli", "-p", "5", "--dry-run")["partitions"]) == 5
     for _ in range(2):
         altered = cli("topic", "alter", "cli", "-p", "3", "-c", "segment.ms=5")

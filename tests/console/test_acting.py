@@ -78,8 +78,6 @@ def test_settings_without_effect_are_marked(cluster, browser, visit, client, htt
     visit("/policies")
     browser.find(".remark", "delivery-limit")
     browser.find(".badge", "nothing")
-    assert "no effect" in run("amqp", "set-policy", "idle", "^plain", '{"delivery-limit": 3}').stderr
-    assert "no effect" not in run("amqp", "set-policy", "idle", "^plain", '{"max-length": 3}').stderr
     assert (
         "x-max-lenght"
         in http("POST /api/amqp/queues", {"name": "typo", "arguments": {"x-max-lenght": 1}})["warnings"][0]

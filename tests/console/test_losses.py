@@ -1,4 +1,4 @@
-"""The command line and the console destroy what they name, and more only as confirmed. The last test stops a node."""
+"""The command line and the console destroy what they name, and more only as confirmed."""
 
 import json
 
@@ -225,11 +225,3 @@ def test_the_console_guesses_no_period(http):
         http("POST /api/mqtt/sessions/end", {"offline_for": period}, 400)
     assert http("POST /api/topics", {"name": "kept", "retention": "30d"})["in_words"] == {"retention.ms": "30 days"}
     assert http("POST /api/mqtt/sessions/end", {"offline_for": "12min"})["ended"] == 0
-
-
-def test_a_partition_without_a_leader_is_unknown_and_can_be_deleted_once_that_is_confirmed(cluster, client, cli):
-    topic = client.topics.create("single", replicas=1)
-    cluster.node(topic.partitions[0].replicas[0]).kill()
-    refused = cli("topic delete single --confirm 1000", code=1)
-    assert unnamed(refused) == {("unknown", "single"): None}
-    cli("topic delete single --confirm", refused["confirm"])

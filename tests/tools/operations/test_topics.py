@@ -67,3 +67,17 @@ def test_creating_warns_of_idle_configs_two_replicas_and_missing_leaders():
         assert "stranded" in [topic.name for topic in await client.topics.list()]
 
     play(act)
+
+
+def test_a_partition_without_a_leader_is_an_unknown_loss_that_no_number_confirms():
+    async def act(scene):
+        client = scene.client
+        await client.topics.create("single", replicas=1)
+        scene.leader("single").kill()
+        with pytest.raises(NotConfirmed) as refusal:
+            await delete_topic(client, Guard(timeout=30.0, confirm="1000"), "single")
+        shown = refusal.value.shown
+        assert [(row["kind"], row["name"]) for row in shown["losses"] if not row["named"]] == [("unknown", "single")]
+        assert (await delete_topic(client, Guard(timeout=30.0, confirm=shown["confirm"]), "single")).value
+
+    play(act)
