@@ -5,5 +5,5 @@ So it reaches the whole cluster, each node applies that user's permissions and q
 from the node's event loop.
 
 `routes` names the handlers, and serves their results as JSON, as CSV, and through `templates/` as pages. Pages change
-things only by calling the JSON API.
+things only by calling the JSON API. A handler only parses and presents: the actions are in `tools/operations/`.
 """
