@@ -1,9 +1,13 @@
 """Operations on AMQP's topology, against whole servers under virtual time."""
 
+import pytest
+
 from quorumlog.aio.managing.amqp import AmqpPolicy
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.amqp import delete_policy, set_policy
 from tests.outages.scenes import play
+
+pytestmark = pytest.mark.simulated
 
 GUARD = Guard(timeout=10.0)
 DRY_RUN = Guard(timeout=10.0, dry_run=True)

@@ -2,10 +2,14 @@
 
 import asyncio
 
+import pytest
+
 from quorumlog.tools.forms.positions import Position
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.groups import describe_group, list_groups, reset_group
 from tests.outages.scenes import SOON_SECONDS, play
+
+pytestmark = pytest.mark.simulated
 
 GUARD = Guard(timeout=10.0)
 DRY_RUN = Guard(timeout=10.0, dry_run=True)

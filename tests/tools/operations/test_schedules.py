@@ -1,8 +1,12 @@
 """Operations on schedules, against whole servers under virtual time."""
 
+import pytest
+
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.schedules import NewSchedule, delete_schedule, put_schedule
 from tests.outages.scenes import play
+
+pytestmark = pytest.mark.simulated
 
 GUARD = Guard(timeout=10.0)
 DRY_RUN = Guard(timeout=10.0, dry_run=True)

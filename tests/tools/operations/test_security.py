@@ -1,10 +1,14 @@
 """Operations on ACLs and limits, against whole servers under virtual time."""
 
+import pytest
+
 from quorumlog.common.acls import Acl
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.quotas import set_limits
 from quorumlog.tools.operations.security import AclChange, add_acls, remove_acls
 from tests.outages.scenes import play
+
+pytestmark = pytest.mark.simulated
 
 GUARD = Guard(timeout=10.0)
 DRY_RUN = Guard(timeout=10.0, dry_run=True)

@@ -12,6 +12,8 @@ from quorumlog.tools.operations.previews import NotConfirmed
 from quorumlog.tools.operations.topics import alter_topic, create_topic, delete_topic, replication_factor
 from tests.outages.scenes import play
 
+pytestmark = pytest.mark.simulated
+
 GUARD = Guard(timeout=10.0)
 DRY_RUN = Guard(timeout=10.0, dry_run=True)
 
