@@ -15,6 +15,7 @@ from quorumlog.util.clock import monotonic
 from quorumlog.util.durations import Timeout, limit
 from quorumlog.util.locks import Latch, check_uninterrupted
 from quorumlog.util.process import PROCESS, check_process
+from quorumlog.util.threads import running_loop
 
 _log = logging.getLogger("quorumlog")
 
@@ -90,7 +91,7 @@ class Completion:
         loop = self.loop  # first: `finish` clears it
         if self._done:
             return
-        if (running := asyncio._get_running_loop()) is not None and loop in (None, running):
+        if (running := running_loop()) is not None and loop in (None, running):
             raise InvalidRequest(f"{what} would block a running event loop", hint="await the future instead")
         check_uninterrupted()
         latch = Latch()
@@ -116,7 +117,7 @@ class Completion:
                 waiter.set_result(None)
 
         def wake_from_any_thread() -> None:
-            if asyncio._get_running_loop() is loop:
+            if running_loop() is loop:
                 wake()
             elif not loop.is_closed():
                 loop.call_soon_threadsafe(wake)
@@ -265,7 +266,7 @@ class _Waiter:
         self._future = future
         self._callback = callback
         self._passed = 0
-        self.loop = asyncio._get_running_loop() if getattr(callback, "__module__", "") == "asyncio.tasks" else None
+        self.loop = running_loop() if getattr(callback, "__module__", "") == "asyncio.tasks" else None
 
     @override
     def __eq__(self, other: object) -> bool:

@@ -19,6 +19,7 @@ from quorumlog.errors import DeliveryFailed, FailedBatch, QuorumlogError
 from quorumlog.util.exit_hooks import on_exit, watch_worker_exit
 from quorumlog.util.pool_termination import unwatch_pool_termination, watch_pool_termination
 from quorumlog.util.process import PROCESS
+from quorumlog.util.threads import running_loop
 
 EXIT_SECONDS = 5.0
 """How long the end of a program or event loop waits for each client that is still open."""
@@ -148,7 +149,7 @@ class Lifetime:
             return
         # Running the loop also resumes the program's own tasks, so it is done only for the sake of records.
         waiting = any(one._core is not None and one._core.unsettled for one in self.producers())
-        if waiting and not loop.is_closed() and asyncio._get_running_loop() is None:
+        if waiting and not loop.is_closed() and running_loop() is None:
             if not loop.is_running():
                 loop.run_until_complete(self._finish())
             elif not self.closing:

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from quorumlog.core.sends import collecting
 from quorumlog.errors import InvalidRequest
+from quorumlog.util.threads import running_loop
 
 _NOT_RUN = (CoroutineType, GeneratorType, AsyncGeneratorType)
 _POSITION = re.compile(r"while handling \S+\[\d+\] at offset \d+")
@@ -73,7 +74,7 @@ def note_position(error: BaseException, topic: str, partition: int, offset: int)
 def is_failure(error: BaseException) -> bool:
     """Whether this ends a `run` although the program has neither cancelled it nor is exiting."""
     if isinstance(error, asyncio.CancelledError):  # a handler may have awaited something that was cancelled
-        task = None if asyncio._get_running_loop() is None else asyncio.current_task()
+        task = None if running_loop() is None else asyncio.current_task()
         return task is not None and not task.cancelling()
     if isinstance(error, SystemExit):  # it ends a thread without a word
         return bool(error.code) and threading.current_thread() is not threading.main_thread()

@@ -20,6 +20,7 @@ from types import FrameType
 from typing import Any, Literal, Self
 
 from quorumlog.util.clock import monotonic, sleep
+from quorumlog.util.threads import running_loop
 
 REPEAT_SECONDS = 0.2
 """A SIGTERM this soon after the first is the same request: `timeout` signals its child, and then the process group."""
@@ -158,7 +159,7 @@ def _looping(request: AbstractContextManager[object]) -> Iterator[None]:
 
 def _unlogged(error: SystemExit) -> SystemExit:
     """An exit from a child task also ends its parents, which asyncio would log as "exception was never retrieved"."""
-    if (loop := asyncio._get_running_loop()) is not None:
+    if (loop := running_loop()) is not None:
         log = loop.get_exception_handler() or type(loop).default_exception_handler
         loop.set_exception_handler(lambda loop, event: None if event.get("exception") is error else log(loop, event))
     return error

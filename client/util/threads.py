@@ -1,10 +1,18 @@
-"""Runs blocking functions outside the event loop."""
+"""Finds the event loop of a thread, and runs blocking functions outside it."""
 
 import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import copy_context
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """The event loop that runs in this thread, if any."""
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
 
 
 async def in_thread[T](function: Callable[[], T]) -> T:

@@ -7,7 +7,7 @@ taken a connection.
 from contextlib import suppress
 from typing import Any
 
-from kombu.exceptions import LimitExceeded
+from kombu.exceptions import LimitExceeded, OperationalError
 
 from celery import Celery, Task
 from celery.app.annotations import resolve_all
@@ -64,7 +64,8 @@ def renew_sender(app: Celery) -> None:
     with suppress(LimitExceeded), pool.acquire(block=False) as latest:
         if latest.connected and latest.transport.driver_name == "py-amqp":
             try:
-                with latest._reraise_as_library_errors():
-                    latest.default_channel.close()
+                latest.default_channel.close()
+            except (*latest.recoverable_connection_errors, *latest.recoverable_channel_errors) as error:
+                raise OperationalError(str(error)) from error  # as a failed publish does
             finally:
                 latest.close()

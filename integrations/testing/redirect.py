@@ -18,6 +18,7 @@ from quorumlog.aio.credentials import TokenCredentials
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.addresses import parse_addresses
 from quorumlog.util.process import PROCESS
+from quorumlog.util.threads import running_loop
 
 _CLOSE_SECONDS = 1.0
 _LOOP_SECONDS = 30.0
@@ -145,7 +146,7 @@ def _restart(client: ClientBase, new_cluster: Callable[[random.Random], Cluster]
             _log.warning("a lazy client left its cluster: %s", error)
         await client._reopen(new_cluster, producers)
 
-    loop, running = client._lifetime._loop, asyncio._get_running_loop()
+    loop, running = client._lifetime._loop, running_loop()
     if loop is None or loop.is_closed() or loop is running:
         return
     if loop.is_running():

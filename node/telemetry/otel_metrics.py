@@ -23,6 +23,7 @@ from opentelemetry.exporter.otlp.proto.grpc.metric_exporter import OTLPMetricExp
 from opentelemetry.exporter.prometheus import PrometheusMetricReader
 from opentelemetry.metrics import CallbackOptions, Observation
 from opentelemetry.sdk.metrics import AlwaysOffExemplarFilter, MeterProvider, export
+from opentelemetry.sdk.metrics.export import MetricExportResult, MetricsData
 from opentelemetry.sdk.resources import Resource
 from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
 
@@ -157,13 +158,25 @@ class PrometheusPage(PrometheusMetricReader):
         super()._receive_metrics(self._shown.completed(metrics_data), timeout_millis, **more)
 
 
+class _CompletingExporter(OTLPMetricExporter):
+    """Adds the series that bypass the SDK."""
+
+    def __init__(self, shown: _Instruments) -> None:
+        super().__init__()
+        self._shown = shown
+
+    @override
+    def export(self, metrics_data: MetricsData, timeout_millis: float = 10_000, **more: Any) -> MetricExportResult:
+        return super().export(self._shown.completed(metrics_data), timeout_millis, **more)
+
+
 class MetricsPush(export.PeriodicExportingMetricReader):
     """Pushes metrics over OTLP. Its own timer is disabled, because only the event loop may take a sample."""
 
     def __init__(self, resource: Resource, clock: Clock) -> None:
-        super().__init__(OTLPMetricExporter(), export_interval_millis=math.inf)
         preference = os.environ.get("OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "")
         self._shown = _Instruments(clock, deltas=preference.strip().lower() == "delta")
+        super().__init__(_CompletingExporter(self._shown), export_interval_millis=math.inf)
         self._provider = self._shown.attach(self, resource)
 
     def push(self, sample: Sample) -> None:
@@ -174,7 +187,3 @@ class MetricsPush(export.PeriodicExportingMetricReader):
         """Send a final sample and shut down."""
         self.push(sample)
         self._provider.shutdown()
-
-    @override
-    def _receive_metrics(self, metrics_data: export.MetricsData, timeout_millis: float = 10_000, **more: Any) -> None:
-        super()._receive_metrics(self._shown.completed(metrics_data), timeout_millis, **more)

@@ -85,7 +85,7 @@ THIRD_PARTY = {
     "celery": ("integrations/celery/", "integrations/celery_plugin/"),
     "kombu": ("integrations/celery/",),
     "click": ("integrations/celery_plugin/",),  # Celery's own dependency
-    "django": ("integrations/django/",),
+    "django": ("integrations/django/", "client/aio/sql/drivers.py"),
     "psycopg": ("client/aio/sql/drivers.py",),
     "psycopg2": ("client/aio/sql/drivers.py",),
     "sqlalchemy": ("client/aio/sql/drivers.py", "client/aio/sql/sessions.py"),

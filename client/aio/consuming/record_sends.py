@@ -18,6 +18,7 @@ from quorumlog.core.message_ids import READING, RecordSource
 from quorumlog.core.sends import SENDS_POLL_SECONDS, log_failed_send
 from quorumlog.errors import DeliveryFailed, TimedOut
 from quorumlog.futures import COLLECTORS, BatchCompletion, Collector
+from quorumlog.util.threads import running_loop
 
 _log = logging.getLogger("quorumlog")
 
@@ -217,7 +218,7 @@ class _Creator(_Reader):
 
 
 def _current_task() -> asyncio.Task[object] | None:
-    return None if asyncio._get_running_loop() is None else asyncio.current_task()
+    return None if running_loop() is None else asyncio.current_task()
 
 
 def _before(reading: Reading) -> Mark:

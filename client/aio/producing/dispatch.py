@@ -17,6 +17,7 @@ from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import kind_of
 from quorumlog.util.backoff import until_elected
 from quorumlog.util.clock import asleep, monotonic
+from quorumlog.util.threads import running_loop
 from quorumlog.waiting import SLOW_SECONDS
 
 # How long a leader may take for one attempt before it counts as lost.
@@ -71,7 +72,7 @@ class Dispatcher:
             return
         self.woken_at = monotonic()
         try:
-            if asyncio._get_running_loop() is self._loop:
+            if running_loop() is self._loop:
                 self._loop.call_soon(self._on_wake)
             elif not self._loop.is_closed():
                 self._loop.call_soon_threadsafe(self._on_wake)

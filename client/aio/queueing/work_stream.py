@@ -19,6 +19,7 @@ from quorumlog.errors import QuorumlogError, Retriable, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
+from quorumlog.util.threads import running_loop
 
 RENEW_SECONDS_MAX = 1.0
 """The answer to a renewal also shows that the leader is alive."""
@@ -64,7 +65,7 @@ class WorkStream:
         return self.leader is not None
 
     def _wake(self) -> None:
-        if asyncio._get_running_loop() is self._loop:
+        if running_loop() is self._loop:
             self._has_work.set()
         elif not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._has_work.set)

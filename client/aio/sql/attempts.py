@@ -17,6 +17,7 @@ from quorumlog.aio.sql.failures import DENIED, code_of
 from quorumlog.aio.sql.implicit_commits import Commits
 from quorumlog.errors import InvalidRequest
 from quorumlog.util.clock import monotonic, sleep
+from quorumlog.util.threads import running_loop
 
 WAIT_SECONDS = 30.0
 """How long `first_time` waits for another handler's transaction on its connection."""
@@ -298,7 +299,7 @@ def _replace(database: Database, old: _Entry | None, new: _Entry | None) -> bool
 
 
 def _runner() -> tuple[int, asyncio.Task[object] | None]:
-    return threading.get_ident(), None if asyncio._get_running_loop() is None else asyncio.current_task()
+    return threading.get_ident(), None if running_loop() is None else asyncio.current_task()
 
 
 async def _pause(*, blocking: bool) -> None:

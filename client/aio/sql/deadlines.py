@@ -16,6 +16,7 @@ from typing import Any, override
 
 from quorumlog.aio.sql.drivers import Database, Result, resolved, run_blocking
 from quorumlog.aio.sql.failures import is_database_error
+from quorumlog.aio.sql.private_names import require_private_names
 from quorumlog.errors import InvalidRequest
 
 STOP_SECONDS = 2.0
@@ -98,6 +99,7 @@ class DatabaseWithDeadline(Database):
     async def _interruptible[T](self, work: Callable[[Database], Awaitable[T]]) -> T:
         async def with_socket() -> T:
             driver = await self._connection.driver_connection()
+            require_private_names(driver.__class__)  # the driver below Django or SQLAlchemy
             with suppress(Exception):  # SQLite and closed connections have none
                 self._sockets.append(socket.dup(descriptor_of(driver)))
             try:

@@ -17,6 +17,7 @@ from quorumlog.aio.sql import sessions
 from quorumlog.aio.sql.dialects import DIALECTS, mysql
 from quorumlog.aio.sql.dialects.base import Dialect
 from quorumlog.aio.sql.implicit_commits import COUNTERS, Commits
+from quorumlog.aio.sql.private_names import require_private_names
 from quorumlog.errors import InvalidRequest
 
 _PARAMETER = re.compile(r":(\w+)")
@@ -43,6 +44,7 @@ class Database:
     """Whether `identity` and `in_transaction` are about the transaction that `pin` found, and no later one."""
 
     def __init__(self, connection: Any) -> None:
+        require_private_names(connection.__class__)
         self._connection = connection
         self.identity: Hashable = id(connection)
         self.is_async = _is_async(connection.__class__)
@@ -165,7 +167,7 @@ class _Sqlite(Database):
 
     @override
     async def autocommits(self) -> bool:
-        connection = getattr(self._connection, "_conn", self._connection)  # aiosqlite wraps one
+        connection = self._connection
         return not connection.in_transaction and (connection.isolation_level is None or await self._mode() is True)
 
     @override
@@ -214,6 +216,7 @@ class _Psycopg(Database):
     def _in_transaction(self) -> bool | None:
         if self._connection.closed or not self._connection.info.transaction_status:
             return False
+        # Were that name gone, a pooled connection would only get a needless warning or refusal.
         return None if hasattr(self._connection, "_pool") else True
 
 
@@ -297,8 +300,11 @@ class _Django(Database):
     tables_vary_by_thread = True  # the program may have chosen a schema on its thread's connection
 
     def __init__(self, connection: Any) -> None:
+        from django.db import connections
+        from django.utils.connection import ConnectionProxy
+
         # The proxy `django.db.connection` stands for another connection in each thread.
-        super().__init__(connection._connections[connection._alias] if hasattr(connection, "_alias") else connection)
+        super().__init__(connections[connection.alias] if isinstance(connection, ConnectionProxy) else connection)
         self.vendor = connection.vendor
 
     @override
@@ -330,6 +336,8 @@ class _SqlAlchemy(Database):
         super().__init__(connection)
         self._session: Any = getattr(connection, "sync_session", connection) if hasattr(connection, "flush") else None
         self._bind = connection if self._session is None else sessions.bind_of(self._session)
+        if self._session is not None:
+            require_private_names(self._session.__class__)
         self.vendor = self._bind.dialect.name
         self._commits_at_rollback: Commits | None = None
 
@@ -407,6 +415,8 @@ class _SqlAlchemy(Database):
         from sqlalchemy import text
 
         pooled = await self._pooled()
+        require_private_names(self._bind.engine.pool.__class__)
+        require_private_names(pooled.dbapi_connection.__class__)
         with _unprepared(pooled.driver_connection, pooled.dbapi_connection):
             result = await resolved((await self._bound()).execute(text(sql), parameters))
         return Result(result.fetchall(), 0) if result.returns_rows else Result((), result.rowcount)
