@@ -3,7 +3,7 @@
 import asyncio
 import sys
 from functools import cache
-from typing import Any
+from typing import Any, override
 
 import greenlet
 from gevent import get_hub
@@ -21,6 +21,7 @@ class _Selector(GeventSelector):  # type: ignore[misc]
         super().__init__()
         self._process = PROCESS.generation
 
+    @override
     def select(self, timeout: float | None = None) -> Any:
         events = super().select(timeout)
         while self._process != PROCESS.generation:

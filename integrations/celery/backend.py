@@ -109,12 +109,15 @@ class Backend(KeyValueStoreBackend):
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
 
+    @override
     def as_uri(self, include_password: bool = False) -> str:
         return str(self.url) if include_password else self._url.without_password
 
+    @override
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         return isinstance(exc, Retriable)
 
+    @override
     def get(self, key: bytes) -> bytes | None:
         known = _read_ahead.get() or self._chord_header()
         return known.pop(key) if key in known else self.mget([key])[0]
@@ -131,15 +134,19 @@ class Backend(KeyValueStoreBackend):
             header = task.request.quorumlog_header = dict(zip(keys, self.mget(keys), strict=True))
         return header
 
+    @override
     def mget(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return [value_of(record) for record in self.store.read(keys)]
 
+    @override
     def set(self, key: bytes, value: bytes | str) -> None:
         self.store.write(key, value)
 
+    @override
     def delete(self, key: bytes) -> None:
         self.store.write(key, None)
 
+    @override
     def _store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **options: Any
     ) -> Any:
@@ -153,6 +160,7 @@ class Backend(KeyValueStoreBackend):
         through_outages(f"store the state of task {task_id}", write, Retriable, retries)
         return result
 
+    @override
     def _get_result_meta(self, result: Any, state: str, traceback: Any, request: Any, **options: Any) -> _Meta:
         meta: _Meta = super()._get_result_meta(result, state, traceback, request, **options)
         if tag := chords.tag_of(getattr(request, "chord", None)):
@@ -161,6 +169,7 @@ class Backend(KeyValueStoreBackend):
                 meta[_ADDED] = tag["added"]
         return meta
 
+    @override
     def mark_as_revoked(
         self,
         task_id: str,
@@ -175,6 +184,7 @@ class Backend(KeyValueStoreBackend):
             error = exceptions.TaskRevokedError(reason)
             self.mark_as_failure(task_id, error, request=Context(chain=chain), store_result=store_result, state=state)
 
+    @override
     def _ensure_retryable(self, func: Any, *args: Any, **options: Any) -> Any:
         """Hide a member's success from a worker that has lost the pool process, the only caller with `max_retries`.
 
@@ -184,15 +194,18 @@ class Backend(KeyValueStoreBackend):
         hidden = "max_retries" in options and func == self._get_task_meta_for and found.get(_IN_CHORD)
         return found | {"status": states.STARTED} if hidden else found
 
+    @override
     def apply_chord(self, header_result_args: tuple[str, Any], body: Signature, **options: Any) -> None:
         if (self.app.conf.result_backend_transport_options or {}).get("poll_chords"):
             super().apply_chord(header_result_args, body, **options)
         else:
             chords.start(self, self.app.GroupResult(*header_result_args), body)
 
+    @override
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         chords.before_last_member()
 
+    @override
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         request = self.app.current_worker_task.request
         if (tag := chords.tag_of(request.chord)) is None:
@@ -201,6 +214,7 @@ class Backend(KeyValueStoreBackend):
             raise TypeError("a group cannot be added to a chord: add each of its tasks")
         chords.add_member(request, tag)
 
+    @override
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         if getattr(request, "subtask_type", None) == "group":  # the end of a chain that has failed
             chords.fail_unsent(self, self.app.signature(vars(request)), result)
@@ -217,13 +231,14 @@ class Backend(KeyValueStoreBackend):
                 request.chord = chords.with_added(request.chord, meta[_ADDED])
             self.on_chord_part_return(request, states.SUCCESS, meta["result"])
 
+    @override
     def wait_for_pending(self, result: Any, callback: object = None, propagate: bool = True, **options: Any) -> Any:
         self._ensure_not_eager()
         on_interval, due = options.pop("on_interval", None), 0.0
 
         def check_parents() -> None:
             nonlocal due
-            unread = unread_members(result._parents())
+            unread = unread_members(_parents(result))
             with self.reading_ahead(unread):
                 on_interval()
             due = monotonic() + len(unread) // KEYS_MAX * _INTERVAL_SECONDS
@@ -254,6 +269,7 @@ class Backend(KeyValueStoreBackend):
         finally:
             _read_ahead.reset(token)
 
+    @override
     def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
         """Reuse results that were read. A chord has 3 seconds to join them, and must not fail with an election."""
         self._ensure_not_eager()
@@ -277,6 +293,7 @@ class Backend(KeyValueStoreBackend):
                 yield from ((one, meta) for one in unread)
                 return
 
+    @override
     def get_many(
         self,
         task_ids: Iterable[str],
@@ -286,7 +303,7 @@ class Backend(KeyValueStoreBackend):
         on_message: Callable[[_Meta], object] | None = None,
         on_interval: Callable[[], object] | None = None,
         max_iterations: int | None = None,
-        READY_STATES: Collection[str] = states.READY_STATES,  # noqa: N803 - Celery's name
+        READY_STATES: Collection[str] = states.READY_STATES,
     ) -> Iterator[tuple[str, _Meta]]:
         """Yield each result when it is stored, waiting through outages."""
         pending: dict[str, Record | None] = dict.fromkeys(task_ids)
@@ -323,6 +340,11 @@ class Backend(KeyValueStoreBackend):
     def _changes(self, known: dict[str, Record | None], wait: float, timeout: float) -> dict[str, Record | None]:
         records = self.store.read([self.get_key_for_task(one) for one in known], list(known.values()), wait, timeout)
         return {task_id: new for (task_id, old), new in zip(known.items(), records, strict=True) if new != old}
+
+
+def _parents(result: Any) -> Iterator[Any]:
+    while result := result.parent:
+        yield result
 
 
 def _is_first_success(state: str, request: Any) -> bool:

@@ -1,7 +1,7 @@
 """The bootsteps (Celery's hooks into a worker's start) that `configure` adds."""
 
 from functools import partial
-from typing import Any
+from typing import Any, override
 
 from amqp.exceptions import RecoverableConnectionError
 from kombu.utils.compat import detect_environment
@@ -40,6 +40,7 @@ class ConsumerStep(bootsteps.StartStopStep):
             # The solo pool sends no heartbeat during a task. A long task would lose its connection, and run again.
             consumer.amqheartbeat = 0
 
+    @override
     def start(self, consumer: Any) -> None:
         """Make the consumer notice when its connection is lost, so that Celery restarts it.
 

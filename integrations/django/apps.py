@@ -1,5 +1,7 @@
 """The Django application."""
 
+from typing import override
+
 from django.apps import AppConfig  # noqa: PLW0406 - Django's own, not this module
 from django.db import connections
 from django.db.models.signals import post_migrate
@@ -13,6 +15,7 @@ class QuorumlogConfig(AppConfig):
     name = "quorumlog.django"
     label = "quorumlog"
 
+    @override
     def ready(self) -> None:
         post_migrate.connect(_create_outbox, sender=self)
 

@@ -4,7 +4,7 @@ import re
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
-from typing import Any, cast
+from typing import Any, cast, override
 
 from django.apps import apps
 from django.core import checks
@@ -68,9 +68,11 @@ class Backend(BaseTaskBackend):
         """A QuerySet of this backend's stored results."""
         return apps.get_model("quorumlog", "StoredResult").objects.using(self.database).filter(backend=self.alias)
 
+    @override
     def validate_task(self, task: Task) -> None:
         super().validate_task(_with_absolute_time(task))
 
+    @override
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         self.validate_task(task := _with_absolute_time(task))
         with transaction.atomic(using=self.database):
@@ -100,12 +102,14 @@ class Backend(BaseTaskBackend):
             at=stored.run_after,
         )
 
+    @override
     def get_result(self, result_id: object) -> TaskResult:
         stored = self.results.filter(id=result_id).first() if re.fullmatch("[0-9a-f]{32}", str(result_id)) else None
         if stored is None:
             raise TaskResultDoesNotExist(result_id)
         return stored.to_result(stored.load_task())
 
+    @override
     def check(self, **_: object) -> list[checks.Error]:
         return [
             checks.Error(problem, obj=f"TASKS[{self.alias!r}]", id="quorumlog.E001") for problem in self._problems()

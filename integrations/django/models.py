@@ -1,7 +1,7 @@
 """The stored form of a task's result."""
 
 import json
-from typing import Any
+from typing import Any, override
 
 from django.db import models
 from django.tasks.base import Task, TaskError, TaskResult, TaskResultStatus
@@ -15,12 +15,15 @@ class JsonText(models.TextField):
     def from_db_value(self, value: str | None, *_: object) -> Any:
         return self.to_python(value)
 
+    @override
     def to_python(self, value: str | None) -> Any:
         return None if value is None else json.loads(value)
 
+    @override
     def get_prep_value(self, value: object) -> str | None:
         return None if value is None else json.dumps(value)
 
+    @override
     def value_from_object(self, instance: object) -> str | None:
         return self.get_prep_value(getattr(instance, self.attname))  # for dumpdata
 

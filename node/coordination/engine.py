@@ -10,7 +10,7 @@
   raises `LogContradiction`; the plane then starts an empty engine. PySyncObj would go on with a hole in its state.
 
 The names with a leading `_SyncObj__` are PySyncObj's private ones: they are how its methods are reached from outside
-its class. The tests of this folder fail if a release of PySyncObj renames one.
+its class. tests/tidy/test_private_names.py fails if a release of PySyncObj renames one.
 """
 
 import logging
@@ -18,6 +18,7 @@ import random
 from collections.abc import Callable
 from importlib.util import find_spec, module_from_spec
 from types import ModuleType
+from typing import override
 
 from pysyncobj.config import SyncObjConf
 
@@ -195,16 +196,19 @@ class CoordinationEngine(_SyncObj):  # type: ignore[misc,valid-type] # PySyncObj
 
     # What follows replaces private methods of PySyncObj, under the names by which it calls them.
 
-    def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
+    @override
+    def _SyncObj__generateRaftTimeout(self) -> float:
         return self._rng.uniform(
             self._settings.election_timeout_min_seconds, self._settings.election_timeout_max_seconds
         )
 
-    def _SyncObj__doApplyCommand(self, command: bytes) -> None:  # noqa: N802
+    @override
+    def _SyncObj__doApplyCommand(self, command: bytes) -> None:
         if command[:1] == _REGULAR:  # the only other kind is a new leader's no-op
             self._apply(command[1:])
 
-    def _SyncObj__deleteEntriesFrom(self, index: int) -> None:  # noqa: N802
+    @override
+    def _SyncObj__deleteEntriesFrom(self, index: int) -> None:
         if self._drops_nothing:
             return
         if index <= self.raftLastApplied:

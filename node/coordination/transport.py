@@ -165,6 +165,7 @@ class PeerTransport(Transport):  # type: ignore[misc] # PySyncObj has no types
             if link.session_id is not None:
                 self._tell_connected(link)
 
+    @override
     def send(self, node: Node, message: Message) -> bool:
         """Send `message` to `node`; False if it certainly did not leave. Called by PySyncObj."""
         peer = self._peer_ids[node]

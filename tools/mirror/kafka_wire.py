@@ -10,7 +10,7 @@ import struct
 from collections import defaultdict
 from collections.abc import Sequence
 from io import BytesIO
-from typing import Any, Final
+from typing import Any, Final, override
 
 from aiokafka import errors
 from aiokafka.conn import create_conn
@@ -59,9 +59,11 @@ class _Flexible(Schema):
     def __init__(self, **fields: object) -> None:
         super().__init__(*fields.items())
 
+    @override
     def encode(self, item: Sequence[Any]) -> Any:
         return super().encode(item) + UnsignedVarInt32.encode(0)
 
+    @override
     def decode(self, data: BytesIO) -> Any:
         values = super().decode(data)
         for _ in range(UnsignedVarInt32.decode(data)):

@@ -3,7 +3,7 @@
 import argparse
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, override
 
 from django.core.management.base import BaseCommand, CommandError
 from django.tasks import DEFAULT_TASK_QUEUE_NAME, task_backends
@@ -20,9 +20,11 @@ from quorumlog.sync import Client, connect
 class BackendCommand(BaseCommand):
     """A command on the quorumlog entries of TASKS."""
 
+    @override
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         parser.add_argument("--backend", metavar="ALIAS", help="only this entry of TASKS (default: all of quorumlog)")
 
+    @override
     def handle(self, **options: Any) -> None:
         try:
             self.run(_backends(options["backend"]), argparse.Namespace(**options))

@@ -1,7 +1,7 @@
 """`manage.py flush`, which `TransactionTestCase` runs after each test."""
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, override
 
 from django.core.management.commands import flush
 from django.db import connections
@@ -14,6 +14,7 @@ _TABLES = {"quorumlog_outbox", "quorumlog_inbox", "quorumlog_sent"}
 class Command(flush.Command):
     """Also empties the outbox and inbox, which are not models."""
 
+    @override
     def handle(self, **options: Any) -> None:
         connection, confirmed = connections[options["database"]], not options["interactive"]
 
