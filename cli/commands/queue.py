@@ -109,7 +109,7 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
         ("--lease", duration, "DURATION", "how long a silent worker keeps its jobs (default 30s)"),
         ("--max-attempts", _or_none(positive), "N|none", "deliveries before a message is dead-lettered (default 8)"),
         ("--backoff", _backoff, "FIRST[,LONGEST]", "wait after a failure, doubling up to LONGEST (default 1s,10m)"),
-        ("--dead-letters", _or_none(str), "QUEUE|none", "where dead letters go; none drops them (default NAME.dead)"),
+        ("--dead-letters", _or_none(_name), "QUEUE|none", "where dead letters go; none drops them (default NAME.dead)"),
         ("--ttl", _or_none(period), "PERIOD|none", "dead-letter messages that have waited this long"),
         ("--max-length", _or_none(positive), "N|none", "how many messages may wait in each partition"),
         ("--max-bytes", _or_none(byte_size), "SIZE|none", "how large their values may be together"),
@@ -131,6 +131,12 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
 
 def _or_none(parse: Callable[[str], object]) -> Callable[[str], object]:
     return lambda text: None if text.lower() == "none" else parse(text)
+
+
+def _name(text: str) -> str:
+    if not text:
+        raise argparse.ArgumentTypeError("the name is empty: write none to drop dead letters")
+    return text
 
 
 def _backoff(text: str) -> tuple[str, str]:
