@@ -38,6 +38,7 @@ from quorumlog.errors import Retriable, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_name
 from quorumlog.util.clock import monotonic, wall_ms
+from quorumlog.util.durations import period_seconds
 
 SETTINGS: Final = (
     "lease max_attempts backoff dead_letters ttl max_length max_bytes overflow tags rate max_running coalesce"
@@ -222,6 +223,8 @@ def _settings(arguments: Arguments) -> dict[str, Any]:
             settings[name] = whole_number(name, text, 1)
         elif text and name == "max_running":
             settings[name] = whole_number(name, text, 0)
+        elif text and name == "ttl" and not period_seconds(name, text):
+            raise invalid(f"ttl: {text!r} is not a duration above 0")
         elif text and name == "coalesce":
             settings[name] = value is True or arguments.choice(name, ("true", "false")) == "true"
         elif text and name == "tags":

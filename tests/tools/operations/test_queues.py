@@ -32,3 +32,9 @@ def test_an_unset_variable_does_not_drop_dead_letters(client, queue_command, htt
     queue_command("alter", name, "--dead-letters", "", code=2)
     http(f"PATCH /api/queues/{name}", {"dead_letters": ""}, 400)
     assert client.queues.describe(name).dead_letters == f"{name}.dead"
+
+
+def test_a_ttl_of_zero_is_not_taken_for_no_limit(client, queue_command, http, name):
+    queue_command("create", name, "--ttl", "0", code=2)
+    http("POST /api/queues", {"name": name, "ttl": 0}, 400)
+    assert name not in [queue.name for queue in client.queues.list()]
