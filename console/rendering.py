@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 import jinja2
 
 from quorumlog.common.text import first_few, printable, size
+from quorumlog.core.queues.settings import SETTINGS, SIZE, Setting
 from quorumlog.proto.names import is_internal
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.tools.diagnosis.folding import folded
@@ -67,6 +68,24 @@ def exact_size(size_bytes: int | None) -> str:
     return f"{size_bytes:,} B" if text.isdecimal() else text
 
 
+def queue_setting(value: Any, row: Setting) -> str | None:
+    """Return the value of a queue's setting; None if it is off."""
+    if value is None or value == ():
+        return None
+    if row.kind is SIZE:
+        return exact_size(value)
+    match value:
+        case bool():
+            return "yes" if value else "no"
+        case int():
+            return number(value)
+        case float():
+            return duration(value)
+        case tuple():
+            return ", ".join(str(queue_setting(part, row)) for part in value)
+    return str(value)
+
+
 def in_zone(time: str, zone: str) -> datetime:
     """Return an ISO time in a schedule's zone."""
     return datetime.fromisoformat(time).astimezone(UTC if zone.upper() == "UTC" else ZoneInfo(zone))
@@ -99,11 +118,13 @@ def _visible(value: object) -> object:
 _environment: Final = jinja2.Environment(
     loader=jinja2.FileSystemLoader(FOLDER / "templates"),
     autoescape=True,
+    extensions=["jinja2.ext.do"],
     undefined=jinja2.StrictUndefined,
     finalize=_visible,
     trim_blocks=True,
     lstrip_blocks=True,
 )
+_environment.globals["QUEUE_SETTINGS"] = SETTINGS
 _environment.tests["internal"] = is_internal
 _environment.filters.update(
     folded=lambda findings: folded([Diagnosis(**one) for one in findings]),
@@ -115,6 +136,7 @@ _environment.filters.update(
     in_zone=in_zone,
     literal=partial(re.compile(r"[][\\.^$*+?(){}|]").sub, r"\\\g<0>"),  # a pattern that matches just this text
     number=number,
+    queue_setting=queue_setting,
     segment=partial(quote, safe="", errors="replace"),
     setting=setting,
     size=lambda value: UNKNOWN if value is None else size(value),

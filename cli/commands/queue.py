@@ -19,11 +19,9 @@ from quorumlog.aio.queueing.names import (
 from quorumlog.cli.arguments import (
     ClientCommand,
     add_common,
-    byte_size,
-    duration,
+    argument_type,
     pair,
     pairs,
-    period,
     position,
     positive,
     whole,
@@ -39,7 +37,7 @@ from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.common.queues.backoff import retry_seconds
 from quorumlog.common.text import printable
 from quorumlog.common.units import in_words
-from quorumlog.core.queues.settings import QueueChanges, QueueInfo
+from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, SWITCH, TAGS, QueueChanges, QueueInfo
 from quorumlog.errors import QuorumlogError, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import EARLIEST_LOCAL
@@ -105,47 +103,20 @@ def queue(parser: argparse.ArgumentParser) -> None:
 
 def _add_settings(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("settings", argument_default=argparse.SUPPRESS)
-    for flag, kind, metavar, what in (
-        ("--lease", duration, "DURATION", "how long a silent worker keeps its jobs (default 30s)"),
-        ("--max-attempts", _or_none(positive), "N|none", "deliveries before a message is dead-lettered (default 8)"),
-        ("--backoff", _backoff, "FIRST[,LONGEST]", "wait after a failure, doubling up to LONGEST (default 1s,10m)"),
-        ("--dead-letters", _or_none(_name), "QUEUE|none", "where dead letters go; none drops them (default NAME.dead)"),
-        ("--ttl", _or_none(period), "PERIOD|none", "dead-letter messages that have waited this long"),
-        ("--max-length", _or_none(positive), "N|none", "how many messages may wait in each partition"),
-        ("--max-bytes", _or_none(byte_size), "SIZE|none", "how large their values may be together"),
-        ("--rate", _or_none(str), "N/s|N/m|N/h|none", "the most deliveries to all workers together"),
-        ("--max-running", _or_none(whole), "N|none", "the most jobs that all workers together hold; 0 pauses"),
-    ):
-        group.add_argument(flag, type=kind, metavar=metavar, help=what)
-    group.add_argument(
-        "--overflow",
-        choices=("reject", "drop-head"),
-        help="at a limit: fail the send (default), or dead-letter the oldest",
-    )
-    group.add_argument(
-        "--coalesce",
-        action=argparse.BooleanOptionalAction,
-        help="if ordered by key: an ack also settles the key's messages that arrived before that delivery",
-    )
-
-
-def _or_none(parse: Callable[[str], object]) -> Callable[[str], object]:
-    return lambda text: None if text.lower() == "none" else parse(text)
-
-
-def _name(text: str) -> str:
-    if not text:
-        raise argparse.ArgumentTypeError("the name is empty: write none to drop dead letters")
-    return text
-
-
-def _backoff(text: str) -> tuple[str, str]:
-    first, _, longest = text.partition(",")
-    return first, longest or first
+    # The flags that take a value come first. Tags have flags of their own, which differ between create and alter.
+    for setting in sorted(SETTINGS, key=lambda setting: bool(setting.kind.choices)):
+        flag = "--" + setting.name.replace("_", "-")
+        if setting.kind is SWITCH:
+            group.add_argument(flag, action=argparse.BooleanOptionalAction, help=setting.help)
+        elif setting.kind.choices:
+            group.add_argument(flag, choices=setting.kind.choices, help=setting.help)
+        elif setting.kind is not TAGS:
+            metavar = setting.kind.form + ("|none" if setting.allows_none else "")
+            group.add_argument(flag, type=argument_type(setting.parse), metavar=metavar, help=setting.help)
 
 
 def _settings(arguments: argparse.Namespace) -> dict[str, Any]:
-    return {name: value for name, value in vars(arguments).items() if name in QueueChanges.__annotations__}
+    return {name: value for name, value in vars(arguments).items() if name in SETTING_NAMES}
 
 
 def _stored(client: Client, queue: QueueActivity | None, settings: dict[str, Any], timeout: float) -> dict[str, Any]:
@@ -247,7 +218,7 @@ def _describe(client: Client, arguments: argparse.Namespace) -> None:
     if queue is not None and queue.consumers:
         with suppress(QuorumlogError):  # the rest is worth showing without them
             consumers = client.activity.consumers(queue.name, vhost=queue.vhost, timeout=arguments.timeout)
-    names = (*QueueChanges.__annotations__, "priorities", "ordered_by", "partitions")
+    names = (*SETTING_NAMES, "priorities", "ordered_by", "partitions")
     rows = {name.replace("_", "-"): _setting(found[name]) for name in names if queue is None or is_work_queue(queue)}
     if owner := found["owner"]:
         rows["owner"] = _setting(labels_of(client, [owner], arguments.timeout)[owner])

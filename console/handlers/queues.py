@@ -27,22 +27,19 @@ from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.aio.queueing.shared_letters import sharers_of
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
-from quorumlog.console.arguments import Arguments, Json, whole_number
+from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
 from quorumlog.console.figures.queue_rates import Rates
 from quorumlog.console.handlers import amqp, connections
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.losses import check_losses
-from quorumlog.core.queues.settings import QueueChanges, info_of
+from quorumlog.core.queues.settings import COUNT, QUEUE, SETTING_NAMES, SETTINGS, TAGS, QueueChanges, info_of
 from quorumlog.errors import Retriable, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_name
 from quorumlog.util.clock import monotonic, wall_ms
-from quorumlog.util.durations import period_seconds
 
-SETTINGS: Final = (
-    "lease max_attempts backoff dead_letters ttl max_length max_bytes overflow tags rate max_running coalesce"
-)
+SETTING_PARAMETERS: Final = " ".join(SETTING_NAMES)
 
 
 async def find(account: Account, arguments: Arguments, name: str, *, anywhere: bool = False) -> QueueActivity | None:
@@ -190,6 +187,7 @@ async def page(account: Account, arguments: Arguments, name: str) -> Json:
     tab = arguments.text("tab", "")
     vhost = result["vhost"]
     name = result["amqp_name"]
+    result["settings"] = {name: result[name] for name in SETTING_NAMES}
     result["consumer_count"] = result["consumers"]
     if tab == "consumers":
         consumers = await connections.consumers_of(account, arguments, name, vhost)
@@ -212,27 +210,18 @@ async def page(account: Account, arguments: Arguments, name: str) -> Json:
 def _settings(arguments: Arguments) -> dict[str, Any]:
     """They are written as on the command line, or as `describe` returns them."""
     settings: dict[str, Any] = {}
-    for name in SETTINGS.split():
-        value = arguments.given.get(name, "")
+    for setting in SETTINGS:
+        value = arguments.given.get(setting.name, "")
         text = ",".join(map(str, value)) if isinstance(value, list) else str(value).strip()
-        if name == "tags" and isinstance(value, list):
-            settings[name] = value
-        elif text.lower() == "none" or (value is False and name != "max_running"):
-            settings[name] = None
-        elif text and name in ("max_attempts", "max_length"):
-            settings[name] = whole_number(name, text, 1)
-        elif text and name == "max_running":
-            settings[name] = whole_number(name, text, 0)
-        elif text and name == "ttl" and not period_seconds(name, text):
-            raise invalid(f"ttl: {text!r} is not a duration above 0")
-        elif text and name == "coalesce":
-            settings[name] = value is True or arguments.choice(name, ("true", "false")) == "true"
-        elif text and name == "tags":
-            settings[name] = [tag.strip() for tag in arguments.text(name).split(",")]
-        elif name == "dead_letters" and value is True:
-            settings[name] = True
+        if (setting.kind is TAGS and isinstance(value, list)) or (setting.kind is QUEUE and value is True):
+            settings[setting.name] = value
+        elif value is None or (value is False and setting.kind is not COUNT):  # for a count, it could also mean 0
+            settings[setting.name] = None
         elif text:
-            settings[name] = tuple(text.split(",")) if name == "backoff" and "," in text else text
+            try:
+                settings[setting.name] = setting.parse(arguments.text(setting.name) if setting.kind is TAGS else text)
+            except ValueError as error:
+                raise invalid(f"{setting.name}: {error}") from None
     return settings
 
 
@@ -256,7 +245,7 @@ async def create(account: Account, arguments: Arguments) -> Json:
 async def alter(account: Account, arguments: Arguments, name: str) -> Json:
     """Change the settings that are given."""
     if not (settings := _settings(arguments)):
-        raise invalid("no setting was changed", f"the settings are: {', '.join(SETTINGS.split())}")
+        raise invalid("no setting was changed", f"the settings are: {', '.join(SETTING_NAMES)}")
     queue = await find(account, arguments, name)
     name = stored_as(queue, name)
     changes = cast("QueueChanges", await with_stored_target(account.client.activity, queue, settings, TIMEOUT))

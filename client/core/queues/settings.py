@@ -2,11 +2,14 @@
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
-from typing import Literal, TypedDict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from typing import Any, Final, Literal, TypedDict, cast
 
+from quorumlog.common.numbers import parse_positive_duration, parse_positive_period, parse_whole
 from quorumlog.common.queues.rates import RATE_FORM, per_second
+from quorumlog.common.units import parse_size
 from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
@@ -113,54 +116,270 @@ def _ms(name: str, given: Duration | None) -> int:
     return math.ceil(round(value * 1000, 6))
 
 
-def _delivery_limits(changes: QueueChanges) -> dict[str, int | str | None]:
-    rate, running, coalesce = changes.get("rate"), changes.get("max_running"), changes.get("coalesce")
-    if rate is not None and not per_second(rate):
-        raise InvalidRequest(f"rate={rate!r} is not possible", hint=f"use {RATE_FORM}; to pause, set max_running to 0")
-    if isinstance(running, bool):
-        raise InvalidRequest(f"max_running={running} is not possible", hint="use a number: 0 pauses, None is unlimited")
-    if coalesce not in (True, False, None):
-        raise InvalidRequest(f"coalesce={coalesce!r} is not possible", hint="use True or False")
-    running = None if running is None else require_whole_number("max_running", running, COUNT_MAX)
-    fields = {"rate": rate, "max_running": running, "coalesce": bool(coalesce)}
-    return {name: value for name, value in fields.items() if name in changes}
+type Stored = int | str | Sequence[str] | None
+"""The value of a field of `QueuePolicy`. None leaves the field unset."""
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """How a setting's value is written as text, checked and stored."""
+
+    form: str
+    """The text's form, for help, such as "DURATION"."""
+    parse: Callable[[str], object]
+    """Turns text into the value that programs pass. Raises ValueError with a message for the user."""
+    store: Callable[[str, Any], Any]
+    """Takes the setting's name and such a value. Returns a `Stored`, or a tuple with one for each of several fields.
+    Raises InvalidRequest."""
+    load: Callable[..., object] = lambda stored: stored
+    """Takes what the fields hold, and returns the value as a `QueueInfo` has it."""
+    stored_none: Stored = None
+    """What is stored for None, where the setting allows that."""
+    choices: tuple[str, ...] = ()
+    """All valid texts, if there are only a few."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Setting:
+    """A row of `SETTINGS`."""
+
+    name: str
+    """In `queues.create`, `QueueChanges`, `QueueInfo` and JSON. The flag has it with hyphens."""
+    fields: tuple[str, ...]
+    """Where `QueuePolicy` keeps it."""
+    kind: Kind
+    allows_none: bool = False
+    """Whether None, written `none`, turns it off."""
+    default: str = "none"
+    """What a new queue gets, as text."""
+    help: str
+    label: str
+    """Its name in the console's list of settings."""
+    prompt: str = ""
+    """Its name in the console's forms, if that is not `label`."""
+    needs: str | None = None
+    """It applies only to a queue whose `QueueInfo` has this attribute set."""
+
+    def parse(self, text: str) -> object:
+        """Return the value that a flag or a form's field stands for. Raises ValueError."""
+        return None if self.allows_none and text.lower() == "none" else self.kind.parse(text)
+
+    def store(self, value: object) -> dict[str, Stored]:
+        """Return the fields of a policy with this value. Raises InvalidRequest."""
+        if value is None and self.allows_none:
+            return dict.fromkeys(self.fields, self.kind.stored_none)
+        stored = self.kind.store(self.name, value)
+        return dict(zip(self.fields, stored if len(self.fields) > 1 else [stored], strict=True))
+
+    def load(self, policy: pb.QueuePolicy) -> Any:
+        """Return its value in a policy."""
+        if self.allows_none and self.kind.stored_none is None and not policy.HasField(cast("Any", self.fields[0])):
+            return None
+        return self.kind.load(*(getattr(policy, name) for name in self.fields))
+
+
+def _parse_backoff(text: str) -> tuple[str, str]:
+    first, _, longest = text.partition(",")
+    return first, longest or first
+
+
+def _store_backoff(name: str, backoff: Backoff) -> tuple[int, int]:
+    bounds: Sequence[Duration] = backoff if isinstance(backoff, tuple | list) else (backoff, backoff)
+    if len(bounds) != 2:
+        raise InvalidRequest(f"{name}={backoff!r} is not possible", hint="give a duration, or (first, longest)")
+    return _ms(name, bounds[0]), _ms(name, bounds[1])
+
+
+def _parse_queue(text: str) -> str:
+    if not text:  # as from a variable that is not set
+        raise ValueError("the name is empty: write none to drop dead letters")
+    return text
+
+
+def _store_queue(_: str, target: str | bool) -> str | None:
+    if target is True:  # the node chooses the name
+        return None
+    return queue_name(target) if target else ""
+
+
+def _store_count(name: str, count: int) -> int:
+    if isinstance(count, bool):
+        raise InvalidRequest(f"{name}={count} is not possible", hint="use a number: 0 pauses, None is unlimited")
+    return require_whole_number(name, count, COUNT_MAX)
+
+
+def _store_rate(name: str, rate: str) -> str:
+    if not per_second(rate):
+        raise InvalidRequest(
+            f"{name}={rate!r} is not possible", hint=f"use {RATE_FORM}; to pause, set max_running to 0"
+        )
+    return rate
+
+
+def _parse_switch(text: str) -> bool:
+    if text.lower() not in ("true", "false", "none"):
+        raise ValueError(f"{text!r} is neither true nor false")
+    return text.lower() == "true"
+
+
+def _store_switch(name: str, is_on: bool | None) -> bool:
+    if is_on not in (True, False, None):
+        raise InvalidRequest(f"{name}={is_on!r} is not possible", hint="use True or False")
+    return bool(is_on)
+
+
+def _store_tags(name: str, tags: Sequence[str]) -> list[str]:
+    return [require_text(name, tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags or ())]
+
+
+_OVERFLOWS: Final = ("reject", "drop-head")
+
+DURATION: Final = Kind("DURATION", parse_positive_duration, _ms, lambda ms: ms / 1000)
+PERIOD: Final = Kind(
+    "PERIOD", parse_positive_period, lambda name, period: _ms(name, period_seconds(name, period)), DURATION.load
+)
+BACKOFF: Final = Kind(
+    "FIRST[,LONGEST]", _parse_backoff, _store_backoff, lambda first, longest: (first / 1000, longest / 1000)
+)
+COUNT: Final = Kind("N", partial(parse_whole, least=0), _store_count)
+POSITIVE: Final = Kind("N", partial(parse_whole, least=1), positive)
+ATTEMPTS: Final = replace(POSITIVE, load=lambda count: count or None, stored_none=0)
+SIZE: Final = Kind("SIZE", parse_size, lambda name, size: positive(name, size_bytes(name, size), 1 << 62))
+RATE: Final = Kind("N/s|N/m|N/h", str, _store_rate, lambda rate: rate or None, stored_none="")
+QUEUE: Final = Kind("QUEUE", _parse_queue, _store_queue, lambda name: name or None, stored_none="")
+TAGS: Final = Kind("TAG,...", lambda text: [tag.strip() for tag in text.split(",")], _store_tags, tuple, stored_none=())
+SWITCH: Final = Kind("", _parse_switch, _store_switch, choices=("false", "true"))
+OVERFLOW: Final = Kind(
+    "",
+    str,
+    lambda name, overflow: require_one_of(name, overflow, _OVERFLOWS) == "drop-head",
+    lambda drops_head: "drop-head" if drops_head else "reject",
+    choices=_OVERFLOWS,
+)
+
+SETTINGS: Final = (
+    Setting(
+        name="lease",
+        fields=("lease_ms",),
+        kind=DURATION,
+        default="30s",
+        help="how long a silent worker keeps its jobs (default 30s)",
+        label="Lease (not for AMQP or MQTT)",
+        prompt="Lease",
+    ),
+    Setting(
+        name="max_attempts",
+        fields=("max_attempts",),
+        kind=ATTEMPTS,
+        allows_none=True,
+        default="8",
+        help="deliveries before a message is dead-lettered (default 8)",
+        label="Attempts",
+    ),
+    Setting(
+        name="backoff",
+        fields=("backoff_min_ms", "backoff_max_ms"),
+        kind=BACKOFF,
+        default="1s,10m",
+        help="wait after a failure, doubling up to LONGEST (default 1s,10m)",
+        label="Backoff (not for AMQP or MQTT)",
+        prompt="Backoff: first, longest",
+    ),
+    Setting(
+        name="dead_letters",
+        fields=("dead_letters",),
+        kind=QUEUE,
+        allows_none=True,
+        default="NAME.dead",
+        help="where dead letters go; none drops them (default NAME.dead)",
+        label="Dead letters",
+        prompt="Dead-letter queue",
+    ),
+    Setting(
+        name="ttl",
+        fields=("ttl_ms",),
+        kind=PERIOD,
+        allows_none=True,
+        help="dead-letter messages that have waited this long",
+        label="Time to live",
+    ),
+    Setting(
+        name="max_length",
+        fields=("max_length",),
+        kind=POSITIVE,
+        allows_none=True,
+        help="how many messages may wait in each partition",
+        label="Maximum length",
+    ),
+    Setting(
+        name="max_bytes",
+        fields=("max_bytes",),
+        kind=SIZE,
+        allows_none=True,
+        help="how large their values may be together",
+        label="Maximum size",
+    ),
+    Setting(
+        name="overflow",
+        fields=("drop_head",),
+        kind=OVERFLOW,
+        default="reject",
+        help="at a limit: fail the send (default), or dead-letter the oldest",
+        label="Overflow",
+        prompt="When full",
+    ),
+    Setting(
+        name="tags",
+        fields=("tags",),
+        kind=TAGS,
+        allows_none=True,
+        help="only records with one of these tags; waiting messages with other tags are skipped",
+        label="Tags",
+        prompt="If attached: only these tags, separated by commas",
+        needs="attached",
+    ),
+    Setting(
+        name="rate",
+        fields=("rate",),
+        kind=RATE,
+        allows_none=True,
+        help="the most deliveries to all workers together",
+        label="Rate",
+        prompt="Rate, such as 10/s",
+    ),
+    Setting(
+        name="max_running",
+        fields=("max_running",),
+        kind=COUNT,
+        allows_none=True,
+        help="the most jobs that all workers together hold; 0 pauses",
+        label="Maximum running",
+        prompt="Maximum running; 0 pauses",
+    ),
+    Setting(
+        name="coalesce",
+        fields=("coalesce",),
+        kind=SWITCH,
+        default="false",
+        help="if ordered by key: an ack also settles the key's messages that arrived before that delivery",
+        label="Coalesces",
+        prompt="If ordered by key: coalesce its messages",
+        needs="ordered_by",
+    ),
+)
+"""Every setting of `QueueChanges`. The command's flags, and the console's parameters and forms, are made from it."""
+SETTING_NAMES: Final = tuple(setting.name for setting in SETTINGS)
 
 
 def to_policy(changes: QueueChanges) -> tuple[pb.QueuePolicy, list[str]]:
     """Return a policy with these settings, and the names of the policy fields they change. Raises InvalidRequest."""
-    if unknown := sorted(changes.keys() - QueueChanges.__annotations__.keys()):
-        raise InvalidRequest(
-            f"{unknown[0]} cannot be altered", hint=f"these can: {', '.join(QueueChanges.__annotations__)}"
-        )
-    fields: dict[str, int | str | list[str] | None] = {**_delivery_limits(changes)}
-    if "lease" in changes:
-        fields["lease_ms"] = _ms("lease", changes["lease"])
-    if "max_attempts" in changes:
-        attempts = changes["max_attempts"]
-        fields["max_attempts"] = 0 if attempts is None else positive("max_attempts", attempts)
-    if "backoff" in changes:
-        backoff = changes["backoff"]
-        bounds: Sequence[Duration] = backoff if isinstance(backoff, tuple | list) else (backoff, backoff)
-        if len(bounds) != 2:
-            raise InvalidRequest(f"backoff={backoff!r} is not possible", hint="give a duration, or (first, longest)")
-        fields["backoff_min_ms"], fields["backoff_max_ms"] = (_ms("backoff", bound) for bound in bounds)
-    if "dead_letters" in changes:
-        target = changes["dead_letters"]
-        fields["dead_letters"] = None if target is True else queue_name(target) if target else ""
-    if "ttl" in changes:
-        fields["ttl_ms"] = None if (ttl := changes["ttl"]) is None else _ms("ttl", period_seconds("ttl", ttl))
-    if "max_length" in changes:
-        fields["max_length"] = None if (length := changes["max_length"]) is None else positive("max_length", length)
-    if "max_bytes" in changes:
-        size = changes["max_bytes"]
-        fields["max_bytes"] = None if size is None else positive("max_bytes", size_bytes("max_bytes", size), 1 << 62)
-    if "overflow" in changes:
-        fields["drop_head"] = require_one_of("overflow", changes["overflow"], ("reject", "drop-head")) == "drop-head"
-    if "tags" in changes:
-        tags = changes["tags"]
-        fields["tags"] = [
-            require_text("tags", tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags or ())
-        ]
+    given: Mapping[str, object] = changes
+    if unknown := sorted(given.keys() - SETTING_NAMES):
+        raise InvalidRequest(f"{unknown[0]} cannot be altered", hint=f"these can: {', '.join(SETTING_NAMES)}")
+    fields: dict[str, Stored] = {}
+    for setting in SETTINGS:
+        if setting.name in given:
+            fields |= setting.store(given[setting.name])
     return pb.QueuePolicy(**fields), list(fields)  # type: ignore[arg-type] # each has the type of its field
 
 
@@ -171,23 +390,12 @@ def info_of(queue: pb.Queue) -> QueueInfo:
         name=queue.name,
         topic=queue.topic,
         attached=not queue.owns_topic,
-        lease=policy.lease_ms / 1000,
-        max_attempts=policy.max_attempts or None,
-        backoff=(policy.backoff_min_ms / 1000, policy.backoff_max_ms / 1000),
-        dead_letters=policy.dead_letters or None,
-        ttl=policy.ttl_ms / 1000 if policy.HasField("ttl_ms") else None,
-        max_length=policy.max_length if policy.HasField("max_length") else None,
-        max_bytes=policy.max_bytes if policy.HasField("max_bytes") else None,
-        overflow="drop-head" if policy.drop_head else "reject",
         priorities=policy.max_priority,
-        tags=tuple(policy.tags),
         ordered_by="key" if policy.ordered_by_key else None,
         follow_retention=policy.follows_retention,
         group=queue.group or None,
-        rate=policy.rate or None,
-        max_running=policy.max_running if policy.HasField("max_running") else None,
-        coalesce=policy.coalesce,
         owner=queue.maker or None,
+        **{setting.name: setting.load(policy) for setting in SETTINGS},
     )
 
 
