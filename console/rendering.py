@@ -14,7 +14,8 @@ from zoneinfo import ZoneInfo
 import jinja2
 
 from quorumlog.common.text import first_few, printable, size
-from quorumlog.core.queues.settings import SETTINGS, SIZE, Setting
+from quorumlog.core.queues.setting_kinds import SIZE
+from quorumlog.core.queues.settings import SETTINGS, Setting
 from quorumlog.proto.names import is_internal
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.tools.diagnosis.folding import folded

@@ -37,7 +37,8 @@ from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.common.queues.backoff import retry_seconds
 from quorumlog.common.text import printable
 from quorumlog.common.units import in_words
-from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, SWITCH, TAGS, QueueChanges, QueueInfo
+from quorumlog.core.queues.setting_kinds import SWITCH, TAGS
+from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, QueueInfo
 from quorumlog.errors import QuorumlogError, UnknownQueue
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import EARLIEST_LOCAL

@@ -18,7 +18,13 @@ from quorumlog.aio.queueing.redrive import Redrive, find_dead_letters
 from quorumlog.aio.queueing.scan import Match, OnProgress, Scan
 from quorumlog.aio.queueing.search import search
 from quorumlog.aio.queueing.selection import Selection
-from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
+from quorumlog.core.arguments import (
+    require_one_of,
+    require_positive,
+    require_queue_name,
+    require_text,
+    require_whole_number,
+)
 from quorumlog.core.consumer.cursor import Start
 from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.core.existing import (
@@ -29,16 +35,14 @@ from quorumlog.core.existing import (
     log_raised,
     settings_to_raise,
 )
+from quorumlog.core.queues.setting_kinds import Backoff
 from quorumlog.core.queues.settings import (
-    Backoff,
     Overflow,
     QueueChanges,
     QueueDescription,
     QueueInfo,
     description_of,
     info_of,
-    positive,
-    queue_name,
     to_policy,
 )
 from quorumlog.core.refusals import needing
@@ -173,11 +177,11 @@ class Queues:
         policy.ordered_by_key = ordered_by is not None and bool(require_one_of("ordered_by", ordered_by, ("key",)))
         policy.follows_retention = bool(follow_retention)
         request = pb.CreateQueueRequest(
-            name=queue_name(name),
+            name=require_queue_name(name),
             policy=policy,
             topic="" if topic is None else require_text("topic", topic, "give its name"),
-            partitions=0 if partitions is None else positive("partitions", partitions),
-            replicas=0 if replicas is None else positive("replicas", replicas),
+            partitions=0 if partitions is None else require_positive("partitions", partitions),
+            replicas=0 if replicas is None else require_positive("replicas", replicas),
             configs=_written(configs),
         )
         position: Start | Literal["earliest-local"] = (
@@ -215,7 +219,7 @@ class Queues:
         self, name: str, changes: QueueChanges, expected: pb.QueuePolicy | None, deadline: Deadline
     ) -> QueueInfo:
         policy, fields = to_policy(changes)
-        request = pb.AlterQueueRequest(name=queue_name(name), policy=policy, fields=fields, expected=expected)
+        request = pb.AlterQueueRequest(name=require_queue_name(name), policy=policy, fields=fields, expected=expected)
         answer = await self._cluster.ask_cluster_leader(
             lambda to, t: to.queues.AlterQueue(request, timeout=t), deadline.left()
         )
@@ -228,7 +232,7 @@ class Queues:
         """Delete a queue with its messages. Its dead-letter queue stays, and so does a topic it was attached to."""
         deadline = _deadline(timeout)
         with needing("delete"):
-            (queue,) = await list_queues(self._cluster, queue_name(name), deadline)
+            (queue,) = await list_queues(self._cluster, require_queue_name(name), deadline)
         request = pb.DeleteQueueRequest(name=name, queue_id=queue.queue_id)
         with suppress(UnknownQueue):  # an earlier attempt deleted it
             await self._cluster.ask_cluster_leader(
@@ -267,7 +271,7 @@ class Queues:
                 `decode`: a function that returns a message's value as JSON bytes, or raises ValueError.
                 `decode_key`: the same for the bytes of a key that has a schema id.
         """
-        scan, limit = Scan(match, progress, timeout), positive("limit", limit)
+        scan, limit = Scan(match, progress, timeout), require_positive("limit", limit)
         with needing("read"):
             found = await RemoteQueue.find(self._cluster, name, scan.deadline())
         with scan:
@@ -365,7 +369,7 @@ class Queues:
         """
         if rate is not None and not rate > 0:
             raise InvalidRequest(f"rate={rate!r} is not possible", hint="give messages per second, above 0")
-        deadline, most = _deadline(timeout), math.inf if limit is None else positive("limit", limit)
+        deadline, most = _deadline(timeout), math.inf if limit is None else require_positive("limit", limit)
         topic = "" if to is None else require_text("to", to, "give the name of a topic")
         scan = Scan(match, progress, timeout, long=True)
         scan.filter.refuse_empty()

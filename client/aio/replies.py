@@ -18,7 +18,7 @@ from quorumlog.aio.rpc.channels import Connection, no_answer
 from quorumlog.codecs import Codec, decode_reply_value
 from quorumlog.core.producer.batch import Headers
 from quorumlog.core.queues.job import headers_of
-from quorumlog.core.queues.settings import SECONDS_MAX
+from quorumlog.core.queues.setting_kinds import SECONDS_MAX
 from quorumlog.core.replies import ReplyFuture, reply_header
 from quorumlog.errors import (
     ConnectionFailed,

@@ -17,6 +17,7 @@ from quorumlog.aio.queueing.work_stream import WorkStream
 from quorumlog.aio.replies import Replier
 from quorumlog.aio.telemetry.switch import make_job_tracer
 from quorumlog.codecs import CodecLike, codec_for
+from quorumlog.core.arguments import require_positive, require_queue_name
 from quorumlog.core.handlers import is_failure, log_failed_run
 from quorumlog.core.queues.growth import REVIEW_SECONDS, GrowingPrefetch
 from quorumlog.core.queues.handling import Handling
@@ -24,7 +25,6 @@ from quorumlog.core.queues.job import Job, Start, lease_length_ms
 from quorumlog.core.queues.pace import LoopPace, Pace
 from quorumlog.core.queues.prefetched import KEEP_SECONDS, Prefetched
 from quorumlog.core.queues.session import PREFETCH_MAX
-from quorumlog.core.queues.settings import positive, queue_name
 from quorumlog.core.refusals import needing
 from quorumlog.core.sends import SENDS_POLL_SECONDS, SENDS_SHARE_OF_CLOSE
 from quorumlog.errors import Closed, InvalidRequest, Outcome, QuorumlogError, TimedOut, leaving, unexpected
@@ -55,8 +55,8 @@ class Worker[V = Any, K = Any]:
         lease: Duration | None = None,
     ) -> None:
         self._cluster = cluster
-        self._name = queue_name(queue)
-        self._prefetch = 1 if prefetch is None else positive("prefetch", prefetch, PREFETCH_MAX)
+        self._name = require_queue_name(queue)
+        self._prefetch = 1 if prefetch is None else require_positive("prefetch", prefetch, PREFETCH_MAX)
         self._may_grow = prefetch is None
         self._growth: GrowingPrefetch | None = None
         """Set by `run`, or once a loop has shown that its jobs are short; never if a prefetch was given."""

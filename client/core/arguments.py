@@ -4,7 +4,9 @@ import operator
 from collections.abc import Sequence
 
 from quorumlog.errors import InvalidRequest
+from quorumlog.proto.names import NAME_CHARACTERS_MAX
 
+COUNT_MAX = (1 << 31) - 1
 INT64_MAX = (1 << 63) - 1
 
 
@@ -43,3 +45,17 @@ def require_whole_number(name: str, given: object, most: int = INT64_MAX) -> int
     if not 0 <= number <= most:
         raise InvalidRequest(f"{name}={number} is out of range", hint=f"give at least 0 and at most {most}")
     return int(number)
+
+
+def require_queue_name(name: str) -> str:
+    """Return `name` if it is a string of valid length for a queue name. Otherwise raise InvalidRequest."""
+    if not 0 < len(require_text("queue", name, "give its name")) <= NAME_CHARACTERS_MAX:
+        raise InvalidRequest(f"{name[:40]!r} is not a queue name", hint=f"use 1 to {NAME_CHARACTERS_MAX} characters")
+    return name
+
+
+def require_positive(name: str, given: object, most: int = COUNT_MAX) -> int:
+    """Return `given` if it is a whole number from 1 to `most`. Otherwise raise InvalidRequest."""
+    if not isinstance(given, int) or not 1 <= given <= most:
+        raise InvalidRequest(f"{name}={given!r} is not possible", hint=f"use a whole number from 1 to {most}")
+    return given

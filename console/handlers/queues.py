@@ -33,7 +33,8 @@ from quorumlog.console.figures.queue_rates import Rates
 from quorumlog.console.handlers import amqp, connections
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.losses import check_losses
-from quorumlog.core.queues.settings import COUNT, QUEUE, SETTING_NAMES, SETTINGS, TAGS, QueueChanges, info_of
+from quorumlog.core.queues.setting_kinds import COUNT, QUEUE, TAGS
+from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, info_of
 from quorumlog.errors import Retriable, UnknownTopic
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import NameInvalid, check_name

@@ -41,14 +41,13 @@ from quorumlog.aio.timers import Check, Checker, cancel
 from quorumlog.aio.transactions import Transactions
 from quorumlog.aio.worker import Worker
 from quorumlog.codecs import CodecLike, codec_for
-from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
+from quorumlog.core.arguments import require_one_of, require_positive, require_text, require_whole_number
 from quorumlog.core.consumer.decoding import Deserializer, OnDecodeError
 from quorumlog.core.consumer.fetch_requests import FetchSettings, OnDiverged, Reset
 from quorumlog.core.consumer.positions import Partitions, Where, check_partitions, to_start
 from quorumlog.core.producer.core import DELIVERY_SECONDS, LINGER_SECONDS, ProducerSettings
 from quorumlog.core.producer.send_plan import HeadersLike, headers_for
 from quorumlog.core.producer.serializer import Serializer
-from quorumlog.core.queues.settings import positive
 from quorumlog.core.replies import reply_to
 from quorumlog.errors import InvalidRequest
 from quorumlog.records import DelayedMessage, Record, Reply
@@ -369,7 +368,7 @@ class Client(ClientBase):
         self._check_usable()
         start, scan = Place() if after is None else Place.of(after), Scan(match, progress, timeout)
         with scan:
-            return await search_delayed(self._cluster, topic, start, positive("limit", limit), scan)
+            return await search_delayed(self._cluster, topic, start, require_positive("limit", limit), scan)
 
     async def cancel(self, handle: str, *, timeout: Timeout = DEFAULT_TIMEOUT) -> bool:
         """Cancel a delayed message. True: it will never be delivered. False: too late.

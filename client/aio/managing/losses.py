@@ -10,7 +10,8 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.managing.amqp import policy_request
 from quorumlog.aio.managing.groups import ask_coordinator
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.queues.settings import QueueChanges, queue_name, to_policy
+from quorumlog.core.arguments import require_queue_name
+from quorumlog.core.queues.settings import QueueChanges, to_policy
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 
@@ -49,16 +50,16 @@ def delete_records(topic: str, before: Mapping[int, int]) -> Call:
 
 
 def delete_queue(name: str) -> Call:
-    return Call(delete_queue=pb.DeleteQueueRequest(name=queue_name(name)))
+    return Call(delete_queue=pb.DeleteQueueRequest(name=require_queue_name(name)))
 
 
 def alter_queue(name: str, changes: QueueChanges) -> Call:
     policy, fields = to_policy(changes)
-    return Call(alter_queue=pb.AlterQueueRequest(name=queue_name(name), policy=policy, fields=fields))
+    return Call(alter_queue=pb.AlterQueueRequest(name=require_queue_name(name), policy=policy, fields=fields))
 
 
 def purge_queue(name: str, *, retrying: bool, delayed: bool) -> Call:
-    return Call(purge_queue=Call.Purge(queue=queue_name(name), retrying=retrying or delayed, delayed=delayed))
+    return Call(purge_queue=Call.Purge(queue=require_queue_name(name), retrying=retrying or delayed, delayed=delayed))
 
 
 def delete_group(group: str, topic: str | None = None) -> Call:

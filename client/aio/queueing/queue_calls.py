@@ -7,7 +7,7 @@ from typing import Self
 
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Call, Cluster, Deadline
 from quorumlog.aio.rpc.channels import Connection
-from quorumlog.core.queues.settings import queue_name
+from quorumlog.core.arguments import require_queue_name
 from quorumlog.proto import client_pb2 as pb
 
 
@@ -31,7 +31,7 @@ class RemoteQueue:
     @classmethod
     async def find(cls, cluster: Cluster, name: str, deadline: Deadline) -> Self:
         """Look a queue up. Raises UnknownQueue."""
-        (queue,) = await list_queues(cluster, queue_name(name), deadline)
+        (queue,) = await list_queues(cluster, require_queue_name(name), deadline)
         return cls(cluster, queue, len((await cluster.topic(queue.topic, deadline.left())).leaders))
 
     def source(self, partition: int) -> pb.QueuePartition:

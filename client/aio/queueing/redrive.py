@@ -6,8 +6,8 @@ import math
 from quorumlog.aio.cluster import ATTEMPT_SECONDS, Cluster, Deadline
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.scan import OnProgress
+from quorumlog.core.arguments import COUNT_MAX
 from quorumlog.core.consumer.positions import PARTITION_MAX
-from quorumlog.core.queues.settings import COUNT_MAX
 from quorumlog.errors import InvalidRequest, NotAuthorized, QuorumlogError, from_wire
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import RECORD_ERRORS

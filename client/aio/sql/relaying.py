@@ -20,8 +20,8 @@ from quorumlog.aio.sql.sent import keep_ms_of, require_sent
 from quorumlog.aio.sql.store import LEASE_SECONDS, Batch, Lease, LeaseTaken, Store
 from quorumlog.aio.telemetry.switch import outbox_gauges
 from quorumlog.common.text import printable
+from quorumlog.core.arguments import require_positive
 from quorumlog.core.producer.timing import valid_name
-from quorumlog.core.queues.settings import positive
 from quorumlog.errors import Fenced, InvalidRequest, QuorumlogError
 from quorumlog.util.backoff import full_jitter
 from quorumlog.util.clock import monotonic
@@ -72,7 +72,7 @@ class Relay:
         self._connect = connect
         self._in_loop = in_loop
         self._name = valid_name("relay", name)
-        self._batch_size = self._batch_size_max = positive("batch_size", batch_size, BATCH_SIZE_MAX)
+        self._batch_size = self._batch_size_max = require_positive("batch_size", batch_size, BATCH_SIZE_MAX)
         self._until_idle = until_idle
         self._keep_ms = keep_ms_of(keep_sent)
         self._blocking = stop is not None

@@ -8,12 +8,12 @@ from pathlib import PurePath
 from typing import Any
 
 from quorumlog.codecs import CodecLike, codec_for
+from quorumlog.core.arguments import require_positive
 from quorumlog.core.handlers import HANDLED, check_handler, check_result
 from quorumlog.core.producer.serializer import encode_with
 from quorumlog.core.queues.job import Job, Reject
 from quorumlog.core.queues.pace import Pace
 from quorumlog.core.queues.session import PREFETCH_MAX
-from quorumlog.core.queues.settings import positive
 from quorumlog.core.replies import reply_to
 from quorumlog.errors import InvalidRequest, RecordTooLarge, RegistryUnavailable
 from quorumlog.proto.queue_headers import DEAD_ERROR_BYTES_MAX
@@ -31,7 +31,7 @@ class Handling:
     ) -> None:
         check_handler(handler)
         self.handler = handler
-        self.concurrency = positive("concurrency", concurrency, PREFETCH_MAX)
+        self.concurrency = require_positive("concurrency", concurrency, PREFETCH_MAX)
         self.time_limit = limit("time_limit", time_limit)
         if self.time_limit == 0:
             raise InvalidRequest("time_limit=0 would fail every job", hint="leave it out for no limit")

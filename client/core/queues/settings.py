@@ -1,25 +1,17 @@
 """Queue settings and descriptions as Python programs see them, and their conversion to and from the wire."""
 
-import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
-from functools import partial
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from typing import Any, Final, Literal, TypedDict, cast
 
-from quorumlog.common.numbers import parse_positive_duration, parse_positive_period, parse_whole
-from quorumlog.common.queues.rates import RATE_FORM, per_second
-from quorumlog.common.units import parse_size
-from quorumlog.core.arguments import require_one_of, require_text, require_whole_number
+from quorumlog.core.queues import setting_kinds as kinds
+from quorumlog.core.queues.setting_kinds import Backoff, Kind, Stored
 from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.names import NAME_CHARACTERS_MAX
-from quorumlog.util.durations import Duration, Period, Size, period_seconds, seconds, size_bytes
+from quorumlog.util.durations import Duration, Period, Size
 
 Overflow = Literal["reject", "drop-head"]
-Backoff = Duration | tuple[Duration, Duration]
-COUNT_MAX = (1 << 31) - 1
-SECONDS_MAX = 100 * 365 * 24 * 3600
 
 
 class QueueChanges(TypedDict, total=False):
@@ -94,51 +86,6 @@ class QueueDescription(QueueInfo):
     limited_by: str | None = None
 
 
-def queue_name(name: str) -> str:
-    """Return `name` if it is a string of valid length for a queue name. Otherwise raise InvalidRequest."""
-    if not 0 < len(require_text("queue", name, "give its name")) <= NAME_CHARACTERS_MAX:
-        raise InvalidRequest(f"{name[:40]!r} is not a queue name", hint=f"use 1 to {NAME_CHARACTERS_MAX} characters")
-    return name
-
-
-def positive(name: str, given: object, most: int = COUNT_MAX) -> int:
-    """Return `given` if it is a whole number from 1 to `most`. Otherwise raise InvalidRequest."""
-    if not isinstance(given, int) or not 1 <= given <= most:
-        raise InvalidRequest(f"{name}={given!r} is not possible", hint=f"use a whole number from 1 to {most}")
-    return given
-
-
-def _ms(name: str, given: Duration | None) -> int:
-    if given is None:
-        raise InvalidRequest(f"{name}=None is not possible", hint="give a duration, or leave it out for the default")
-    if (value := seconds(name, given)) > SECONDS_MAX:
-        raise InvalidRequest(f"{name}={given!r} is too long", hint="give a shorter time")
-    return math.ceil(round(value * 1000, 6))
-
-
-type Stored = int | str | Sequence[str] | None
-"""The value of a field of `QueuePolicy`. None leaves the field unset."""
-
-
-@dataclass(frozen=True, slots=True)
-class Kind:
-    """How a setting's value is written as text, checked and stored."""
-
-    form: str
-    """The text's form, for help, such as "DURATION"."""
-    parse: Callable[[str], object]
-    """Turns text into the value that programs pass. Raises ValueError with a message for the user."""
-    store: Callable[[str, Any], Any]
-    """Takes the setting's name and such a value. Returns a `Stored`, or a tuple with one for each of several fields.
-    Raises InvalidRequest."""
-    load: Callable[..., object] = lambda stored: stored
-    """Takes what the fields hold, and returns the value as a `QueueInfo` has it."""
-    stored_none: Stored = None
-    """What is stored for None, where the setting allows that."""
-    choices: tuple[str, ...] = ()
-    """All valid texts, if there are only a few."""
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setting:
     """A row of `SETTINGS`."""
@@ -178,90 +125,11 @@ class Setting:
         return self.kind.load(*(getattr(policy, name) for name in self.fields))
 
 
-def _parse_backoff(text: str) -> tuple[str, str]:
-    first, _, longest = text.partition(",")
-    return first, longest or first
-
-
-def _store_backoff(name: str, backoff: Backoff) -> tuple[int, int]:
-    bounds: Sequence[Duration] = backoff if isinstance(backoff, tuple | list) else (backoff, backoff)
-    if len(bounds) != 2:
-        raise InvalidRequest(f"{name}={backoff!r} is not possible", hint="give a duration, or (first, longest)")
-    return _ms(name, bounds[0]), _ms(name, bounds[1])
-
-
-def _parse_queue(text: str) -> str:
-    if not text:  # as from a variable that is not set
-        raise ValueError("the name is empty: write none to drop dead letters")
-    return text
-
-
-def _store_queue(_: str, target: str | bool) -> str | None:
-    if target is True:  # the node chooses the name
-        return None
-    return queue_name(target) if target else ""
-
-
-def _store_count(name: str, count: int) -> int:
-    if isinstance(count, bool):
-        raise InvalidRequest(f"{name}={count} is not possible", hint="use a number: 0 pauses, None is unlimited")
-    return require_whole_number(name, count, COUNT_MAX)
-
-
-def _store_rate(name: str, rate: str) -> str:
-    if not per_second(rate):
-        raise InvalidRequest(
-            f"{name}={rate!r} is not possible", hint=f"use {RATE_FORM}; to pause, set max_running to 0"
-        )
-    return rate
-
-
-def _parse_switch(text: str) -> bool:
-    if text.lower() not in ("true", "false", "none"):
-        raise ValueError(f"{text!r} is neither true nor false")
-    return text.lower() == "true"
-
-
-def _store_switch(name: str, is_on: bool | None) -> bool:
-    if is_on not in (True, False, None):
-        raise InvalidRequest(f"{name}={is_on!r} is not possible", hint="use True or False")
-    return bool(is_on)
-
-
-def _store_tags(name: str, tags: Sequence[str]) -> list[str]:
-    return [require_text(name, tag, "give strings") for tag in ([tags] if isinstance(tags, str) else tags or ())]
-
-
-_OVERFLOWS: Final = ("reject", "drop-head")
-
-DURATION: Final = Kind("DURATION", parse_positive_duration, _ms, lambda ms: ms / 1000)
-PERIOD: Final = Kind(
-    "PERIOD", parse_positive_period, lambda name, period: _ms(name, period_seconds(name, period)), DURATION.load
-)
-BACKOFF: Final = Kind(
-    "FIRST[,LONGEST]", _parse_backoff, _store_backoff, lambda first, longest: (first / 1000, longest / 1000)
-)
-COUNT: Final = Kind("N", partial(parse_whole, least=0), _store_count)
-POSITIVE: Final = Kind("N", partial(parse_whole, least=1), positive)
-ATTEMPTS: Final = replace(POSITIVE, load=lambda count: count or None, stored_none=0)
-SIZE: Final = Kind("SIZE", parse_size, lambda name, size: positive(name, size_bytes(name, size), 1 << 62))
-RATE: Final = Kind("N/s|N/m|N/h", str, _store_rate, lambda rate: rate or None, stored_none="")
-QUEUE: Final = Kind("QUEUE", _parse_queue, _store_queue, lambda name: name or None, stored_none="")
-TAGS: Final = Kind("TAG,...", lambda text: [tag.strip() for tag in text.split(",")], _store_tags, tuple, stored_none=())
-SWITCH: Final = Kind("", _parse_switch, _store_switch, choices=("false", "true"))
-OVERFLOW: Final = Kind(
-    "",
-    str,
-    lambda name, overflow: require_one_of(name, overflow, _OVERFLOWS) == "drop-head",
-    lambda drops_head: "drop-head" if drops_head else "reject",
-    choices=_OVERFLOWS,
-)
-
 SETTINGS: Final = (
     Setting(
         name="lease",
         fields=("lease_ms",),
-        kind=DURATION,
+        kind=kinds.DURATION,
         default="30s",
         help="how long a silent worker keeps its jobs (default 30s)",
         label="Lease (not for AMQP or MQTT)",
@@ -270,7 +138,7 @@ SETTINGS: Final = (
     Setting(
         name="max_attempts",
         fields=("max_attempts",),
-        kind=ATTEMPTS,
+        kind=kinds.ATTEMPTS,
         allows_none=True,
         default="8",
         help="deliveries before a message is dead-lettered (default 8)",
@@ -279,7 +147,7 @@ SETTINGS: Final = (
     Setting(
         name="backoff",
         fields=("backoff_min_ms", "backoff_max_ms"),
-        kind=BACKOFF,
+        kind=kinds.BACKOFF,
         default="1s,10m",
         help="wait after a failure, doubling up to LONGEST (default 1s,10m)",
         label="Backoff (not for AMQP or MQTT)",
@@ -288,7 +156,7 @@ SETTINGS: Final = (
     Setting(
         name="dead_letters",
         fields=("dead_letters",),
-        kind=QUEUE,
+        kind=kinds.QUEUE,
         allows_none=True,
         default="NAME.dead",
         help="where dead letters go; none drops them (default NAME.dead)",
@@ -298,7 +166,7 @@ SETTINGS: Final = (
     Setting(
         name="ttl",
         fields=("ttl_ms",),
-        kind=PERIOD,
+        kind=kinds.PERIOD,
         allows_none=True,
         help="dead-letter messages that have waited this long",
         label="Time to live",
@@ -306,7 +174,7 @@ SETTINGS: Final = (
     Setting(
         name="max_length",
         fields=("max_length",),
-        kind=POSITIVE,
+        kind=kinds.POSITIVE,
         allows_none=True,
         help="how many messages may wait in each partition",
         label="Maximum length",
@@ -314,7 +182,7 @@ SETTINGS: Final = (
     Setting(
         name="max_bytes",
         fields=("max_bytes",),
-        kind=SIZE,
+        kind=kinds.SIZE,
         allows_none=True,
         help="how large their values may be together",
         label="Maximum size",
@@ -322,7 +190,7 @@ SETTINGS: Final = (
     Setting(
         name="overflow",
         fields=("drop_head",),
-        kind=OVERFLOW,
+        kind=kinds.OVERFLOW,
         default="reject",
         help="at a limit: fail the send (default), or dead-letter the oldest",
         label="Overflow",
@@ -331,7 +199,7 @@ SETTINGS: Final = (
     Setting(
         name="tags",
         fields=("tags",),
-        kind=TAGS,
+        kind=kinds.TAGS,
         allows_none=True,
         help="only records with one of these tags; waiting messages with other tags are skipped",
         label="Tags",
@@ -341,7 +209,7 @@ SETTINGS: Final = (
     Setting(
         name="rate",
         fields=("rate",),
-        kind=RATE,
+        kind=kinds.RATE,
         allows_none=True,
         help="the most deliveries to all workers together",
         label="Rate",
@@ -350,7 +218,7 @@ SETTINGS: Final = (
     Setting(
         name="max_running",
         fields=("max_running",),
-        kind=COUNT,
+        kind=kinds.COUNT,
         allows_none=True,
         help="the most jobs that all workers together hold; 0 pauses",
         label="Maximum running",
@@ -359,7 +227,7 @@ SETTINGS: Final = (
     Setting(
         name="coalesce",
         fields=("coalesce",),
-        kind=SWITCH,
+        kind=kinds.SWITCH,
         default="false",
         help="if ordered by key: an ack also settles the key's messages that arrived before that delivery",
         label="Coalesces",

@@ -10,7 +10,8 @@ from typing import get_args
 import pytest
 
 from quorumlog.aio.queues import Queues
-from quorumlog.core.queues.settings import QUEUE, SETTING_NAMES, SETTINGS, QueueChanges, QueueInfo, to_policy
+from quorumlog.core.queues.setting_kinds import QUEUE
+from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, QueueInfo, to_policy
 from quorumlog.proto import client_pb2 as pb
 
 FIXED_AT_CREATION = {"max_priority", "ordered_by_key", "quorum_priorities", "follows_retention"}
