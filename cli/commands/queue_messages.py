@@ -7,11 +7,12 @@ from typing import Any
 
 from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.managing import losses
-from quorumlog.aio.queueing.names import find_target, is_work_queue, stored_as
+from quorumlog.aio.queueing.names import is_work_queue, stored_as
 from quorumlog.cli.arguments import ClientCommand, positive, whole
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.filters import add_filter, filter_parts, reader_of, searching
 from quorumlog.cli.losses import add_dry_run, check_losses, report_losses
+from quorumlog.cli.operating import wait_for
 from quorumlog.cli.output import Cell, note, print_json, print_table
 from quorumlog.cli.queue_names import look_up
 from quorumlog.common.text import printable
@@ -20,6 +21,7 @@ from quorumlog.records import MessageState, Record
 from quorumlog.sync import Client
 from quorumlog.tools.forms.records import record_fields, state_fields
 from quorumlog.tools.forms.text import counted, shortened, to_json
+from quorumlog.tools.operations.queue_names import target_named
 
 
 def add_message_commands(add: Callable[[str, ClientCommand, str], argparse.ArgumentParser]) -> None:
@@ -162,9 +164,9 @@ def _purge(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _redrive(client: Client, arguments: argparse.Namespace) -> None:
-    selection, queue, to = _selection(arguments), look_up(client, arguments.name, arguments), arguments.to
-    if queue is not None and not queue.dead_letters:  # it holds the letters of a dead-letter exchange
-        to = _target(client, queue, arguments)
+    selection = _selection(arguments)
+    queue = look_up(client, arguments.name, arguments)
+    to = _target(client, queue, arguments, is_holder=queue is not None and not queue.dead_letters)
     with searching(arguments) as search:
         name = stored_as(queue, arguments.name)
         count = client.queues.redrive(name, limit=arguments.limit, rate=arguments.rate, to=to, **selection, **search)
@@ -173,9 +175,12 @@ def _redrive(client: Client, arguments: argparse.Namespace) -> None:
     _report_change(arguments, {"redriven": count}, text, [])
 
 
-def _target(client: Client, queue: QueueActivity | None, arguments: argparse.Namespace) -> str | None:
-    session = client._session
-    return session.call(find_target(session.client.activity, queue, arguments.to, arguments.timeout), None)
+def _target(
+    client: Client, queue: QueueActivity | None, arguments: argparse.Namespace, *, is_holder: bool
+) -> str | None:
+    if not arguments.to:
+        return None
+    return wait_for(client, target_named, queue, arguments.to, arguments.timeout, is_holder=is_holder)
 
 
 def _retry_dead_letter(client: Client, arguments: argparse.Namespace) -> None:
@@ -184,7 +189,7 @@ def _retry_dead_letter(client: Client, arguments: argparse.Namespace) -> None:
         stored_as(queue, arguments.name),
         arguments.offset,
         partition=arguments.partition,
-        to=_target(client, queue, arguments),
+        to=_target(client, queue, arguments, is_holder=True),
         dry_run=arguments.dry_run,
         timeout=arguments.timeout,
     )

@@ -7,7 +7,7 @@ from typing import Final
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
 from quorumlog.aio.queueing.erasure import erasure_notice
-from quorumlog.aio.queueing.names import find_target, is_work_queue, stored_as
+from quorumlog.aio.queueing.names import is_work_queue, stored_as
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.redrive import Redrive, find_dead_letters
 from quorumlog.aio.queueing.scan import Scan
@@ -18,11 +18,12 @@ from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_numbe
 from quorumlog.console.counted import Counted
 from quorumlog.console.errors import HttpError, invalid, not_found
 from quorumlog.console.handlers.losses import check_losses
-from quorumlog.console.handlers.queues import find, topic_named
+from quorumlog.console.handlers.queues import find
 from quorumlog.console.queue_walk import QueueWalk
 from quorumlog.console.viewing import View
 from quorumlog.core.filters import PARTS
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.operations.queue_names import target_named
 
 _SEARCH: Final = (*PARTS, "error", "error_text")
 _SELECTING: Final = (*_SEARCH, "died_in", "selection")
@@ -37,13 +38,13 @@ async def redrive(account: Account, arguments: Arguments, name: str) -> Json:
     queue = await find(account, arguments, name)
     name = stored_as(queue, name)
     died_in = arguments.text("died_in", "")
-    if to.strip() and not died_in:
-        to = await topic_named(account, to, queue.vhost if queue and queue.vhost != "/" and to[0] != "/" else None)
+    if to:
+        is_holder = bool(died_in) or (queue is not None and not queue.dead_letters)
+        to = await target_named(account.client, queue, to, TIMEOUT, is_holder=is_holder)
     deadline = Deadline(TIMEOUT)
     if not (selects or arguments.flag("dry_run")):
         return {"redriven": await account.client.queues.redrive(name, limit=limit, to=to or None, timeout=TIMEOUT)}
     if died_in and to:
-        to = await find_target(account.client.activity, queue, to, TIMEOUT) or to
         dead = await RemoteQueue.find(account.cluster, name, deadline)
     else:
         dead = await find_dead_letters(account.cluster, died_in or name, to, deadline, or_itself=selects and bool(to))
@@ -154,7 +155,8 @@ async def retry_dead_letter(account: Account, arguments: Arguments, name: str) -
     """Move one dead letter out of the queue that holds it."""
     (partition, offset) = _place(arguments)
     queue = await find(account, arguments, name)
-    to = await find_target(account.client.activity, queue, arguments.text("to", "") or None, TIMEOUT)
+    to = arguments.text("to", "") or None
+    to = to and await target_named(account.client, queue, to, TIMEOUT, is_holder=True)
     name = stored_as(queue, name)
     if not await account.client.queues.retry_dead_letter(name, offset, partition=partition, to=to, timeout=TIMEOUT):
         raise _gone(offset)

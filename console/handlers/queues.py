@@ -35,9 +35,8 @@ from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.losses import check_losses
 from quorumlog.core.queues.setting_kinds import COUNT, QUEUE, TAGS
 from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, info_of
-from quorumlog.errors import Retriable, UnknownTopic
+from quorumlog.errors import Retriable
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.proto.names import NameInvalid, check_name
 from quorumlog.util.clock import monotonic, wall_ms
 
 SETTING_PARAMETERS: Final = " ".join(SETTING_NAMES)
@@ -46,15 +45,6 @@ SETTING_PARAMETERS: Final = " ".join(SETTING_NAMES)
 async def find(account: Account, arguments: Arguments, name: str, *, anywhere: bool = False) -> QueueActivity | None:
     """Return the queue that a request names."""
     return await find_queue(account.client.activity, name, arguments.vhost(), TIMEOUT, anywhere=anywhere)
-
-
-async def topic_named(account: Account, name: str, vhost: str | None = None) -> str:
-    """Return the topic that a name in a form stands for. A topic of that name comes before a queue."""
-    if vhost in (None, "/"):
-        with suppress(NameInvalid, UnknownTopic):
-            check_name("topic", name.strip())
-            return (await account.cluster.topic(name.strip(), TIMEOUT)).description.name
-    return stored_as(await find_queue(account.client.activity, name, vhost, TIMEOUT), name)
 
 
 def _rates(account: Account, queue: QueueActivity | None) -> Json:

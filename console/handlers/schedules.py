@@ -18,7 +18,6 @@ from quorumlog.console.errors import HttpError, invalid
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES, record_from, searches
 from quorumlog.console.handlers.operating import guard_of, warnings_json
-from quorumlog.console.handlers.queues import topic_named
 from quorumlog.console.handlers.topics import queues_by_topic
 from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
@@ -30,6 +29,7 @@ from quorumlog.tools.diagnosis.partitions import Partition
 from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
 from quorumlog.tools.forms.text import as_text, shortened
 from quorumlog.tools.operations.action import Guard, Result
+from quorumlog.tools.operations.queue_names import topic_named
 from quorumlog.tools.operations.schedules import (
     NewSchedule,
     StoredSchedule,
@@ -120,7 +120,7 @@ async def put(account: Account, arguments: Arguments) -> Json:
     record = record_from(arguments)
     guard = guard_of(arguments)
     name = arguments.text("name").strip()
-    topic = await topic_named(account, arguments.text("topic"), arguments.vhost())
+    topic = await topic_named(account.client, arguments.text("topic"), arguments.vhost(), TIMEOUT)
     if arguments.flag("only_new") and (await find_schedule(account.client, guard, name, topic)).value:
         raise HttpError(
             409, "SCHEDULE_EXISTS", f"there is a schedule {name!r} already", "edit it, or choose another name"

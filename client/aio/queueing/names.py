@@ -38,25 +38,14 @@ async def find_queue(
     if found:
         return found[0]
     if vhost is not None:
-        raise _unknown(name, vhost, "see quorumlog queue list")
+        raise unknown_queue(name, vhost, "see quorumlog queue list")
     others = [one for one in await activity.queues(timeout=timeout) if one.name == name]
     if len(others) == 1 and (anywhere or others[0].vhost == "/"):
         return others[0]
     if others:
         hosts = " or ".join(repr(one.vhost) for one in others[:5])
-        raise _unknown(name, "/", f"name its virtual host with --vhost or vhost=: {hosts}")
+        raise unknown_queue(name, "/", f"name its virtual host with --vhost or vhost=: {hosts}")
     return None
-
-
-async def find_target(activity: Activity, holder: QueueActivity | None, to: str | None, timeout: float) -> str | None:
-    """Return the topic for a dead letter of `holder`. `to` is a queue in the same virtual host, or in "/" any topic."""
-    if to is None or holder is None:
-        return to
-    if found := await activity.queues(to, vhost=holder.vhost, timeout=timeout):
-        return stored_as(found[0], to)
-    if holder.vhost != "/" and not any(one.vhost == holder.vhost for one in await activity.queues(to, timeout=timeout)):
-        raise _unknown(to, holder.vhost, "see quorumlog queue list")
-    return to
 
 
 async def with_stored_target(
@@ -64,7 +53,7 @@ async def with_stored_target(
 ) -> dict[str, Any]:
     """Return a queue's settings, in which `dead_letters` may name an AMQP queue of its virtual host.
 
-    Unlike in `find_target`, an unknown name stays, for that queue gets created.
+    An unknown name stays, for that queue gets created.
     """
     target = settings.get("dead_letters")
     if target and isinstance(target, str):
@@ -82,7 +71,8 @@ async def delayed_exchanges(amqp: Amqp, stored: Iterable[str]) -> dict[str, Amqp
     return {}
 
 
-def _unknown(name: str, vhost: str, hint: str) -> UnknownQueue:
+def unknown_queue(name: str, vhost: str, hint: str) -> UnknownQueue:
+    """Return the error for a name that a virtual host lacks."""
     message = f"there is no queue {name[:255]!r} in virtual host {vhost[:255]!r}"
     return UnknownQueue(message, hint=hint, code="UNKNOWN_QUEUE")
 

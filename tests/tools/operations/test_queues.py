@@ -4,6 +4,7 @@ import pytest
 
 from quorumlog.cli.main import main
 from tests.console.web import Http, console_address
+from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -38,3 +39,21 @@ def test_a_ttl_of_zero_is_not_taken_for_no_limit(client, queue_command, http, na
     queue_command("create", name, "--ttl", "0", code=2)
     http("POST /api/queues", {"name": name, "ttl": 0}, 400)
     assert name not in [queue.name for queue in client.queues.list()]
+
+
+def test_dead_letters_go_to_a_queue_of_another_virtual_host(client, queue_command, http, name):
+    client.amqp.create_vhost(name)
+    client.amqp.declare_queue("again", vhost=name)
+    client.queues.create(name)
+    with client.producer() as producer:
+        producer.send_many(name, values=["x"] * 4)
+    with client.worker(name) as worker:
+        for _ in range(4):
+            worker.get(timeout=30).reject()
+    until(lambda: len(client.queues.peek(f"{name}.dead")) == 4, "they are dead")
+    to = f"/{name}/again"
+    queue_command("retry-dead-letter", f"{name}.dead", "0", "--to", to)
+    http(f"POST /api/queues/{name}.dead/retry-dead-letter", {"offset": 1, "to": to})
+    queue_command("redrive", name, "--limit=1", "--to", to)
+    http(f"POST /api/queues/{name}/redrive", {"to": to})
+    assert http(f"GET /api/queues/again?vhost={name}")["ready"] == 4
