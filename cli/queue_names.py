@@ -4,8 +4,8 @@ import argparse
 from contextlib import suppress
 
 from quorumlog.aio.activity.types import QueueActivity
-from quorumlog.aio.admin import DEFAULT_TIMEOUT
 from quorumlog.aio.queueing.names import find_queue, stored_as
+from quorumlog.cli.operating import guard_of, wait_for
 from quorumlog.proto.names import NameInvalid, check_name
 from quorumlog.sync import Client
 
@@ -15,12 +15,10 @@ def add_vhost(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--vhost", help="AMQP virtual host")
 
 
-def look_up(
-    client: Client, name: str, arguments: argparse.Namespace, *, anywhere: bool = False
-) -> QueueActivity | None:
+def look_up(client: Client, name: str, arguments: argparse.Namespace) -> QueueActivity | None:
     """See `find_queue`."""
-    session, timeout = client._session, getattr(arguments, "timeout", DEFAULT_TIMEOUT)
-    return session.call(find_queue(session.client.activity, name, arguments.vhost, timeout, anywhere=anywhere), None)
+    timeout = guard_of(arguments).timeout
+    return wait_for(client, lambda own: find_queue(own.activity, name, arguments.vhost, timeout))
 
 
 def resolve(client: Client, name: str, arguments: argparse.Namespace) -> str:

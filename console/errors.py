@@ -6,6 +6,7 @@ from typing import Final
 
 from quorumlog import errors
 from quorumlog.errors import QuorumlogError
+from quorumlog.tools.operations.counted import CountedElsewhere
 from quorumlog.tools.operations.previews import NotConfirmed, for_forms
 from quorumlog.tools.registry.errors import RegistryError
 
@@ -62,7 +63,7 @@ def status_of(error: QuorumlogError) -> int:
     """Return the HTTP status."""
     if isinstance(error, HttpError | RegistryError):
         return error.status
-    if isinstance(error, NotConfirmed):
+    if isinstance(error, NotConfirmed | CountedElsewhere):
         return 409
     if isinstance(error, errors.AmqpRefused) and error.reply_code == 404:
         return 404

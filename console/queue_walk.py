@@ -24,14 +24,15 @@ _IDS: Final = re.compile(r"\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){3,}\b|\b0x[0-9a-f]{6,}
 class QueueWalk:
     """A cursor is `partition:offset`. A count or download adds `:end`, so that it finishes while the queue grows."""
 
-    def __init__(self, queue: RemoteQueue, view: View, arguments: Arguments, *, counting: bool) -> None:
+    def __init__(self, view: View, arguments: Arguments, *, counting: bool) -> None:
         partition, _, rest = arguments.text("cursor", "0:0").partition(":")
         offset, _, end = rest.partition(":")
         self._partition = whole_number("a cursor's partition", partition)
         self._offset = whole_number("a cursor's offset", offset, 0, OFFSET_MAX)
         self._end = whole_number("a cursor's end", end or 0, 0, OFFSET_MAX)
-        self._queue = queue
-        self._view = view
+        self.more = True
+        """Whether the queue may have further messages."""
+        self.view = view
         self._counting = counting
         self._error = _first_line(arguments.text("error", ""))
         self._died_in = arguments.text("died_in", "")
@@ -40,31 +41,30 @@ class QueueWalk:
         self._scanned = 0
         self._bound_reached = False
 
-    @property
-    def more(self) -> bool:
-        """Whether the queue may have further messages."""
-        return self._partition < self._queue.partitions
-
-    async def matches(self, page_size: int = PAGE_MESSAGES) -> AsyncGenerator[tuple[Record, int | None]]:
+    async def matches(
+        self, queue: RemoteQueue, page_size: int = PAGE_MESSAGES
+    ) -> AsyncGenerator[tuple[Record, int | None]]:
         """Yield matches with the times of their arrival, up to a bound. Another call continues."""
         bound = Deadline(SECONDS_MAX)
         last = self._scanned + RECORDS_MAX
         scanned_bytes = 0
         self._bound_reached = False
+        self.more = self._partition < queue.partitions
         while self.more and not self._bound_reached:
-            peeked = await self._queue.peek(self._partition, self._offset, page_size, Deadline(TIMEOUT))
-            await self._view.prepare(records := records_of(self._queue.queue.topic, self._partition, peeked))
+            peeked = await queue.peek(self._partition, self._offset, page_size, Deadline(TIMEOUT))
+            await self.view.prepare(records := records_of(queue.queue.topic, self._partition, peeked))
             if self._counting:
                 self._end = self._end or peeked.end_offset
             for record, appended_ms in zip(records, peeked.appended_ms, strict=True):
                 self._offset = record.offset + 1
                 self._scanned = self._scanned + 1
-                if self._in_group(record) and self._view.filter.matches(record):
+                if self._in_group(record) and self.view.filter.matches(record):
                     yield record, appended_ms
             if not records or 0 < self._end <= self._offset:
                 self._partition = self._partition + 1
                 self._offset = 0
                 self._end = 0
+                self.more = self._partition < queue.partitions
             scanned_bytes += peeked.ByteSize()
             self._bound_reached = self._scanned >= last or scanned_bytes >= BYTES_MAX or bound.passed
 
@@ -83,7 +83,7 @@ class QueueWalk:
             "more": self.more,
             "scanned": self._scanned,
             "bound_reached": self.more and self._bound_reached,
-            **self._view.unreadable_json(),
+            **self.view.unreadable_json(),
         }
 
 

@@ -2,19 +2,14 @@
 
 import argparse
 from collections import Counter
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
-from functools import partial
 from operator import itemgetter
 from typing import Any, cast
 
-from quorumlog.aio.activity.types import ConsumerInfo, QueueActivity
-from quorumlog.aio.managing import losses
+from quorumlog.aio.activity.types import ConsumerInfo
 from quorumlog.aio.queueing.names import (
     is_work_queue,
-    stored_as,
-    with_stored_target,
 )
 from quorumlog.cli.arguments import (
     ClientCommand,
@@ -29,21 +24,23 @@ from quorumlog.cli.arguments import (
 )
 from quorumlog.cli.commands.queue_messages import add_message_commands, report
 from quorumlog.cli.errors import UsageError
-from quorumlog.cli.losses import add_guard, check_losses, report_losses
-from quorumlog.cli.output import note_unknown, or_unknown, print_json, print_table
+from quorumlog.cli.losses import add_guard, report_losses
+from quorumlog.cli.operating import perform
+from quorumlog.cli.output import or_unknown, print_json, print_table
 from quorumlog.cli.people import labels_of
-from quorumlog.cli.queue_names import add_vhost, look_up
+from quorumlog.cli.queue_names import add_vhost
 from quorumlog.common.mqtt_shares import is_share_queue
 from quorumlog.common.queues.backoff import retry_seconds
 from quorumlog.common.text import printable
 from quorumlog.common.units import in_words
 from quorumlog.core.queues.setting_kinds import SWITCH, TAGS
 from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, QueueInfo
-from quorumlog.errors import QuorumlogError, UnknownQueue
+from quorumlog.errors import QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.names import EARLIEST_LOCAL
 from quorumlog.sync import Client
-from quorumlog.tools.diagnosis.queue_counts import counts_of, counts_of_all
+from quorumlog.tools.operations.queue_counts import describe_queue, list_queues
+from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue
 
 
 def queue(parser: argparse.ArgumentParser) -> None:
@@ -116,13 +113,11 @@ def _add_settings(parser: argparse.ArgumentParser) -> None:
             group.add_argument(flag, type=argument_type(setting.parse), metavar=metavar, help=setting.help)
 
 
-def _settings(arguments: argparse.Namespace) -> dict[str, Any]:
-    return {name: value for name, value in vars(arguments).items() if name in SETTING_NAMES}
-
-
-def _stored(client: Client, queue: QueueActivity | None, settings: dict[str, Any], timeout: float) -> dict[str, Any]:
-    session = client._session
-    return session.call(with_stored_target(session.client.activity, queue, settings, timeout), None)
+def _settings(arguments: argparse.Namespace) -> QueueChanges:
+    settings = {name: value for name, value in vars(arguments).items() if name in SETTING_NAMES}
+    if arguments.tag is not None:
+        settings["tags"] = arguments.tag
+    return cast("QueueChanges", settings)
 
 
 def _start(text: str) -> object:
@@ -134,34 +129,34 @@ def _create(client: Client, arguments: argparse.Namespace) -> None:
     if start != EARLIEST_LOCAL and start.offset is not None:
         raise UsageError("a queue cannot start at an offset", "use --start start, earliest-local, end or @TIME")
     flags = {name: getattr(arguments, name) for name in ("priorities", "ordered_by", "topic")}
-    flags |= {"tags": arguments.tag, "follow_retention": arguments.follow_retention or None}
-    info = client.queues.create(
+    flags |= {"follow_retention": arguments.follow_retention or None}
+    info = perform(
+        client,
+        arguments,
+        create_queue,
         arguments.name,
+        _settings(arguments),
         **{name: value for name, value in flags.items() if value is not None},
         start=start if start == EARLIEST_LOCAL else start.word or start.time,
         partitions=arguments.partitions,
         replicas=arguments.replicas,
         configs=pairs("--config", arguments.config),
         if_not_exists=arguments.if_not_exists,
-        timeout=arguments.timeout,
-        **_stored(client, None, _settings(arguments), arguments.timeout),
-    )
+    ).value
     dead = f"go to {info.dead_letters}" if info.dead_letters else "are dropped"
     report(arguments, asdict(info), f"queue {info.name} reads topic {info.topic}; dead letters {dead}{_expiry(info)}")
 
 
 def _alter(client: Client, arguments: argparse.Namespace) -> None:
-    if not (settings := _settings(arguments) | ({} if arguments.tag is None else {"tags": arguments.tag})):
+    if not (settings := _settings(arguments)):
         raise UsageError("no setting to alter was given", "see quorumlog queue alter --help")
-    queue = look_up(client, arguments.name, arguments)
-    name = stored_as(queue, arguments.name)
-    settings = _stored(client, queue, settings, arguments.timeout)
-    preview = check_losses(client, arguments, losses.alter_queue(name, cast("QueueChanges", settings)))
-    if arguments.dry_run:
-        report_losses(arguments, preview, {"name": name}, f"would alter queue {arguments.name}")
-        return
-    info = client.queues.alter(name, timeout=arguments.timeout, **settings)
-    report(arguments, asdict(info), f"altered queue {arguments.name}{_expiry(info)}")
+    result = perform(client, arguments, alter_queue, arguments.name, arguments.vhost, settings)
+    if (info := result.value.info) is None:
+        report_losses(
+            arguments, result.preview, {"name": result.value.stored_as}, f"would alter queue {arguments.name}"
+        )
+    else:
+        report(arguments, asdict(info), f"altered queue {arguments.name}{_expiry(info)}")
 
 
 def _expiry(info: QueueInfo) -> str:
@@ -196,9 +191,8 @@ def _print_counts(queues: list[dict[str, Any]]) -> None:
 
 
 def _list(client: Client, arguments: argparse.Namespace) -> None:
-    session = client._session
-    queues = session.call(counts_of_all(session.client, arguments.vhost, arguments.timeout), None)
-    note_unknown([entry for one in queues for entry in one["unknown"]])
+    listed = perform(client, arguments, list_queues, arguments.vhost).value
+    queues = [counted.fields | {"unknown": counted.unknown} for counted in listed]
     if arguments.output == "json":
         print_json(sorted(queues, key=itemgetter("name")))
     else:
@@ -206,10 +200,9 @@ def _list(client: Client, arguments: argparse.Namespace) -> None:
 
 
 def _describe(client: Client, arguments: argparse.Namespace) -> None:
-    queue = look_up(client, arguments.name, arguments, anywhere=True)
-    session = client._session
-    found = session.call(counts_of(session.client, queue, arguments.name, arguments.timeout), None)
-    note_unknown(found["unknown"])
+    counted = perform(client, arguments, describe_queue, arguments.name, arguments.vhost).value
+    queue = counted.activity
+    found: dict[str, Any] = counted.fields | {"unknown": counted.unknown}
     found["retry_seconds"] = retry_seconds(found["max_attempts"], found["backoff"]) if found["max_attempts"] else None
     if arguments.output == "json":
         print_json(found)
@@ -272,20 +265,9 @@ def _setting(value: object) -> str:
 
 
 def _delete(client: Client, arguments: argparse.Namespace) -> None:
-    try:
-        if (queue := look_up(client, arguments.name, arguments)) is not None and not is_work_queue(queue):
-            call = losses.delete_amqp_queue(queue.vhost, queue.name)
-            delete: Callable[..., object] = partial(client.amqp.delete_queue, queue.name, vhost=queue.vhost)
-        else:
-            call = losses.delete_queue(stored_as(queue, arguments.name))
-            delete = partial(client.queues.delete, stored_as(queue, arguments.name))
-        preview = check_losses(client, arguments, call)
-        if not arguments.dry_run:
-            delete(timeout=arguments.timeout)
-    except UnknownQueue:
-        if not arguments.if_exists:
-            raise
-        report(arguments, {"deleted": False}, f"queue {arguments.name} does not exist")
-    else:
+    result = perform(client, arguments, delete_queue, arguments.name, arguments.vhost, if_exists=arguments.if_exists)
+    if result.value:
         verb = "would delete" if arguments.dry_run else "deleted"
-        report_losses(arguments, preview, {"deleted": not arguments.dry_run}, f"{verb} queue {arguments.name}")
+        report_losses(arguments, result.preview, {"deleted": not arguments.dry_run}, f"{verb} queue {arguments.name}")
+    else:
+        report(arguments, {"deleted": False}, f"queue {arguments.name} does not exist")

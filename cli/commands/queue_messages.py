@@ -2,26 +2,34 @@
 
 import argparse
 import sys
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, cast
 
-from quorumlog.aio.activity.types import QueueActivity
-from quorumlog.aio.managing import losses
-from quorumlog.aio.queueing.names import is_work_queue, stored_as
+from quorumlog.aio.queueing.scan import Match
 from quorumlog.cli.arguments import ClientCommand, positive, whole
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.filters import add_filter, filter_parts, reader_of, searching
-from quorumlog.cli.losses import add_dry_run, check_losses, report_losses
-from quorumlog.cli.operating import wait_for
+from quorumlog.cli.losses import add_dry_run, report_losses
+from quorumlog.cli.operating import perform
 from quorumlog.cli.output import Cell, note, print_json, print_table
-from quorumlog.cli.queue_names import look_up
 from quorumlog.common.text import printable
 from quorumlog.proto.queue_headers import DEAD_ERROR, DEAD_REASON
 from quorumlog.records import MessageState, Record
+from quorumlog.schemas.reading import Reader
 from quorumlog.sync import Client
 from quorumlog.tools.forms.records import record_fields, state_fields
 from quorumlog.tools.forms.text import counted, shortened, to_json
-from quorumlog.tools.operations.queue_names import target_named
+from quorumlog.tools.operations.previews import Preview
+from quorumlog.tools.operations.queue_messages import (
+    Choice,
+    delete_dead_letter,
+    peek_queue,
+    purge_queue,
+    redrive_queue,
+    retry_dead_letter,
+)
+from quorumlog.tools.operations.queue_steps import Taken
 
 
 def add_message_commands(add: Callable[[str, ClientCommand, str], argparse.ArgumentParser]) -> None:
@@ -60,15 +68,20 @@ def report(arguments: argparse.Namespace, result: object, text: str) -> None:
         print(printable(text))
 
 
-def stored_name(client: Client, arguments: argparse.Namespace, *, anywhere: bool = False) -> str:
-    """Return the name that `client.queues` takes."""
-    return stored_as(look_up(client, arguments.name, arguments, anywhere=anywhere), arguments.name)
+@contextmanager
+def _choosing(
+    arguments: argparse.Namespace, offsets: list[tuple[int, int]] | None = None, reader: Reader | None = None
+) -> Iterator[Choice]:
+    """Give the messages that the flags choose, and show the progress of their search."""
+    with searching(arguments, reader) as search:
+        match = {name: value for name, value in search.items() if name in Match.__annotations__}
+        yield Choice(cast("Match", match), offsets, search["progress"])
 
 
 def _peek(client: Client, arguments: argparse.Namespace) -> None:
-    name = stored_name(client, arguments, anywhere=True)
-    with searching(arguments, reader := reader_of(arguments)) as search:
-        records = client.queues.peek(name, limit=arguments.limit, **search)
+    reader = reader_of(arguments)
+    with _choosing(arguments, reader=reader) as choice:
+        records = perform(client, arguments, peek_queue, arguments.name, arguments.vhost, choice, arguments.limit).value
     if arguments.output == "json":
         lines = (to_json(record_fields(reader.shown(record)) | state_fields(record)) + "\n" for record in records)
         sys.stdout.buffer.write("".join(lines).encode())
@@ -106,111 +119,81 @@ def _cells(record: Record, state: MessageState | None) -> dict[str, Cell]:
     }
 
 
-def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
+def _offsets(arguments: argparse.Namespace) -> list[tuple[int, int]] | None:
     partition, *others = set(arguments.partition or [0])
     if others or (arguments.partition and not arguments.offset):
         raise UsageError("--partition only says where --offset is", "give one partition, and one or more offsets")
-    offsets = arguments.offset and [(partition, offset) for offset in arguments.offset]
-    return {"offsets": offsets, "dry_run": arguments.dry_run}
+    return [(partition, offset) for offset in arguments.offset] if arguments.offset else None
 
 
-def _report_change(arguments: argparse.Namespace, result: dict[str, Any], text: str, notices: list[str]) -> None:
-    if arguments.dry_run:
-        result, text = result | {"dry_run": True}, f"dry run: would have {text}"
-    report(arguments, result | {"notice": notices[0]} if notices else result, text)
-    for notice in notices:
-        note(notice)
+def _report_change(
+    arguments: argparse.Namespace, fields: dict[str, Any], text: str, taken: Taken, preview: Preview | None = None
+) -> None:
+    if taken.notice:
+        fields = fields | {"notice": taken.notice}
+    report_losses(arguments, preview, fields, f"dry run: would have {text}" if arguments.dry_run else text)
+    if taken.notice:
+        note(taken.notice)
 
 
-def _require_found(arguments: argparse.Namespace, count: int) -> None:
-    if arguments.offset and not (count or arguments.dry_run):
+def _require_found(arguments: argparse.Namespace, taken: Taken) -> None:
+    if arguments.offset and not (taken.count or arguments.dry_run):
         hint = "it may be running, or gone; quorumlog queue peek shows partitions, offsets and states"
         raise CommandFailed(f"no such message waits at offset {', '.join(map(str, arguments.offset))}", hint)
 
 
 def _purge(client: Client, arguments: argparse.Namespace) -> None:
-    selection = _selection(arguments)
-    selects = bool(filter_parts(arguments) or arguments.offset)
-    states = {"retrying": arguments.retrying, "delayed": arguments.delayed}
-    queue = look_up(client, arguments.name, arguments)
-    notices: list[str] = []
-    name = None
-    if queue is None or is_work_queue(queue):
-        name = stored_as(queue, arguments.name)
-        with searching(arguments) as search:
-            count = client.queues.purge(name, on_notice=notices.append, **states, **selection, **search)
-    elif selects:
-        hint = "only a durable queue takes a filter or --offset"
-        raise CommandFailed(f"queue {arguments.name!r} is transient or a stream", hint)
-    elif arguments.dry_run:
-        count = queue.ready
-    else:
-        count = client.amqp.purge_queue(queue.name, vhost=queue.vhost, timeout=arguments.timeout)
-    _require_found(arguments, count)
-    text = f"purged {counted(count, 'message')} from {arguments.name}"
-    if name is not None and arguments.dry_run and not selects:
-        preview = check_losses(client, arguments, losses.purge_queue(name, **states))
-        report_losses(arguments, preview, {"purged": count}, f"dry run: would have {text}")
-        return
-    _report_change(arguments, {"purged": count}, text, notices)
-    if name is None or arguments.dry_run or arguments.offset:
-        return
-    left = client.queues.describe(name, timeout=arguments.timeout)
-    see = "for delayed ones add --retrying or --delayed, or see quorumlog delayed and quorumlog cancel"
-    if not selects and (left.leased or left.delayed):
-        note(f"{left.leased} leased and {left.delayed} delayed messages stay; {see}")
-    elif left.leased or (left.delayed and not arguments.delayed):
-        note(f"running and delayed messages stay even if they match; {see}")
+    with _choosing(arguments, _offsets(arguments)) as choice:
+        result = perform(
+            client,
+            arguments,
+            purge_queue,
+            arguments.name,
+            arguments.vhost,
+            choice,
+            retrying=arguments.retrying,
+            delayed=arguments.delayed,
+        )
+    taken = result.value.taken
+    _require_found(arguments, taken)
+    text = f"purged {counted(taken.count, 'message')} from {arguments.name}"
+    _report_change(arguments, {"purged": taken.count}, text, taken, result.preview)
+    if staying := result.value.staying:
+        note(f"{staying}; for delayed ones add --retrying or --delayed, or see quorumlog delayed and quorumlog cancel")
 
 
 def _redrive(client: Client, arguments: argparse.Namespace) -> None:
-    selection = _selection(arguments)
-    queue = look_up(client, arguments.name, arguments)
-    to = _target(client, queue, arguments, is_holder=queue is not None and not queue.dead_letters)
-    with searching(arguments) as search:
-        name = stored_as(queue, arguments.name)
-        count = client.queues.redrive(name, limit=arguments.limit, rate=arguments.rate, to=to, **selection, **search)
-    _require_found(arguments, count)
-    text = f"moved {counted(count, 'dead letter')} to {arguments.to or arguments.name}"
-    _report_change(arguments, {"redriven": count}, text, [])
-
-
-def _target(
-    client: Client, queue: QueueActivity | None, arguments: argparse.Namespace, *, is_holder: bool
-) -> str | None:
-    if not arguments.to:
-        return None
-    return wait_for(client, target_named, queue, arguments.to, arguments.timeout, is_holder=is_holder)
+    with _choosing(arguments, _offsets(arguments)) as choice:
+        taken = perform(
+            client,
+            arguments,
+            redrive_queue,
+            arguments.name,
+            arguments.vhost,
+            choice,
+            to=arguments.to,
+            limit=arguments.limit,
+            rate=arguments.rate,
+        ).value
+    _require_found(arguments, taken)
+    text = f"moved {counted(taken.count, 'dead letter')} to {arguments.to or arguments.name}"
+    _report_change(arguments, {"redriven": taken.count}, text, taken)
 
 
 def _retry_dead_letter(client: Client, arguments: argparse.Namespace) -> None:
-    queue = look_up(client, arguments.name, arguments)
-    done = client.queues.retry_dead_letter(
-        stored_as(queue, arguments.name),
-        arguments.offset,
-        partition=arguments.partition,
-        to=_target(client, queue, arguments, is_holder=True),
-        dry_run=arguments.dry_run,
-        timeout=arguments.timeout,
-    )
-    _report_dead_letter(arguments, "retried", done, [])
+    place = {"partition": arguments.partition, "offset": arguments.offset}
+    result = perform(client, arguments, retry_dead_letter, arguments.name, arguments.vhost, **place, to=arguments.to)
+    _report_dead_letter(arguments, "retried", result.value)
 
 
 def _delete_dead_letter(client: Client, arguments: argparse.Namespace) -> None:
-    notices: list[str] = []
-    done = client.queues.delete_dead_letter(
-        stored_name(client, arguments),
-        arguments.offset,
-        partition=arguments.partition,
-        dry_run=arguments.dry_run,
-        on_notice=notices.append,
-        timeout=arguments.timeout,
-    )
-    _report_dead_letter(arguments, "deleted", done, notices)
+    place = {"partition": arguments.partition, "offset": arguments.offset}
+    result = perform(client, arguments, delete_dead_letter, arguments.name, arguments.vhost, **place)
+    _report_dead_letter(arguments, "deleted", result.value)
 
 
-def _report_dead_letter(arguments: argparse.Namespace, verb: str, done: bool, notices: list[str]) -> None:
+def _report_dead_letter(arguments: argparse.Namespace, verb: str, taken: Taken) -> None:
     what = f"dead letter at offset {arguments.offset} of {arguments.name}"
-    if not done:
+    if not taken.count:
         raise CommandFailed(f"there is no {what}", "name the dead-letter queue; quorumlog queue peek shows its offsets")
-    _report_change(arguments, {verb: True}, f"{verb} the {what}", notices)
+    _report_change(arguments, {verb: True}, f"{verb} the {what}", taken)

@@ -5,42 +5,40 @@ from collections import Counter
 from contextlib import aclosing
 from typing import Final
 
-from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.queueing.names import stored_as
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
-from quorumlog.console.accounts import TIMEOUT, Account
+from quorumlog.console.accounts import Account
 from quorumlog.console.arguments import PAGE_ROWS, Arguments, Json
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers import schedules
 from quorumlog.console.handlers.messages import LIMIT_MAX, RESPONSE_BYTES
-from quorumlog.console.handlers.queues import find
+from quorumlog.console.handlers.operating import guard_of
 from quorumlog.console.queue_walk import QueueWalk, death_of, group_of
 from quorumlog.console.search import size_of
 from quorumlog.console.viewing import View
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable, UnknownQueue
 from quorumlog.tools.forms.records import state_fields
+from quorumlog.tools.operations.queue_messages import OpenedQueue, open_dead_letters, open_queue
 
 GROUPS_MAX: Final = 1000
 _DONE: Final = "end"
 
 
-async def _open(account: Account, arguments: Arguments, name: str) -> RemoteQueue:
-    name = stored_as(await find(account, arguments, name, anywhere=True), name)
-    return await RemoteQueue.find(account.cluster, name, Deadline(TIMEOUT))
+async def _open(account: Account, arguments: Arguments, name: str) -> OpenedQueue:
+    return (await open_queue(account.client, guard_of(arguments), name, arguments.vhost())).value
 
 
 async def peek(account: Account, arguments: Arguments, name: str) -> Json:
     """Return unsettled messages by partition and offset, without leasing them."""
-    return await _peek(account, arguments, await _open(account, arguments, name))
+    return await _peek(account, arguments, (await _open(account, arguments, name)).remote)
 
 
 async def _peek(account: Account, arguments: Arguments, queue: RemoteQueue) -> Json:
     limit = arguments.number("limit", 1, LIMIT_MAX) or PAGE_ROWS
     view = View(account, arguments)
-    walk = QueueWalk(queue, view, arguments, counting=arguments.has("download"))
+    walk = QueueWalk(view, arguments, counting=arguments.has("download"))
     records = []
     room = RESPONSE_BYTES
-    async with aclosing(walk.matches(LIMIT_MAX if walk.selects else limit)) as matches:
+    async with aclosing(walk.matches(queue, LIMIT_MAX if walk.selects else limit)) as matches:
         async for record, appended_ms in matches:
             death = (found := death_of(record, view.truncate)) and found | {"time_ms": appended_ms}
             records.append(view.record_json(record) | state_fields(record) | {"dead": death})
@@ -54,11 +52,11 @@ async def search(account: Account, arguments: Arguments, name: str) -> Json:
     """Return a page each of a queue's messages, its delayed messages and its dead letters."""
     if len(cursors := arguments.text("cursor", ",,").split(",")) != 3:
         raise invalid("the cursor is not valid", "pass it unchanged from the previous response")
-    found = await find(account, arguments, name, anywhere=True)
-    queue = await RemoteQueue.find(account.cluster, stored_as(found, name), Deadline(TIMEOUT))
+    opened = await _open(account, arguments, name)
+    queue = opened.remote
     own = queue.queue
     left_out = []
-    if found and found.amqp and "x-dead-letter-exchange" in found.amqp.arguments:
+    if opened.has_dead_letter_exchange:
         left_out.append("dead letters, which go to an exchange: search the queue that holds them")
     if left_out or not own.policy.dead_letters:
         cursors[2] = _DONE
@@ -73,7 +71,7 @@ async def search(account: Account, arguments: Arguments, name: str) -> Json:
         return _marked(page, queue=own.name, state="delayed")
 
     async def dead() -> Json:
-        holder = await RemoteQueue.find(account.cluster, own.policy.dead_letters, Deadline(TIMEOUT))
+        holder = (await open_dead_letters(account.client, guard_of(arguments), queue)).value
         page = await _peek(account, arguments.changed(cursor=cursors[2], died_in=own.name), holder)
         return _marked(page, queue=holder.queue.name, state="dead")
 
@@ -112,8 +110,9 @@ async def errors(account: Account, arguments: Arguments, name: str) -> Json:
     """Count the matching dead letters that a queue holds by error and origin, the largest group first."""
     view = View(account, arguments)
     counts = Counter[tuple[str, str, bool]]()
-    walk = QueueWalk(await _open(account, arguments, name), view, arguments, counting=True)
-    async for record, _ in walk.matches():
+    opened = await _open(account, arguments, name)
+    walk = QueueWalk(view, arguments, counting=True)
+    async for record, _ in walk.matches(opened.remote):
         if death := death_of(record):
             counts[group_of(death), death["queue"][:255], "amqp" in death] += 1
     groups = [

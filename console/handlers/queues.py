@@ -1,29 +1,17 @@
 """Lists, creates, changes and deletes queues. A name is looked up as in `find_queue`."""
 
-from collections.abc import Collection, Iterable
+from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from typing import Any, Final, cast
 
 from quorumlog.aio.activity.types import QueueActivity
-from quorumlog.aio.admin import LEADERS_SECONDS
-from quorumlog.aio.cluster import Deadline
-from quorumlog.aio.managing import losses
 from quorumlog.aio.managing.people import label_owners
 from quorumlog.aio.queueing.names import (
     EXCHANGES_SECONDS,
-    NO_LEADER_ANSWERS,
-    count_fields,
-    description_fields,
-    find_queue,
-    has_unseen_dead_letters,
-    is_work_queue,
-    name_fields,
-    stored_as,
-    unique_name,
-    with_stored_target,
 )
-from quorumlog.aio.queueing.queue_calls import list_queues
 from quorumlog.aio.queueing.shared_letters import sharers_of
 from quorumlog.common.text import first_few
 from quorumlog.console.accounts import TIMEOUT, Account
@@ -32,19 +20,17 @@ from quorumlog.console.errors import invalid
 from quorumlog.console.figures.queue_rates import Rates
 from quorumlog.console.handlers import amqp, connections
 from quorumlog.console.handlers.editing import Edit
-from quorumlog.console.handlers.losses import check_losses
+from quorumlog.console.handlers.operating import guard_of, preview_json
 from quorumlog.core.queues.setting_kinds import COUNT, QUEUE, TAGS
 from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, info_of
 from quorumlog.errors import Retriable
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.operations.queue_counts import CountedQueue, describe_queue, list_queues
+from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue, read_for_altering
 from quorumlog.util.clock import monotonic, wall_ms
 
 SETTING_PARAMETERS: Final = " ".join(SETTING_NAMES)
-
-
-async def find(account: Account, arguments: Arguments, name: str, *, anywhere: bool = False) -> QueueActivity | None:
-    """Return the queue that a request names."""
-    return await find_queue(account.client.activity, name, arguments.vhost(), TIMEOUT, anywhere=anywhere)
+_COUNTS: Final = ("ready", "leased", "delayed", "dead", "workers", "oldest_age")
 
 
 def _rates(account: Account, queue: QueueActivity | None) -> Json:
@@ -67,42 +53,51 @@ def _features(queue: QueueActivity) -> list[str]:
 
 async def list_all(account: Account, arguments: Arguments) -> Json:
     """Return the queues. Counts are null where they cannot be had, as for a queue without a leader."""
-    queues = {unique_name(one): one for one in await account.rates.sample()}
+    listed = (await list_queues(account.client, guard_of(arguments), watching=account.letters)).value
+    queues = {counted.fields["name"]: counted.activity for counted in listed if counted.activity}
+    account.rates.record(list(queues.values()), monotonic(), wall_ms())
     # As in `top`, a plain dead-letter queue appears as the `dead` count of its source, if it has only one.
-    targets = {one.dead_letters for one in queues.values()} - sharers_of(queues).keys()
-    own_dead = await account.letters.dead_counts(queues)
+    targets = {queue.dead_letters for queue in queues.values()} - sharers_of(queues).keys()
     lost = await _without_dead_letter_exchange(account, queues.values())
     rows = (
         {
-            "name": one.name,
-            "vhost": one.vhost,
-            "queue": name,
-            "stored_as": one.stored_as,
-            "topic": one.topic,
-            **count_fields(one, queues),
-            **({"dead": own_dead[name]} if name in own_dead else {}),
-            "dead_letter_exchange_missing": one.queue_id in lost,
-            **_rates(account, one),
-            "features": _features(one),
-            "policy": one.amqp and one.amqp.policy,
-            "problem": one.problem,
-            "limited_by": one.limited_by,
+            "name": queue.name,
+            "vhost": queue.vhost,
+            "queue": counted.fields["name"],
+            "stored_as": queue.stored_as,
+            "topic": queue.topic,
+            **{count: counted.fields[count] for count in _COUNTS},
+            "dead_letter_exchange_missing": queue.queue_id in lost,
+            **_rates(account, queue),
+            "features": _features(queue),
+            "policy": queue.amqp and queue.amqp.policy,
+            "problem": queue.problem,
+            "limited_by": queue.limited_by,
         }
-        for name, one in queues.items()
-        if arguments.vhost() in (None, one.vhost)
-        and (name not in targets or one.amqp or one.consumers or one.dead_letters)
+        for counted in listed
+        if (queue := counted.activity)
+        and arguments.vhost() in (None, queue.vhost)
+        and (counted.fields["name"] not in targets or queue.amqp or queue.consumers or queue.dead_letters)
     )
     page = arguments.page(rows, "name", "queue", "vhost")
-    vhosts = sorted({"/", *(one.vhost for one in queues.values())})
-    answered = {one.queue_id for one in queues.values() if one.complete}
-    account.monitor.answers.note("queue", answered, (one.queue_id for one in queues.values()), monotonic())
-    return {"queues": page, "vhosts": vhosts, "unknown": _unknown_counts(account, queues.values())}
+    vhosts = sorted({"/", *(queue.vhost for queue in queues.values())})
+    answered = {queue.queue_id for queue in queues.values() if queue.complete}
+    account.monitor.answers.note("queue", answered, (queue.queue_id for queue in queues.values()), monotonic())
+    return {"queues": page, "vhosts": vhosts, "unknown": _unknown(account, listed)}
 
 
-def _unknown_counts(account: Account, queues: Collection[QueueActivity]) -> list[Json]:
-    missing = {one.queue_id: one.name for one in queues if not one.complete}
-    what = f"the counts of {first_few(list(missing.values()))}"
-    return account.monitor.answers.unknown("queue", list(missing), what, NO_LEADER_ANSWERS)
+def _unknown(account: Account, queues: Iterable[CountedQueue]) -> list[Json]:
+    """Return one entry for all queues with the same gap, with the time since their leaders last answered."""
+    names = defaultdict[tuple[str, str], list[str]](list)
+    silent_ids = defaultdict[tuple[str, str], list[int | None]](list)
+    for queue in queues:
+        if (gap := queue.gap) is not None and gap.silent_queue_id is not None:
+            names[gap.what, gap.reason].append(queue.fields["amqp_name"])
+            silent_ids[gap.what, gap.reason].append(gap.silent_queue_id)
+    entries = []
+    for (what, reason), ids in silent_ids.items():
+        entries += account.monitor.answers.unknown("queue", ids, f"{what} of {first_few(names[what, reason])}", reason)
+    return entries
 
 
 async def _without_dead_letter_exchange(account: Account, queues: Iterable[QueueActivity]) -> set[int]:
@@ -120,50 +115,23 @@ async def _without_dead_letter_exchange(account: Account, queues: Iterable[Queue
     return set()
 
 
-async def _shared_dead_letters(account: Account, described: Json) -> Json:
-    """If other queues have the same dead-letter queue: their names, and this one's own count."""
-    if described["dead"]:
-        queues = {unique_name(one): one for one in await account.rates.sample()}
-        name = described["name"]
-        if name in (own_dead := await account.letters.dead_counts(queues)):
-            others = [one for one in sharers_of(queues)[queues[name].dead_letters or ""] if one != name]
-            return {"dead": own_dead[name], "shares_dead_letters_with": others}
-    return {"shares_dead_letters_with": []}
-
-
-async def _description(account: Account, queue: QueueActivity | None, name: str) -> Json:
-    """`queues.describe` waits for the leaders of a queue and of its dead letters. Without them, counts are None."""
-    queues = account.client.queues
-    if queue is None:
-        return asdict(await queues.describe(name, timeout=TIMEOUT)) | {"unknown": []}
-    if queue.complete:
-        account.monitor.answers.note_one("queue", queue.queue_id, monotonic())
-    if not is_work_queue(queue):
-        return description_fields(queue, {}) | {"unknown": _unknown_counts(account, [queue])}
-    name = stored_as(queue, name)
-    holders = await account.client.activity.queues(queue.dead_letters, timeout=TIMEOUT) if queue.dead_letters else []
-    by_name = {unique_name(one): one for one in holders}
-    if not has_unseen_dead_letters(queue, by_name):
-        with suppress(Retriable):
-            return asdict(await queues.describe(name, timeout=LEADERS_SECONDS)) | {"unknown": []}
-    counts = description_fields(queue, by_name)
-    settings = info_of((await list_queues(account.cluster, name, Deadline(TIMEOUT)))[0])
-    return counts | asdict(settings) | {"unknown": _unknown_counts(account, [queue, *holders])}
-
-
 async def describe(account: Account, arguments: Arguments, name: str) -> Json:
     """Return a queue's settings, counts and rates."""
-    queue = await find(account, arguments, name, anywhere=True)
-    if queue is not None:
+    result = await describe_queue(
+        account.client, guard_of(arguments), name, arguments.vhost(), watching=account.letters
+    )
+    counted = result.value
+    if (queue := counted.activity) is not None:
         account.rates.record([queue], monotonic(), wall_ms())
-    result = await _description(account, queue, name)
+        if queue.complete:
+            account.monitor.answers.note_one("queue", queue.queue_id, monotonic())
     return {
-        **result,
-        **name_fields(queue, name),
-        **await _shared_dead_letters(account, result),
+        **counted.fields,
+        "unknown": _unknown(account, [counted]),
+        "shares_dead_letters_with": counted.shares_dead_letters_with,
         "dead_letter_exchange_missing": bool(queue and await _without_dead_letter_exchange(account, [queue])),
         **_rates(account, queue),
-        "consumers": queue.consumers if queue and queue.complete else result["workers"],
+        "consumers": queue.consumers if queue and queue.complete else counted.fields["workers"],
         "features": _features(queue) if queue else [],
         "nodes": queue.nodes if queue else [],
         "keeps_exhausted": queue is not None and queue.keeps_exhausted,
@@ -198,7 +166,7 @@ async def page(account: Account, arguments: Arguments, name: str) -> Json:
     return result
 
 
-def _settings(arguments: Arguments) -> dict[str, Any]:
+def _settings(arguments: Arguments) -> QueueChanges:
     """They are written as on the command line, or as `describe` returns them."""
     settings: dict[str, Any] = {}
     for setting in SETTINGS:
@@ -213,50 +181,45 @@ def _settings(arguments: Arguments) -> dict[str, Any]:
                 settings[setting.name] = setting.parse(arguments.text(setting.name) if setting.kind is TAGS else text)
             except ValueError as error:
                 raise invalid(f"{setting.name}: {error}") from None
-    return settings
+    return cast("QueueChanges", settings)
 
 
 async def create(account: Account, arguments: Arguments) -> Json:
     """Create a work queue."""
-    topic = arguments.text("topic", "").strip() or None
-    queue = await account.client.queues.create(
+    result = await create_queue(
+        account.client,
+        guard_of(arguments),
         arguments.text("name").strip(),
-        topic=topic,
-        start=cast("Any", arguments.choice("start", ("earliest", "earliest-local", "latest"))),
+        _settings(arguments),
+        topic=arguments.text("topic", "").strip() or None,
+        start=arguments.choice("start", ("earliest", "earliest-local", "latest")),
         partitions=arguments.number("partitions", 1),
         priorities=arguments.number("priorities") or 0,
         ordered_by=arguments.given.get("ordered_by") or None,
         follow_retention=arguments.flag("follow_retention"),
-        timeout=TIMEOUT,
-        **await with_stored_target(account.client.activity, None, _settings(arguments), TIMEOUT),
     )
-    return asdict(queue)
+    return asdict(result.value)
 
 
 async def alter(account: Account, arguments: Arguments, name: str) -> Json:
     """Change the settings that are given."""
     if not (settings := _settings(arguments)):
         raise invalid("no setting was changed", f"the settings are: {', '.join(SETTING_NAMES)}")
-    queue = await find(account, arguments, name)
-    name = stored_as(queue, name)
-    changes = cast("QueueChanges", await with_stored_target(account.client.activity, queue, settings, TIMEOUT))
-    if previewed := await check_losses(account, arguments, losses.alter_queue(name, changes)):
-        return {"name": name} | previewed
+    guard = guard_of(arguments)
+    change = partial(alter_queue, account.client, guard, name, arguments.vhost(), settings)
 
     async def read() -> pb.Queue:
-        return (await list_queues(account.cluster, name, Deadline(TIMEOUT)))[0]
+        return (await read_for_altering(account.client, guard, name, arguments.vhost())).value
 
-    async def write(old: pb.Queue) -> Json:
-        return asdict(await account.client.queues._alter(name, changes, old.policy, Deadline(TIMEOUT)))
-
-    return await Edit(arguments, f"queue {name!r}", settings, read, lambda one: asdict(info_of(one))).apply(write)
+    edit = Edit(arguments, f"queue {name!r}", settings, read, lambda queue: asdict(info_of(queue)))
+    result = await (change() if guard.dry_run else edit.apply(lambda old: change(expected=old.policy)))
+    if result.value.info is None:
+        return {"name": result.value.stored_as} | preview_json(guard, result)
+    return asdict(result.value.info)
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:
     """Delete a queue with its messages."""
-    if (queue := await find(account, arguments, name)) is not None and not is_work_queue(queue):
-        if not (previewed := await check_losses(account, arguments, losses.delete_amqp_queue(queue.vhost, queue.name))):
-            await account.client.amqp.delete_queue(queue.name, vhost=queue.vhost, timeout=TIMEOUT)
-    elif not (previewed := await check_losses(account, arguments, losses.delete_queue(stored_as(queue, name)))):
-        await account.client.queues.delete(stored_as(queue, name), timeout=TIMEOUT)
-    return {"deleted": not previewed} | previewed
+    guard = guard_of(arguments)
+    result = await delete_queue(account.client, guard, name, arguments.vhost())
+    return {"deleted": not guard.dry_run} | preview_json(guard, result)

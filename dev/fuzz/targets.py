@@ -26,8 +26,7 @@ from dev.fuzz.units_target import units
 from quorumlog.aio.managing.amqp import AmqpTopology
 from quorumlog.common.amqp.patterns import unsupported_syntax
 from quorumlog.common.text import TextInvalid, decode_text
-from quorumlog.console.counted import Counted
-from quorumlog.console.errors import HttpError
+from quorumlog.errors import InvalidRequest
 from quorumlog.node.amqp.arguments import policy_of, set_queue_arguments
 from quorumlog.node.amqp.dead_letters import dead_letter_record, make_dead_letter
 from quorumlog.node.amqp.errors import AmqpError
@@ -80,6 +79,7 @@ from quorumlog.tools.definitions.planner import make_plan
 from quorumlog.tools.mirror.kafka_batches import committed_batches
 from quorumlog.tools.mirror.properties import login_of, parse_properties
 from quorumlog.tools.mirror.source import Fetched, MirrorError
+from quorumlog.tools.operations.counted import Counted
 
 LIMITS: Final = BatchLimits(1 << 20, 1 << 20, INFLATED_RATIO_MAX)
 BETWEEN_COMMANDS: Final = b"\xfe\xfe"
@@ -353,7 +353,7 @@ def selection(data: bytes) -> None:
     """The console's text for counted offsets is refused, or gives ascending offsets that read back."""
     try:
         counted = Counted.parse(data.decode(errors="replace"), "7", 3)
-    except HttpError:
+    except InvalidRequest:
         return
     assert Counted.parse(str(counted), "7", 3).runs == counted.runs
     for offsets in counted.batches(0, 1000):

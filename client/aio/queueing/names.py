@@ -48,20 +48,6 @@ async def find_queue(
     return None
 
 
-async def with_stored_target(
-    activity: Activity, queue: QueueActivity | None, settings: Mapping[str, Any], timeout: float
-) -> dict[str, Any]:
-    """Return a queue's settings, in which `dead_letters` may name an AMQP queue of its virtual host.
-
-    An unknown name stays, for that queue gets created.
-    """
-    target = settings.get("dead_letters")
-    if target and isinstance(target, str):
-        found = await activity.queues(target, vhost=queue.vhost if queue else "/", timeout=timeout)
-        return {**settings, "dead_letters": stored_as(next(iter(found), None), target)}
-    return dict(settings)
-
-
 async def delayed_exchanges(amqp: Amqp, stored: Iterable[str]) -> dict[str, AmqpExchange]:
     """Return the exchanges by the stored name of their delayed messages, if any of these names looks like one."""
     if any(DELAYED_PREFIX in name for name in stored):

@@ -6,12 +6,17 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from typing import Final, Self, override
 
-from quorumlog.console.errors import HttpError, invalid
+from quorumlog.errors import InvalidRequest
 
 BATCH_OFFSETS: Final = 10_000
+_CODE: Final = "INVALID_REQUEST"
 _QUEUE_ID: Final = re.compile(r"\w+", re.ASCII)
 _PARTITION: Final = re.compile(r"\d{1,9}", re.ASCII)
 _RUN: Final = re.compile(r"(\d{1,18})(?:-(\d{1,18}))?", re.ASCII)
+
+
+class CountedElsewhere(InvalidRequest):
+    """A selection is of another queue, or of an earlier one of that name."""
 
 
 class Counted:
@@ -43,14 +48,14 @@ class Counted:
 
     @classmethod
     def parse(cls, text: str, queue_id: str, partitions: int) -> Self:
-        """Raises HttpError, also if the queue was created again: its offsets then name other messages."""
-        damaged = invalid("the selection is not valid", "pass it unchanged from a dry run")
+        """Raises InvalidRequest, also if the queue was created again: its offsets then name other messages."""
+        damaged = InvalidRequest("the selection is not valid", hint="pass it unchanged from a dry run", code=_CODE)
         counted = cls(queue_id)
         (found_id, *parts) = text.split(";")
         if not _QUEUE_ID.fullmatch(found_id):
             raise damaged
         if found_id != queue_id:
-            raise HttpError(409, "INVALID_REQUEST", "the selection was counted in another queue", "count again")
+            raise CountedElsewhere("the selection was counted in another queue", hint="count again", code=_CODE)
         for partition, *written in (part.split(",") for part in parts):
             if not (written and _PARTITION.fullmatch(partition) and int(partition) < partitions):
                 raise damaged
