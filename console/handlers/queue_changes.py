@@ -5,7 +5,7 @@ from typing import Final
 from quorumlog.console.accounts import Account
 from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_number
 from quorumlog.console.errors import invalid, not_found
-from quorumlog.console.handlers.operating import guard_of, preview_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, unknown_json
 from quorumlog.console.queue_walk import QueueWalk
 from quorumlog.console.viewing import View
 from quorumlog.core.filters import PARTS
@@ -53,6 +53,10 @@ async def purge(account: Account, arguments: Arguments, name: str) -> Json:
         details = _taken_json(taken, walk)
     else:
         details = {"selection": None, "more": False} if guard.dry_run else {}
+    if result.value.staying:
+        details["warnings"] = [result.value.staying]
+    if result.unknown:
+        details["unknown"] = unknown_json(result.unknown)
     return {"purged": taken.count} | details | preview_json(guard, result)
 
 

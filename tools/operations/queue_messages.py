@@ -13,7 +13,7 @@ from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.redrive import find_dead_letters
 from quorumlog.aio.queueing.scan import Match, OnProgress
 from quorumlog.core.filters import PARTS
-from quorumlog.errors import InvalidRequest
+from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Record
 from quorumlog.tools.operations.action import Guard, Result, check_losses
@@ -112,14 +112,28 @@ async def purge_queue(
     preview = None
     if guard.dry_run and not choice.selects and not taken.more:
         preview = await check_losses(client, guard, losses.purge_queue(stored, retrying=retrying, delayed=delayed))
-    staying = None
-    if isinstance(choice, Choice) and choice.progress and not guard.dry_run and choice.offsets is None:
-        left = await client.queues.describe(stored, timeout=guard.timeout)
-        if not choice.selects and (left.leased or left.delayed):
-            staying = f"{left.leased} leased and {left.delayed} delayed messages stay"
-        elif left.leased or (left.delayed and not delayed):
-            staying = "running and delayed messages stay even if they match"
-    return Result(Purged(taken, staying=staying), preview)
+    purged = Purged(taken)
+    names_messages = bool(choice.counted) if isinstance(choice, Steps) else choice.offsets is not None
+    if guard.dry_run or names_messages:
+        return Result(purged, preview)
+    try:
+        staying = await _staying(client, guard, stored, selects=choice.selects, delayed=delayed)
+    except QuorumlogError as error:  # the purge is done, and must not look as if it had failed
+        return Result(purged, unknown=[{"what": f"which messages stay in {name}", "reason": error.message}])
+    return Result(Purged(taken, staying=staying))
+
+
+async def _staying(client: Client, guard: Guard, name: str, *, selects: bool, delayed: bool) -> str | None:
+    """Only the queue itself is asked: its dead-letter queue may be hidden, or lack a leader."""
+    deadline = Deadline(guard.timeout)
+    stats = await (await RemoteQueue.find(client._cluster, name, deadline)).stats(deadline)
+    leased_count = sum(partition.leased for partition in stats)
+    delayed_count = sum(partition.delayed for partition in stats)
+    if not selects and (leased_count or delayed_count):
+        return f"{leased_count} leased and {delayed_count} delayed messages stay"
+    if leased_count or (delayed_count and not delayed):
+        return "running and delayed messages stay even if they match"
+    return None
 
 
 async def _purge_amqp_queue(client: Client, guard: Guard, queue: QueueActivity, choice: Choice | Steps) -> int:

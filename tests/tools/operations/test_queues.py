@@ -57,3 +57,12 @@ def test_dead_letters_go_to_a_queue_of_another_virtual_host(client, queue_comman
     queue_command("redrive", name, "--limit=1", "--to", to)
     http(f"POST /api/queues/{name}/redrive", {"to": to})
     assert http(f"GET /api/queues/again?vhost={name}")["ready"] == 4
+
+
+def test_a_purge_tells_what_stays(client, queue_command, http, name):
+    client.queues.create(name)
+    with client.producer() as producer:
+        producer.send(name, "later", delay="1h")
+    (warning,) = http(f"POST /api/queues/{name}/purge", {})["warnings"]
+    assert "1 delayed" in warning
+    assert warning in queue_command("purge", name).err
