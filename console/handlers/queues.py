@@ -91,7 +91,7 @@ def _unknown(account: Account, queues: Iterable[CountedQueue]) -> list[Json]:
     names = defaultdict[tuple[str, str], list[str]](list)
     silent_ids = defaultdict[tuple[str, str], list[int | None]](list)
     for queue in queues:
-        if (gap := queue.gap) is not None and gap.silent_queue_id is not None:
+        if (gap := queue.gap) is not None:
             names[gap.what, gap.reason].append(queue.fields["amqp_name"])
             silent_ids[gap.what, gap.reason].append(gap.silent_queue_id)
     entries = []

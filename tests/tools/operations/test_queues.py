@@ -1,12 +1,23 @@
 """The command line and the console do the same to a queue."""
 
+import json
+
 import pytest
 
+import quorumlog
 from quorumlog.cli.main import main
+from quorumlog.common.acls import Acl
 from tests.console.web import Http, console_address
+from tests.harness.cluster import Cluster
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1) as cluster:
+        yield cluster
 
 
 @pytest.fixture
@@ -66,3 +77,23 @@ def test_a_purge_tells_what_stays(client, queue_command, http, name):
     (warning,) = http(f"POST /api/queues/{name}/purge", {})["warnings"]
     assert "1 delayed" in warning
     assert warning in queue_command("purge", name).err
+
+
+def test_both_say_why_dead_letters_are_not_counted(cluster, client, queue_command, name, monkeypatch):
+    client.queues.create(name)
+    for user in "admin", name:
+        client.users.create(user, "s3cret")
+    client.acls.add([Acl(name, "describe", "topic", name)])
+    with quorumlog.connect(cluster.bootstrap, user="admin", password="s3cret") as admin:
+        admin.acls.enable("admin")
+        try:
+            monkeypatch.setenv("QUORUMLOG_USER", name)
+            monkeypatch.setenv("QUORUMLOG_PASSWORD", "s3cret")
+            (told,) = json.loads(queue_command("describe", name, "--output=json").out)["unknown"]
+            http = Http(console_address(cluster, 1), f"{name}:s3cret")
+            for path in "/api/queues", f"/api/queues/{name}":
+                (shown,) = http(f"GET {path}")["unknown"]
+                assert shown["what"] == told["what"]
+                assert shown["reason"].startswith(told["reason"])
+        finally:
+            admin.acls.disable()
