@@ -8,7 +8,7 @@ from quorumlog.aio.activity.types import QueueActivity
 from quorumlog.aio.client import Client
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing import losses
-from quorumlog.aio.queueing.names import find_queue, is_work_queue, stored_as
+from quorumlog.aio.queueing.names import find_queue, is_stream, is_work_queue, stored_as
 from quorumlog.aio.queueing.queue_calls import RemoteQueue
 from quorumlog.aio.queueing.redrive import find_dead_letters
 from quorumlog.aio.queueing.scan import Match, OnProgress
@@ -140,6 +140,9 @@ async def _purge_amqp_queue(client: Client, guard: Guard, queue: QueueActivity, 
     if choice.selects:
         hint = "only a durable queue takes a filter or an offset"
         raise InvalidRequest(f"queue {queue.name!r} is transient or a stream", hint=hint, code="INVALID_REQUEST")
+    if is_stream(queue):  # a node refuses too, but a dry run does not ask it
+        message = f"queue {queue.name!r} is a stream, which cannot be purged"
+        raise InvalidRequest(message, hint="limit it with a policy, or delete it", code="INVALID_REQUEST")
     if guard.dry_run:
         return queue.ready
     return await client.amqp.purge_queue(queue.name, vhost=queue.vhost, timeout=guard.timeout)

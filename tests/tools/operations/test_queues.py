@@ -79,6 +79,12 @@ def test_a_purge_tells_what_stays(client, queue_command, http, name):
     assert warning in queue_command("purge", name).err
 
 
+def test_a_dry_run_refuses_to_purge_a_stream(client, queue_command, http, name):
+    client.amqp.declare_queue(name, arguments={"x-queue-type": "stream"})
+    queue_command("purge", name, "--dry-run", code=1)
+    http(f"POST /api/queues/{name}/purge", {"dry_run": True}, 400)
+
+
 def test_both_say_why_dead_letters_are_not_counted(cluster, client, queue_command, name, monkeypatch):
     client.queues.create(name)
     for user in "admin", name:
