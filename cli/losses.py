@@ -5,11 +5,9 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from quorumlog.aio.managing.losses import Call, ask_losses
 from quorumlog.cli.output import note, print_json
 from quorumlog.common.text import printable
 from quorumlog.core.existing import without_units
-from quorumlog.sync import Client
 from quorumlog.tools.forms.descriptions import periods_text
 from quorumlog.tools.operations.previews import NotConfirmed, Preview, sentence
 
@@ -32,14 +30,6 @@ def add_guard(parser: argparse.ArgumentParser) -> None:
 def add_confirm(parser: argparse.ArgumentParser) -> None:
     """Add `--confirm`."""
     parser.add_argument("--confirm", metavar="CODE", help="destroy more than it names; a refusal or dry run gives CODE")
-
-
-def check_losses(client: Client, arguments: argparse.Namespace, call: Call) -> Preview:
-    """Ask what a call would destroy. Unless this is a dry run, raises NotConfirmed if that is more than it may."""
-    session = client._session
-    preview = Preview(call, session.call(ask_losses(session.client._cluster, call, arguments.timeout), None))
-    require_confirmed(arguments, preview)
-    return preview
 
 
 def require_confirmed(arguments: argparse.Namespace, preview: Preview) -> None:

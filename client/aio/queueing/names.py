@@ -100,7 +100,7 @@ def has_unseen_dead_letters(queue: QueueActivity, by_name: Mapping[str, QueueAct
     return bool(queue.dead_letters) and queue.dead_letters not in by_name
 
 
-def count_fields(queue: QueueActivity, by_name: Mapping[str, QueueActivity]) -> dict[str, Any]:
+def _count_fields(queue: QueueActivity, by_name: Mapping[str, QueueActivity]) -> dict[str, Any]:
     """Return a queue's counts as `QueueDescription` names them; None while a leader is missing.
 
     `dead` is all that its dead-letter queue holds. Where that is shared, `SharedLetters` has the queue's own part.
@@ -124,7 +124,7 @@ def description_fields(queue: QueueActivity, by_name: Mapping[str, QueueActivity
     totals = dict(sorted((name, count) for name, count in queue.totals.items() if count))
     return {
         **dict.fromkeys(field.name for field in fields(QueueDescription)),
-        **count_fields(queue, by_name),
+        **_count_fields(queue, by_name),
         "name": unique_name(queue),
         "topic": queue.topic,
         "partitions": queue.partitions,
