@@ -12,7 +12,6 @@ from quorumlog.console.handlers import (
     cluster,
     connections,
     groups,
-    losses,
     messages,
     mqtt,
     policies,
@@ -45,6 +44,7 @@ class Endpoint(NamedTuple):
 
 _PAGED: Final = "page per_page sort csv"
 _LIST: Final = f"q {_PAGED}"
+_GUARD: Final = "dry_run confirm"
 _FILTER: Final = "key header text field"
 _SEARCH: Final = f"{_FILTER} cursor limit truncate download"
 _QUEUE: Final = "/api/queues/{name:text}"
@@ -60,7 +60,7 @@ API: Final = (
     Endpoint("POST", "/api/topics", topics.create, "name partitions replicas retention configs"),
     Endpoint("GET", "/api/topics/{name}", topic_settings.describe),
     Endpoint("PATCH", "/api/topics/{name}", topic_settings.alter, topic_settings.PARAMETERS),
-    Endpoint("DELETE", "/api/topics/{name}", topics.delete, losses.PARAMETERS),
+    Endpoint("DELETE", "/api/topics/{name}", topics.delete, _GUARD),
     Endpoint("GET", "/api/topics/{name}/records", messages.fetch, f"from before partition {_SEARCH}"),
     Endpoint("GET", "/api/topics/{name}/latest", messages.latest, f"partition truncate {_FILTER}"),
     Endpoint("POST", "/api/topics/{name}/records", messages.produce, messages.RECORD_FIELDS),
@@ -72,8 +72,8 @@ API: Final = (
     Endpoint("GET", "/api/schemas/{name:text}", schemas.describe, f"version {_PAGED}"),
     Endpoint("GET", "/api/groups", groups.list_all, _LIST),
     Endpoint("GET", "/api/groups/{name:text}", groups.describe, _PAGED),
-    Endpoint("POST", "/api/groups/{name:text}/reset", groups.reset, f"topic to partition offsets {losses.PARAMETERS}"),
-    Endpoint("DELETE", "/api/groups/{name:text}", groups.delete, losses.PARAMETERS),
+    Endpoint("POST", "/api/groups/{name:text}/reset", groups.reset, f"topic to partition offsets {_GUARD}"),
+    Endpoint("DELETE", "/api/groups/{name:text}", groups.delete, _GUARD),
     Endpoint("GET", "/api/queues", queues.list_all, f"vhost {_LIST}"),
     Endpoint(
         "POST",
@@ -85,8 +85,8 @@ API: Final = (
     Endpoint("GET", f"{_QUEUE}/search", queue_messages.search, f"vhost {_SEARCH}"),
     Endpoint("GET", f"{_QUEUE}/errors", queue_messages.errors, f"vhost error error_text died_in cursor {_FILTER}"),
     Endpoint("GET", _QUEUE, queues.describe, "vhost"),
-    Endpoint("PATCH", _QUEUE, queues.alter, f"vhost expected {queues.SETTING_PARAMETERS} {losses.PARAMETERS}"),
-    Endpoint("DELETE", _QUEUE, queues.delete, f"vhost {losses.PARAMETERS}"),
+    Endpoint("PATCH", _QUEUE, queues.alter, f"vhost expected {queues.SETTING_PARAMETERS} {_GUARD}"),
+    Endpoint("DELETE", _QUEUE, queues.delete, f"vhost {_GUARD}"),
     Endpoint("POST", f"{_QUEUE}/redrive", queue_changes.redrive, f"{queue_changes.PARAMETERS} limit to"),
     Endpoint("POST", f"{_QUEUE}/retry-dead-letter", queue_changes.retry_dead_letter, "vhost partition offset to"),
     Endpoint(
@@ -105,16 +105,16 @@ API: Final = (
     Endpoint("DELETE", "/api/schedules/{topic}/{name}", schedules.delete, "dry_run"),
     Endpoint("GET", "/api/amqp", amqp.describe, f"vhost exchange {_LIST}"),
     Endpoint("POST", "/api/amqp/exchanges", amqp.declare_exchange, f"{_DECLARATION} durable internal"),
-    Endpoint("DELETE", "/api/amqp/exchanges", amqp.delete_exchange, f"vhost name {losses.PARAMETERS}"),
+    Endpoint("DELETE", "/api/amqp/exchanges", amqp.delete_exchange, f"vhost name {_GUARD}"),
     Endpoint("POST", "/api/amqp/queues", amqp.declare_queue, _DECLARATION),
     Endpoint(
         "POST", "/api/amqp/bindings", amqp.bind, "vhost source destination destination_type routing_key arguments"
     ),
     Endpoint("DELETE", "/api/amqp/bindings/{binding}", amqp.unbind, "dry_run"),
     Endpoint("POST", "/api/amqp/policies", policies.put, policies.PARAMETERS),
-    Endpoint("DELETE", "/api/amqp/policies", policies.delete, f"vhost name {losses.PARAMETERS}"),
+    Endpoint("DELETE", "/api/amqp/policies", policies.delete, f"vhost name {_GUARD}"),
     Endpoint("POST", "/api/amqp/vhosts", amqp.create_vhost, "name default_queue_type"),
-    Endpoint("DELETE", "/api/amqp/vhosts", amqp.delete_vhost, f"name {losses.PARAMETERS}"),
+    Endpoint("DELETE", "/api/amqp/vhosts", amqp.delete_vhost, f"name {_GUARD}"),
     Endpoint(
         "POST", "/api/amqp/publish", amqp.publish, "vhost exchange routing_key value value_base64 headers properties"
     ),

@@ -22,6 +22,12 @@ def preview_json(guard: Guard, result: Result[Any]) -> Json:
     return {"dry_run": True} | (for_forms(result.preview.to_json()) if result.preview else {})
 
 
+def with_losses(plan: Json, previewed: Json) -> Json:
+    """Join a dry run's own `effects` and `confirmed` with those of its preview."""
+    effects = [*previewed["effects"], *plan["effects"]]
+    return plan | previewed | {"effects": effects, "confirmed": plan["confirmed"] | previewed["confirmed"]}
+
+
 def warnings_json(result: Result[Any]) -> Json:
     """Return the key `warnings`, if there are any. A failure is one of them, because the change is made."""
     warnings = [*([str(result.failure)] if result.failure else []), *result.warnings]

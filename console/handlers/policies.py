@@ -12,8 +12,7 @@ from quorumlog.console.arguments import OFFSET_MAX, Arguments, Json, whole_numbe
 from quorumlog.console.errors import invalid, not_found
 from quorumlog.console.handlers.amqp import plain
 from quorumlog.console.handlers.editing import Edit, change_rows
-from quorumlog.console.handlers.losses import with_losses
-from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
 from quorumlog.node.util.patterns import matcher
 from quorumlog.tools.forms.descriptions import periods_in_words
 from quorumlog.tools.operations import amqp as operations

@@ -9,8 +9,7 @@ from quorumlog.console.accounts import TIMEOUT, Account
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.editing import Edit, change_rows
-from quorumlog.console.handlers.losses import with_losses
-from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json
+from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
 from quorumlog.console.rendering import setting
 from quorumlog.descriptions import ConfigEntry, TopicDescription
 from quorumlog.node.metadata.configs import CONFIGS

@@ -1,18 +1,14 @@
-"""Positions in a log as users write them, and the offsets to which they reset a consumer group."""
+"""Positions in a log as users write them."""
 
 import contextlib
 import re
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
-from quorumlog.aio.cluster import Cluster, Deadline
-from quorumlog.aio.offsets import list_offsets
 from quorumlog.common.numbers import parse_positive_duration, parse_whole
 from quorumlog.common.units import parse_period
-from quorumlog.core.consumer.positions import Where, to_start
-from quorumlog.errors import OffsetOutOfRange, UnknownPartition
+from quorumlog.core.consumer.positions import Where
 from quorumlog.util.clock import wall_seconds
 
 _DATE = re.compile(r"(\d{8}|\d{4}-\d\d-\d\d|\d{4}-?W\d\d(-?\d)?)([Tt _].+)?")
@@ -76,40 +72,3 @@ def parse_time(text: str) -> float:
 def lookup_for(to: Position) -> Where:
     """Return what to look up for a position. For an offset that is the start of the log, to check its range."""
     return to.word or (to.time if to.time is not None else "earliest")
-
-
-async def look_up(cluster: Cluster, topic: str, to: Position, deadline: Deadline) -> dict[int, int]:
-    """Return each partition's offset at `lookup_for(to)`.
-
-    An offset is how a group gets past an archive that cannot be read, so its range does not depend on the store.
-    """
-    known = await cluster.topic(topic, deadline.left())
-    position = to_start("to", lookup_for(to))
-    found = await list_offsets(cluster, known, None, position, deadline, or_estimate=to.offset is not None)
-    return {partition: at.offset for partition, at in found.items()}
-
-
-def choose_offsets(
-    topic: str, to: Position, partitions: Sequence[int], known: Mapping[int, int], ends: Mapping[int, int]
-) -> dict[int, int]:
-    """Check a position and return its offsets in `partitions`, or in all. `known` are those of `look_up`."""
-    unknown = [number for number in partitions if number not in known]
-    if unknown:
-        raise UnknownPartition(
-            f"topic {topic} has no partition {unknown[0]}, only 0 to {len(known) - 1}",
-            hint=f"see quorumlog topic describe {topic}",
-            code="UNKNOWN_PARTITION",
-        )
-    chosen = sorted(set(partitions or known))
-    if to.offset is None:
-        return {number: known[number] for number in chosen}
-    for number in chosen:
-        if not known[number] <= to.offset <= ends[number]:
-            raise OffsetOutOfRange(
-                f"offset {to.offset} is out of range: {topic}[{number}] starts at {known[number]} "
-                f"and ends at {ends[number]}; nothing was changed",
-                log_start_offset=known[number],
-                log_end_offset=ends[number],
-                hint="give start, end or an offset in that range; -p selects partitions",
-            )
-    return dict.fromkeys(chosen, to.offset)

@@ -1,0 +1,46 @@
+"""Finds the offsets that a position means, for a group's reset or a deletion of records."""
+
+from collections.abc import Mapping, Sequence
+
+from quorumlog.aio.cluster import Cluster, Deadline
+from quorumlog.aio.offsets import list_offsets
+from quorumlog.core.consumer.positions import to_start
+from quorumlog.errors import OffsetOutOfRange, UnknownPartition
+from quorumlog.tools.forms.positions import Position, lookup_for
+
+
+async def look_up(cluster: Cluster, topic: str, to: Position, deadline: Deadline) -> dict[int, int]:
+    """Return each partition's offset at `lookup_for(to)`.
+
+    An offset is how a group gets past an archive that cannot be read, so its range does not depend on the store.
+    """
+    known = await cluster.topic(topic, deadline.left())
+    position = to_start("to", lookup_for(to))
+    found = await list_offsets(cluster, known, None, position, deadline, or_estimate=to.offset is not None)
+    return {partition: at.offset for partition, at in found.items()}
+
+
+def choose_offsets(
+    topic: str, to: Position, partitions: Sequence[int], known: Mapping[int, int], ends: Mapping[int, int]
+) -> dict[int, int]:
+    """Check a position and return its offsets in `partitions`, or in all. `known` are those of `look_up`."""
+    unknown = [number for number in partitions if number not in known]
+    if unknown:
+        raise UnknownPartition(
+            f"topic {topic} has no partition {unknown[0]}, only 0 to {len(known) - 1}",
+            hint=f"see quorumlog topic describe {topic}",
+            code="UNKNOWN_PARTITION",
+        )
+    chosen = sorted(set(partitions or known))
+    if to.offset is None:
+        return {number: known[number] for number in chosen}
+    for number in chosen:
+        if not known[number] <= to.offset <= ends[number]:
+            raise OffsetOutOfRange(
+                f"offset {to.offset} is out of range: {topic}[{number}] starts at {known[number]} "
+                f"and ends at {ends[number]}; nothing was changed",
+                log_start_offset=known[number],
+                log_end_offset=ends[number],
+                hint="give start, end or an offset in that range; -p selects partitions",
+            )
+    return dict.fromkeys(chosen, to.offset)
