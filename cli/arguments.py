@@ -19,7 +19,7 @@ from quorumlog.common.numbers import parse_positive_duration, parse_positive_per
 from quorumlog.common.paths import path_argument
 from quorumlog.common.units import parse_size
 from quorumlog.sync import Client, connect
-from quorumlog.tools.forms.positions import parse_deletion_position, parse_position, parse_time
+from quorumlog.tools.notation.positions import parse_deletion_position, parse_position, parse_time
 
 CONNECT_SECONDS = 10.0
 CLIENT_ID = "quorumlog-cli"

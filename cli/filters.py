@@ -12,7 +12,7 @@ from quorumlog.cli.schema.access import REGISTRY_VARIABLE, registry_url, schemas
 from quorumlog.core.filters import PARTS
 from quorumlog.records import ScanProgress
 from quorumlog.schemas.reading import Reader
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 
 
 def add_filter(parser: argparse.ArgumentParser) -> None:

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from quorumlog.cli.errors import UsageError
 from quorumlog.common.text import printable
 from quorumlog.records import Record
-from quorumlog.tools.forms.records import record_fields, timestamp_ms_of
-from quorumlog.tools.forms.text import to_json
+from quorumlog.tools.notation.records import record_fields, timestamp_ms_of
+from quorumlog.tools.notation.text import to_json
 
 _ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "0": "\0", "\\": "\\"}
 

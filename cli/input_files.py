@@ -28,7 +28,7 @@ from quorumlog.cli.input_stop import InputStop, InputStopped, StoppableInput
 from quorumlog.cli.parser import utf8
 from quorumlog.cli.schema.encoding import Writers, add_schema_options, encoded
 from quorumlog.cli.streams import reason
-from quorumlog.tools.forms.records import InputRecord
+from quorumlog.tools.notation.records import InputRecord
 
 STDIN = Path("-")
 

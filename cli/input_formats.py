@@ -14,7 +14,7 @@ from typing import Any
 from quorumlog.cli.errors import CommandFailed
 from quorumlog.cli.input_lines import LINE_BYTES_MAX, Line, decode_line
 from quorumlog.cli.input_stop import InputStopped
-from quorumlog.tools.forms.records import EXPORT_FIELDS, InputRecord, exported_record
+from quorumlog.tools.notation.records import EXPORT_FIELDS, InputRecord, exported_record
 
 Warn = Callable[[int, str], None]
 """Takes a line number and what is odd about that line."""

@@ -8,7 +8,7 @@ from typing import Any
 from quorumlog.cli.output import note, print_json
 from quorumlog.common.text import printable
 from quorumlog.core.existing import without_units
-from quorumlog.tools.forms.descriptions import periods_text
+from quorumlog.tools.notation.descriptions import periods_text
 from quorumlog.tools.operations.previews import NotConfirmed, Preview, sentence
 
 CONFIRM_OPTION = "--confirm {}"

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import override
 
 from quorumlog.common.text import printable, with_priority
-from quorumlog.tools.forms.text import to_json
+from quorumlog.tools.notation.text import to_json
 from quorumlog.util.clock import monotonic
 
 Cell = str | int | float | None

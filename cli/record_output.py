@@ -17,7 +17,7 @@ from quorumlog.cli.streams import reason
 from quorumlog.common.files import exists, is_file
 from quorumlog.records import Record
 from quorumlog.schemas.reading import Reader
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 from quorumlog.util.arrow import TableBuilder, parquet_metadata, parquet_writer
 from quorumlog.util.schema_frames import schema_id_of
 

@@ -32,7 +32,7 @@ from quorumlog.console.routes import API, PAGES, Endpoint
 from quorumlog.console.static_files import static_route
 from quorumlog.errors import QuorumlogError
 from quorumlog.node.console.options import CALLBACK_PATH, SIGN_ON_PATH, Options
-from quorumlog.tools.forms.text import to_json
+from quorumlog.tools.notation.text import to_json
 from quorumlog.util.clock import monotonic
 
 LOGIN_BYTES_MAX: Final = 8 << 10

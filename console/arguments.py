@@ -10,7 +10,7 @@ from starlette.requests import Request
 
 from quorumlog.common.text import folded
 from quorumlog.console.errors import HttpError, invalid
-from quorumlog.tools.forms.positions import Position, parse_position
+from quorumlog.tools.notation.positions import Position, parse_position
 
 BODY_BYTES_MAX: Final = 4 << 20
 PAGE_ROWS: Final = 50

@@ -14,7 +14,7 @@ from quorumlog.common.text import printable
 from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import error_json, invalid
 from quorumlog.errors import QuorumlogError
-from quorumlog.tools.forms.text import to_json
+from quorumlog.tools.notation.text import to_json
 
 _FORMULA: Final = re.compile(r'(^|;)(?=[ "]*+[-=+@\uff0b\uff0d\uff1d\uff20])')
 """In many languages, spreadsheets split at semicolons."""

@@ -19,7 +19,7 @@ from quorumlog.core.queues.settings import SETTINGS, Setting
 from quorumlog.proto.names import is_internal
 from quorumlog.tools.diagnosis.causes import Diagnosis
 from quorumlog.tools.diagnosis.folding import folded
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 
 FOLDER: Final = Path(__file__).parent
 UNKNOWN: Final = "\N{EN DASH}"

@@ -21,8 +21,8 @@ from quorumlog.records import Record
 from quorumlog.schemas.cache import SchemaCache, require_extra
 from quorumlog.schemas.reading import Reader
 from quorumlog.schemas.sources import are_for_other_topics
-from quorumlog.tools.forms.records import record_fields
-from quorumlog.tools.forms.text import as_text
+from quorumlog.tools.notation.records import record_fields
+from quorumlog.tools.notation.text import as_text
 from quorumlog.tools.registry.decoding import schema_text
 from quorumlog.tools.registry.state import RegistryState
 from quorumlog.util.clock import monotonic

@@ -11,8 +11,8 @@ from quorumlog.cli.errors import UsageError
 from quorumlog.cli.output import Progress, note, print_json
 from quorumlog.tools.archiver.protection import check_restore_target
 from quorumlog.tools.archiver.restore import Restore, RestoreRequest, RestoreResult
-from quorumlog.tools.forms.positions import Position, parse_position
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.positions import Position, parse_position
+from quorumlog.tools.notation.text import counted
 from quorumlog.util.durations import timestamp_ms
 
 NOTES_MAX = 10

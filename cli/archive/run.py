@@ -25,7 +25,7 @@ from quorumlog.tools.archiver.identity import Identity, choose_identity, store_i
 from quorumlog.tools.archiver.preview import count_in_cluster, count_in_files
 from quorumlog.tools.archiver.protection import store_protection
 from quorumlog.tools.archiver.run import PAUSE_SECONDS, ArchiveRun, Options
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 from quorumlog.util.signals import handling_async
 from quorumlog.util.threads import in_thread
 

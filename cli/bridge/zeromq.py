@@ -15,7 +15,7 @@ from quorumlog.tools.bridges.counts import BridgeCounts
 from quorumlog.tools.bridges.zeromq import topics
 from quorumlog.tools.bridges.zeromq.jobs import JobServer
 from quorumlog.tools.bridges.zeromq.sockets import BridgeSocket
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 from quorumlog.util.signals import handling_async
 
 STOP_SECONDS = 30.0

@@ -16,7 +16,7 @@ from quorumlog.cli.people import labels_of
 from quorumlog.common.amqp.arguments import APPLY_TO, QUEUE_TYPES
 from quorumlog.common.text import printable
 from quorumlog.proto.amqp_headers import to_json
-from quorumlog.tools.forms.descriptions import periods_text
+from quorumlog.tools.notation.descriptions import periods_text
 from quorumlog.tools.operations.amqp import delete_exchange, delete_policy, delete_vhost, set_policy
 from quorumlog.tools.operations.previews import Preview
 

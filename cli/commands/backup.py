@@ -43,7 +43,7 @@ from quorumlog.tools.backup.restore import RestoreRun, verify
 from quorumlog.tools.backup.selection import ALL_QUEUES, Selection
 from quorumlog.tools.backup.store import BackupError
 from quorumlog.tools.backup.upkeep import prune, pruned_by_next
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 from quorumlog.util.clock import wall_ms
 
 LIST_COLUMNS = {

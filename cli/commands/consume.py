@@ -27,8 +27,8 @@ from quorumlog.errors import Retriable
 from quorumlog.records import Record, TopicPartition
 from quorumlog.schemas.reading import Reader
 from quorumlog.sync import Client, Consumer
-from quorumlog.tools.forms.positions import Position
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.positions import Position
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.archived import first_offsets, offsets_with_archive
 from quorumlog.util.signals import exiting_on_sigterm
 

@@ -22,7 +22,7 @@ from quorumlog.errors import QuorumlogError
 from quorumlog.tools.definitions.document import SECURITY_LISTS, DefinitionsInvalid, Entry, Json, parse
 from quorumlog.tools.definitions.plan import KINDS, Plan
 from quorumlog.tools.definitions.transfer import carry_out, export_definitions, plan_import
-from quorumlog.tools.forms.text import counted, to_json
+from quorumlog.tools.notation.text import counted, to_json
 from quorumlog.tools.operations.amqp import preview_imported_policies
 from quorumlog.tools.operations.previews import Preview
 

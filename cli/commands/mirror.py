@@ -36,7 +36,6 @@ from quorumlog.errors import InvalidRequest
 from quorumlog.proto import mirror_pb2 as mp
 from quorumlog.proto.names import SCHEMAS_TOPIC
 from quorumlog.tools.backup.protection import check_protected
-from quorumlog.tools.forms.text import counted
 from quorumlog.tools.mirror.native_source import NativeSource
 from quorumlog.tools.mirror.promote import forget, lost_deletions, no_mirror, promote, prove
 from quorumlog.tools.mirror.properties import KafkaLogin, read_login
@@ -45,6 +44,7 @@ from quorumlog.tools.mirror.run import MirrorRun
 from quorumlog.tools.mirror.source import Source
 from quorumlog.tools.mirror.target import Target
 from quorumlog.tools.mirror.topics import Options, Survey
+from quorumlog.tools.notation.text import counted
 from quorumlog.util.addresses import parse_addresses
 from quorumlog.util.signals import handling_async
 

@@ -18,8 +18,8 @@ from quorumlog.common.text import and_more, size
 from quorumlog.common.units import in_words
 from quorumlog.proto.quotas import ANONYMOUS
 from quorumlog.sync import Client
-from quorumlog.tools.forms.mqtt import parse_user, retained_json
-from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.tools.notation.mqtt import parse_user, retained_json
+from quorumlog.tools.notation.text import counted, shortened
 from quorumlog.tools.operations.mqtt import clear_retained, end_sessions
 from quorumlog.util.clock import wall_seconds
 

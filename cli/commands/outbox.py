@@ -32,7 +32,7 @@ from quorumlog.cli.working.options import set_up_logging
 from quorumlog.common.text import printable
 from quorumlog.errors import QuorumlogError
 from quorumlog.sync import connect
-from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.tools.notation.text import counted, shortened
 from quorumlog.util.signals import handling_async
 
 Open = Callable[[], object]

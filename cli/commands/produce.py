@@ -24,8 +24,8 @@ from quorumlog.core.refusals import needing
 from quorumlog.errors import DeliveryFailed, QuorumlogError, UnknownPartition
 from quorumlog.futures import SendFuture
 from quorumlog.sync import Producer
-from quorumlog.tools.forms.records import InputRecord
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.records import InputRecord
+from quorumlog.tools.notation.text import counted
 from quorumlog.util.clock import wall_seconds
 from quorumlog.util.signals import exiting_on_sigterm
 

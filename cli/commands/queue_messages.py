@@ -18,8 +18,8 @@ from quorumlog.proto.queue_headers import DEAD_ERROR, DEAD_REASON
 from quorumlog.records import MessageState, Record
 from quorumlog.schemas.reading import Reader
 from quorumlog.sync import Client
-from quorumlog.tools.forms.records import record_fields, state_fields
-from quorumlog.tools.forms.text import counted, shortened, to_json
+from quorumlog.tools.notation.records import record_fields, state_fields
+from quorumlog.tools.notation.text import counted, shortened, to_json
 from quorumlog.tools.operations.previews import Preview
 from quorumlog.tools.operations.queue_messages import (
     Choice,

@@ -24,7 +24,7 @@ from quorumlog.proto.quotas import (
     TEAM_LIMITS,
     UNLIMITED,
 )
-from quorumlog.tools.forms.numbers import parse_amount
+from quorumlog.tools.notation.amounts import parse_amount
 from quorumlog.tools.operations.quotas import delete_quota, set_limits, set_quota
 
 

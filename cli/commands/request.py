@@ -10,7 +10,7 @@ from quorumlog.cli.input_lines import LINE_BYTES_MAX
 from quorumlog.cli.output import note, print_json
 from quorumlog.cli.queue_names import add_vhost, resolve
 from quorumlog.common.text import encoding_of, printable
-from quorumlog.tools.forms.records import reply_fields
+from quorumlog.tools.notation.records import reply_fields
 
 
 def request(parser: argparse.ArgumentParser) -> None:

@@ -16,9 +16,9 @@ from quorumlog.cli.queue_names import add_vhost, resolve
 from quorumlog.core.handles import Handle
 from quorumlog.records import Schedule
 from quorumlog.sync import Client
-from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
-from quorumlog.tools.forms.records import content_fields
-from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.tools.notation.descriptions import delayed_json, schedule_json
+from quorumlog.tools.notation.records import content_fields
+from quorumlog.tools.notation.text import counted, shortened
 from quorumlog.tools.operations.schedules import (
     NewSchedule,
     cancel_delayed,

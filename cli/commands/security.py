@@ -20,7 +20,7 @@ from quorumlog.common.oidc.names import labelled
 from quorumlog.common.text import printable
 from quorumlog.errors import AuthenticationFailed
 from quorumlog.sync import Client
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.security import (
     Rules,
     SwitchPreview,

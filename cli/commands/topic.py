@@ -15,7 +15,7 @@ from quorumlog.cli.output import note, plain, print_json, print_table
 from quorumlog.common.text import first_few, size
 from quorumlog.descriptions import ClusterStatus, TopicDescription, TopicHolders
 from quorumlog.errors import Retriable
-from quorumlog.tools.forms.descriptions import archived_json, holders_json, periods_text, topic_json
+from quorumlog.tools.notation.descriptions import archived_json, holders_json, periods_text, topic_json
 from quorumlog.tools.operations.topics import (
     alter_topic,
     create_topic,

@@ -13,7 +13,7 @@ from quorumlog.common.text import printable
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.sync import Client
 from quorumlog.tools.definitions.changes import clear_permission, set_permission, set_tags
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.operations.security import change_grants, describe_security
 
 

@@ -19,7 +19,7 @@ from quorumlog.common.paths import path_argument
 from quorumlog.common.text import TextInvalid, decode_text, first_few, printable, read_text
 from quorumlog.schemas.cache import require_extra
 from quorumlog.schemas.sources import format_of
-from quorumlog.tools.forms.text import counted
+from quorumlog.tools.notation.text import counted
 from quorumlog.tools.registry.descriptions import indented, subject_json, version_json
 from quorumlog.tools.registry.formats.model import LEVELS, SCHEMA_BYTES_MAX, SCHEMA_TYPES
 from quorumlog.tools.registry.records import Deletion, Reference, Schema

@@ -11,7 +11,7 @@ from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.schema.access import REGISTRY_VARIABLE, registry_url, with_registry
 from quorumlog.schemas.cache import require_extra
 from quorumlog.schemas.sources import SchemaText
-from quorumlog.tools.forms.records import InputRecord
+from quorumlog.tools.notation.records import InputRecord
 from quorumlog.util.schema_frames import schema_id_of
 
 if TYPE_CHECKING:

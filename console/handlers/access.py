@@ -14,7 +14,7 @@ from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.editing import Edit
 from quorumlog.console.handlers.operating import guard_of, warnings_json
 from quorumlog.proto.quotas import DEFAULT_LIMITS, RATES, TEAM_LIMITS
-from quorumlog.tools.forms.numbers import parse_amount
+from quorumlog.tools.notation.amounts import parse_amount
 from quorumlog.tools.operations import quotas as quota_operations
 from quorumlog.tools.operations import security
 

@@ -19,8 +19,8 @@ from quorumlog.core.consumer.positions import Where, to_start
 from quorumlog.core.message_ids import keeping_id
 from quorumlog.errors import Outcome, QuorumlogError, Throttled, TimedOut
 from quorumlog.records import Offset, RecordMetadata, TopicPartition
-from quorumlog.tools.forms.positions import Position, lookup_for
-from quorumlog.tools.forms.records import InputRecord, exported_record
+from quorumlog.tools.notation.positions import Position, lookup_for
+from quorumlog.tools.notation.records import InputRecord, exported_record
 
 RECORD_FIELDS: Final = "value value_base64 key key_base64 headers partition timestamp_ms"
 LIMIT_MAX: Final = 1000

@@ -11,8 +11,8 @@ from quorumlog.console.arguments import Arguments, Json
 from quorumlog.console.errors import invalid
 from quorumlog.console.handlers.operating import guard_of, warnings_json
 from quorumlog.proto.quotas import ANONYMOUS
-from quorumlog.tools.forms.mqtt import parse_user, retained_json
-from quorumlog.tools.forms.text import counted, shortened
+from quorumlog.tools.notation.mqtt import parse_user, retained_json
+from quorumlog.tools.notation.text import counted, shortened
 from quorumlog.tools.operations import mqtt as operations
 from quorumlog.tools.operations.action import Guard, Result
 from quorumlog.tools.operations.matches import Matches

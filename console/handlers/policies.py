@@ -14,7 +14,7 @@ from quorumlog.console.handlers.amqp import plain
 from quorumlog.console.handlers.editing import Edit, change_rows
 from quorumlog.console.handlers.operating import guard_of, preview_json, warnings_json, with_losses
 from quorumlog.node.util.patterns import matcher
-from quorumlog.tools.forms.descriptions import periods_in_words
+from quorumlog.tools.notation.descriptions import periods_in_words
 from quorumlog.tools.operations import amqp as operations
 from quorumlog.tools.operations.policy_remarks import policy_kind, policy_remarks
 

@@ -16,7 +16,7 @@ from quorumlog.console.queue_walk import QueueWalk, death_of, group_of
 from quorumlog.console.search import size_of
 from quorumlog.console.viewing import View
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable, UnknownQueue
-from quorumlog.tools.forms.records import state_fields
+from quorumlog.tools.notation.records import state_fields
 from quorumlog.tools.operations.queue_messages import OpenedQueue, open_dead_letters, open_queue
 
 GROUPS_MAX: Final = 1000

@@ -26,8 +26,8 @@ from quorumlog.core.handles import Handle
 from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
 from quorumlog.records import Record, Schedule
 from quorumlog.tools.diagnosis.partitions import Partition
-from quorumlog.tools.forms.descriptions import delayed_json, schedule_json
-from quorumlog.tools.forms.text import as_text, shortened
+from quorumlog.tools.notation.descriptions import delayed_json, schedule_json
+from quorumlog.tools.notation.text import as_text, shortened
 from quorumlog.tools.operations.action import Guard, Result
 from quorumlog.tools.operations.queue_names import topic_named
 from quorumlog.tools.operations.schedules import (

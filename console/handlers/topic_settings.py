@@ -13,7 +13,7 @@ from quorumlog.console.handlers.operating import guard_of, preview_json, warning
 from quorumlog.console.rendering import setting
 from quorumlog.descriptions import ConfigEntry, TopicDescription
 from quorumlog.node.metadata.configs import CONFIGS
-from quorumlog.tools.forms.descriptions import periods_in_words, topic_json
+from quorumlog.tools.notation.descriptions import periods_in_words, topic_json
 from quorumlog.tools.operations.action import Result
 from quorumlog.tools.operations.topic_configs import config_remarks
 from quorumlog.tools.operations.topics import alter_topic

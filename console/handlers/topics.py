@@ -20,7 +20,7 @@ from quorumlog.records import TopicPartition
 from quorumlog.tools.diagnosis.consumers import first_readable
 from quorumlog.tools.diagnosis.sample import Sample
 from quorumlog.tools.diagnosis.view import TopicRow
-from quorumlog.tools.forms.descriptions import archived_json, holders_json, topic_json
+from quorumlog.tools.notation.descriptions import archived_json, holders_json, topic_json
 from quorumlog.tools.operations.topics import create_topic, delete_topic, replication_factor
 from quorumlog.util.durations import period_seconds
 

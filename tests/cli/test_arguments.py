@@ -7,7 +7,7 @@ import pytest
 
 from quorumlog.cli.arguments import duration, pair, pairs, position, positive, positive_32, whole, whole_32
 from quorumlog.cli.errors import UsageError
-from quorumlog.tools.forms.positions import Position
+from quorumlog.tools.notation.positions import Position
 
 
 @pytest.mark.parametrize(

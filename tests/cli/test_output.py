@@ -10,7 +10,7 @@ from quorumlog.cli.input_formats import parse_lines
 from quorumlog.cli.output import table
 from quorumlog.common.text import size
 from quorumlog.records import Record
-from quorumlog.tools.forms.records import exported_record
+from quorumlog.tools.notation.records import exported_record
 from quorumlog.util.durations import timestamp_ms
 
 RECORD = Record("orders", 3, 17, 1_700_000_000.25, b"k1", b"paid", (("trace", b"1"), ("empty", None)), 5)

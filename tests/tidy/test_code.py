@@ -350,7 +350,7 @@ def test_every_module_follows_the_rule(rule):
         (imports_go_in_the_allowed_direction, "client/x.py", "import quorumlog.node.clock"),
         (imports_go_in_the_allowed_direction, "client/x.py", "from quorumlog.tools.backup import plan"),
         (imports_go_in_the_allowed_direction, "client/x.py", "from quorumlog.celery import configure"),
-        (imports_go_in_the_allowed_direction, "tools/forms/x.py", "from quorumlog.cli import errors"),
+        (imports_go_in_the_allowed_direction, "tools/notation/x.py", "from quorumlog.cli import errors"),
         (imports_go_in_the_allowed_direction, "node/x.py", "from quorumlog import connect"),
         (imports_go_in_the_allowed_direction, "node/x.py", "from quorumlog.console import app"),
         (imports_go_in_the_allowed_direction, "console/x.py", "from quorumlog.cli.output import table"),

@@ -23,7 +23,7 @@ LAYERS = {
     " < cluster < archive < context < leader_rpc",
     "client": "errors records descriptions < util < waiting futures codecs s3 < core < archive"
     " < aio schemas < sync < sql __main__",
-    "tools": "registry < backup < archiver bridges definitions forms mirror operations < diagnosis",
+    "tools": "notation registry < backup < definitions < operations < archiver bridges mirror < diagnosis",
     "console": "base_path errors schema_checker static_files visitors < arguments auth refusals route_table"
     " < downloads figures guard rendering < monitor < accounts < foreign_api search viewing < queue_walk"
     " < handlers rabbitmq registry < routes < app < server < __main__",
@@ -117,7 +117,7 @@ def test_a_cycle_through_a_typing_import_is_found(name, module, depth):
         ("node/storage/kv/x.py", "from quorumlog.node.replica import replica"),
         ("node/broker/core/peers/x.py", "def f():\n  import quorumlog.node.broker.fetch.handler"),
         ("node/listeners/http/x.py", "from quorumlog.node.broker.broker import Broker"),
-        ("tools/forms/x.py", "from quorumlog.tools.diagnosis import examine"),
+        ("tools/notation/x.py", "from quorumlog.tools.diagnosis import examine"),
         ("client/core/peers/x.py", "from quorumlog.aio import Client"),
     ],
 )

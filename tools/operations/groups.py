@@ -14,7 +14,7 @@ from quorumlog.core.refusals import needing
 from quorumlog.descriptions import GroupSummary, MemberDescription
 from quorumlog.errors import ArchiveDamaged, OffsetOutOfRange, Retriable, UnknownGroup
 from quorumlog.proto.names import ROCKETMQ_GROUP
-from quorumlog.tools.forms.positions import Position, lookup_for
+from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.archived import archived_notes, offsets_with_archive
 from quorumlog.tools.operations.offsets import choose_offsets, look_up

@@ -6,7 +6,7 @@ from quorumlog.aio.cluster import Cluster, Deadline
 from quorumlog.aio.offsets import list_offsets
 from quorumlog.core.consumer.positions import to_start
 from quorumlog.errors import OffsetOutOfRange, UnknownPartition
-from quorumlog.tools.forms.positions import Position, lookup_for
+from quorumlog.tools.notation.positions import Position, lookup_for
 
 
 async def look_up(cluster: Cluster, topic: str, to: Position, deadline: Deadline) -> dict[int, int]:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from quorumlog.common.text import and_more
 from quorumlog.errors import InvalidRequest, QuorumlogError
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.tools.forms.descriptions import periods_text
+from quorumlog.tools.notation.descriptions import periods_text
 
 Loss = pb.Loss
 

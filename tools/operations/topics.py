@@ -15,7 +15,7 @@ from quorumlog.core.consumer.positions import to_start
 from quorumlog.core.refusals import needing
 from quorumlog.descriptions import TopicDescription
 from quorumlog.errors import InvalidRequest, NoLeader, TopicExists, UnknownTopic
-from quorumlog.tools.forms.positions import Position, lookup_for
+from quorumlog.tools.notation.positions import Position, lookup_for
 from quorumlog.tools.operations.action import Guard, Result, check_losses
 from quorumlog.tools.operations.offsets import choose_offsets, look_up
 from quorumlog.tools.operations.previews import Preview

@@ -10,7 +10,7 @@ from quorumlog import InvalidRequest
 from quorumlog.aio.queueing import search, selection
 from quorumlog.cli.commands.queue import queue
 from quorumlog.cli.parser import Parser
-from quorumlog.tools.forms.records import exported_record
+from quorumlog.tools.notation.records import exported_record
 from tests.client.queues.jobs import dead_letters
 from tests.harness.waiting import until
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quorumlog.tools.forms.positions import Position
+from quorumlog.tools.notation.positions import Position
 from quorumlog.tools.operations.action import Guard
 from quorumlog.tools.operations.groups import describe_group, list_groups, reset_group
 from tests.outages.scenes import SOON_SECONDS, play

@@ -6,7 +6,7 @@ from typing import Any
 
 from quorumlog.aio.managing.mqtt import RetainedMessage
 from quorumlog.proto.quotas import ANONYMOUS
-from quorumlog.tools.forms.text import as_text
+from quorumlog.tools.notation.text import as_text
 
 
 def parse_user(name: str) -> str:

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 
 from quorumlog.records import DelayedMessage, Record, Reply
-from quorumlog.tools.forms.text import as_text
+from quorumlog.tools.notation.text import as_text
 from quorumlog.util.durations import NUMERIC_TIME_MAX, When, stored_ms
 
 STATE_FIELDS = ("state", "attempt", "next_try_ms", "holder", "last_error")
