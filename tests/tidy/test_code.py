@@ -152,6 +152,8 @@ SPEAKERS = (
     "node/tls/command.py",
 )
 
+FOR_OPERATIONS = {"ask_losses", "check_losses", "_client", "_cluster", "_session"}
+
 EMPTY_VALUE = re.compile(r"\[\]|\{\}|(set|dict|list|deque|Counter|bytearray)?\(\)|b?''|None|False|0|0\.0")
 
 RULES = []
@@ -307,6 +309,14 @@ def the_broker_imports_no_feature(source: Source) -> None:
         assert features.isdisjoint(module.split(".")), f"{source.name}:{line}: {module}: add a Service instead"
 
 
+@each_source
+def commands_and_handlers_only_parse_and_present(source: Source) -> None:
+    for node in nodes(source) if source.name.startswith(("cli/commands/", "console/handlers/")) else ():
+        if isinstance(node, ast.Attribute | ast.alias):
+            name = node.attr if isinstance(node, ast.Attribute) else node.name
+            assert name not in FOR_OPERATIONS, f"{source.name}:{node.lineno}: {name}: call one of tools/operations"
+
+
 def is_swap_or_take(targets: ast.Tuple, values: ast.Tuple) -> bool:
     """`a, b = b, a`, or `taken, kept = kept, []` with any empty value."""
     names = [ast.unparse(one) for one in targets.elts]
@@ -372,6 +382,8 @@ def test_every_module_follows_the_rule(rule):
         (only_a_leader_term_proposes_and_confirms, "node/broker/x.py", "one.propose(1, b'', wall_ms=0, reply=f)"),
         (the_broker_imports_no_feature, "node/broker/broker.py", "from quorumlog.node.groups import state"),
         (metadata_changes_take_one_path, "node/x.py", "context.cluster.propose(command, done)"),
+        (commands_and_handlers_only_parse_and_present, "cli/commands/x.py", "client._session.call(work)"),
+        (commands_and_handlers_only_parse_and_present, "console/handlers/x.py", "from action import check_losses"),
         (findings_have_codes, "node/x.py", "pb.Finding(message=text)"),
         (one_module_installs_the_clients_signal_handlers, "client/x.py", "signal.signal(15, stop)"),
         (only_the_command_line_prints, "node/server.py", "print(1)"),
