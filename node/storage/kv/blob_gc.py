@@ -74,6 +74,17 @@ class LogSizes(NamedTuple):
         return self.memtables + self.tables + self.blobs
 
 
+class Rewrite(NamedTuple):
+    """What the rewrite of a blob file has done."""
+
+    records: int
+    """How many records the file has; 0 if RocksDB has deleted it meanwhile."""
+    recopied_bytes: int
+    """The size of the copied records whose current values were in other files. Those files now have as much more
+    garbage. This happens to a file that was half copied when a process was killed.
+    """
+
+
 class BlobStore(Protocol):
     """What the collector needs of the database."""
 
@@ -100,8 +111,8 @@ class BlobStore(Protocol):
     def compact_rows(self, *, whole: bool) -> None:
         """Drop the deleted rows of INDEX, STATE and META; unless `whole`, only those of removed replicas."""
 
-    def rewrite(self, file: BlobFile) -> int:
-        """Write the file's readable live entries to the database again. Returns the number of records in the file."""
+    def rewrite(self, file: BlobFile) -> Rewrite:
+        """Write the file's readable live entries to the database again."""
 
 
 class _RateLimit:
@@ -396,8 +407,11 @@ class BlobCollector:
         if file.name in self._rewritten:  # an erase pass and the collection have separate lists
             return
         self._rewritten.add(file.name)
-        if records := self._store.rewrite(file):  # 0 if RocksDB has deleted the file meanwhile
-            self._rate.charge(_work_bytes(file), records)
+        rewrite = self._store.rewrite(file)
+        if rewrite.records:
+            self._rate.charge(_work_bytes(file), rewrite.records)
+            if self._bulk.owed_bytes > 0:  # this garbage has only moved, and is still to be freed
+                self._bulk.owed_bytes += rewrite.recopied_bytes
             self._rewritten_bytes += file.record_bytes
             self._copied_bytes += file.live_bytes
             self._spent += file.live_bytes

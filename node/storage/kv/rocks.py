@@ -55,7 +55,7 @@ from quorumlog.node.storage.kv.blob_files import (
     parse_listing,
     read_chunks,
 )
-from quorumlog.node.storage.kv.blob_gc import BlobCollector, LogSizes
+from quorumlog.node.storage.kv.blob_gc import BlobCollector, LogSizes, Rewrite
 from quorumlog.node.storage.kv.dead_ranges import DeadRanges, KeyRange, join_ranges, parse_tables
 from quorumlog.node.storage.kv.fsync import flush_drive_cache
 from quorumlog.node.storage.kv.interface import (
@@ -420,7 +420,7 @@ class RocksStorage:
         for keys in join_ranges(ranges, files, gap_bytes_min=self._memtable_bytes):
             table.compact_range(keys.start, keys.end)
 
-    def rewrite(self, file: BlobFile) -> int:
+    def rewrite(self, file: BlobFile) -> Rewrite:
         count = 0
         moved = {key for one in self._recopied if file.number <= one.newest_file for key in one.keys}
         newest_file = self._newest_listed_file  # before a flush can make a file of the copies
@@ -432,11 +432,12 @@ class RocksStorage:
                 self._note_rewritten(keys)
                 copied |= self._rewrite_keys([key for key in keys if key not in moved])
                 count += len(blobs)
-        if sum(copied.values()) + RECORD_OVERHEAD_BYTES * len(copied) > file.live_bytes:
+        recopied_bytes = max(0, sum(copied.values()) + RECORD_OVERHEAD_BYTES * len(copied) - file.live_bytes)
+        if recopied_bytes:
             self._recopied.append(_Recopied(newest_file, frozenset(copied)))
         if int_property(self._table(Family.LOG), "rocksdb.num-immutable-mem-table") > 1:
             self.flush()  # wait for the flush, so that rewrites cause no backpressure on producers
-        return count
+        return Rewrite(records=count, recopied_bytes=recopied_bytes)
 
     def _note_rewritten(self, keys: Sequence[bytes]) -> None:
         """Include the keys that are deleted: if an earlier process did that, no other range covers them."""

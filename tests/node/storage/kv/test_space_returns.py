@@ -96,7 +96,7 @@ def test_a_kill_during_collection_loses_nothing_and_the_work_goes_on(large_files
 
 
 def copy_half_a_file(node):
-    """What a kill in the middle of a rewrite leaves."""
+    """What a kill leaves if only the first part of a rewrite has been flushed."""
     storage = node.storage
     file = max(storage.blob_files(), key=lambda one: one.live_bytes)
     keys = [blob.key for blob in read_blobs(storage.path / file.name)]
@@ -117,6 +117,23 @@ def test_collection_ends_although_a_kill_has_left_a_file_half_copied(large_files
         assert steps < 50
     assert reclaimable_bytes(node) == 0
     assert_intact(node)
+
+
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seed", range(1, 6))
+def test_a_half_copied_file_does_not_end_the_work_of_a_bulk_deletion_early(large_files, storage, tmp_path, seed):
+    """Its first half is copied again. That only moves garbage to another file, so the space is still owed."""
+    node = Logs(storage, partitions=7, entry_bytes=8 << 10)
+    node.rng.seed(seed)
+    node.append(8 * MB)
+    remove(node, 3)
+    storage.compact_log(whole=True)
+    copy_half_a_file(node)
+    node.storage = open_storage(crash_image(storage, tmp_path / "killed"))
+    with closing(node.storage):
+        collect(node.storage)
+        assert reclaimable_bytes(node) < MB / 10  # a file with very little garbage is not worth copying
+        assert_intact(node)
 
 
 def test_a_file_that_is_flushed_during_the_copying_of_a_half_copied_one_can_be_freed(large_files, storage, monkeypatch):
