@@ -1,13 +1,16 @@
-"""Runs the command line as users do, in a process."""
+"""Runs the command line as users do, in a process, or more cheaply in the test's own."""
 
 import contextlib
 import json
+import logging
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, override
+from unittest.mock import patch
 
 from tests.harness.forking import PipedCommand, run_cli
 from tests.harness.node import NodeProcess
@@ -27,9 +30,12 @@ class Program:
 
     def run(self, *arguments: object, stdin: str = "", code: int = 0) -> subprocess.CompletedProcess[str]:
         """Run it to its end. Its exit code must be `code`."""
-        done = run_cli(arguments, self.environment, SECONDS, stdin)
+        done = self._complete(arguments, stdin)
         assert done.returncode == code, f"{arguments}: exit code {done.returncode}\n{done.stdout}\n{done.stderr}"
         return done
+
+    def _complete(self, arguments: tuple[object, ...], stdin: str) -> subprocess.CompletedProcess[str]:
+        return run_cli(arguments, self.environment, SECONDS, stdin)
 
     def lines(self, *arguments: object, stdin: str = "") -> list[str]:
         return self.run(*arguments, stdin=stdin).stdout.splitlines()
@@ -46,6 +52,30 @@ class Program:
         finally:
             process.kill()
             process.communicate()
+
+
+class InProcessProgram(Program):
+    """`run` calls the command in the test's own process, which costs far less."""
+
+    @override
+    def _complete(self, arguments: tuple[object, ...], stdin: str) -> subprocess.CompletedProcess[str]:
+        from quorumlog.cli.main import main
+
+        if stdin:
+            return super()._complete(arguments, stdin)
+        words = list(map(str, arguments))
+        with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
+            with patch.dict(os.environ, self.environment), patch.multiple(sys, stdout=stdout, stderr=stderr):
+                logging.root.addHandler(logging.lastResort)  # as in a process without pytest's handlers
+                try:
+                    code = main(words)
+                except SystemExit as ended:  # argparse's way
+                    code = ended.code
+                finally:
+                    logging.root.removeHandler(logging.lastResort)
+            stdout.seek(0)
+            stderr.seek(0)
+            return subprocess.CompletedProcess(words, code, stdout.read(), stderr.read())
 
 
 def runs(pid: int) -> bool:

@@ -7,14 +7,14 @@ import pyarrow.parquet as pq
 
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import AdminStub
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram
 
 
 class Archive:
     """An archive in a folder, with its cluster."""
 
     def __init__(self, cluster, folder):
-        self.program = Program(cluster.bootstrap)
+        self.program = InProcessProgram(cluster.bootstrap)
         self.folder = folder
 
     def command(self, subcommand, *arguments, code=0):

@@ -257,9 +257,11 @@ class World:
         self.checked_files = dict(self.store.files)
 
 
-def test_the_chain_has_each_record_once_and_nothing_is_trimmed_before_it_is_stored():
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seeds", [range(2), range(2, 6)])
+def test_the_chain_has_each_record_once_and_nothing_is_trimmed_before_it_is_stored(seeds):
     revived_names = 0
-    for seed in range(6):
+    for seed in seeds:
         world = World(seed, MemoryStore())
         world.run()
         # `run` makes the checks. They prove little unless the archivers have trimmed and expired.

@@ -5,8 +5,7 @@ import shlex
 import pytest
 
 from quorumlog import OffsetOutOfRange
-from tests.harness.cluster import Cluster
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram
 from tests.harness.waiting import until
 from tests.tools.archiver.archivers import Archive, read, send
 
@@ -30,13 +29,15 @@ def assert_waits(client):
 
 def run_printed_command(stderr):
     (command,) = (line[line.index("quorumlog archive") :] for line in stderr.splitlines() if "is archived" in line)
-    Program("").run(*shlex.split(command)[1:])
+    InProcessProgram("").run(*shlex.split(command)[1:])
 
 
-def test_a_group_on_a_standby_waits_for_its_archived_backlog(tmp_path):
+def test_a_group_on_a_standby_waits_for_its_archived_backlog(make_cluster, tmp_path):
     settings = {"archive": str(tmp_path / "the lake")}
-    with Cluster(1, settings=settings) as source, Cluster(1, settings=settings) as standby, standby.connect() as copy:
-        program = Program(standby.bootstrap)
+    source = make_cluster(1, settings=settings).up()
+    standby = make_cluster(1, settings=settings).up()
+    with standby.connect() as copy:
+        program = InProcessProgram(standby.bootstrap)
         with source.connect() as client, program.running("mirror", "run", "east", "--from", source.bootstrap):
             fill(client, Archive(source, tmp_path / "the lake"))
             until(lambda: any("would wait" in one.message for one in standby.node(1).status().findings), "a report")
@@ -62,8 +63,9 @@ def test_a_group_on_a_standby_waits_for_its_archived_backlog(tmp_path):
         assert read(copy, "logs") == list(range(3, 11))
 
 
-def test_a_restore_keeps_a_deletion_and_names_the_place_of_an_archive_that_is_not_served(tmp_path):
-    with Cluster(1) as cluster, cluster.connect() as client:
+def test_a_restore_keeps_a_deletion_and_names_the_place_of_an_archive_that_is_not_served(make_cluster, tmp_path):
+    cluster = make_cluster(1).up()
+    with cluster.connect() as client:
         archive = Archive(cluster, tmp_path / "the lake")
         fill(client, archive)
         client.groups.delete("billing")

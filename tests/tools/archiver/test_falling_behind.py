@@ -1,7 +1,6 @@
 """An archiver warns when its lag does not shrink, and not because the lag is large or old."""
 
 import asyncio
-import json
 import random
 
 import pytest
@@ -14,7 +13,7 @@ from quorumlog.tools.archiver.backlog import FileLimits
 from quorumlog.tools.archiver.copier import Totals
 from quorumlog.tools.archiver.run import ArchiveRun, Options
 from quorumlog.tools.archiver.source import Source
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram
 
 pytestmark = pytest.mark.processes
 
@@ -52,12 +51,11 @@ def test_doctor_warns_only_while_records_arrive_faster_than_they_are_stored(make
     notes = []
 
     def send(count):
-        with cluster.connect() as client, client.producer(compression=None) as producer:
-            for _ in range(count):
-                producer.send("logs", bytes(RECORD_BYTES)).result()
+        for _ in range(count):
+            producer.send("logs", bytes(RECORD_BYTES)).result()
 
     def findings():
-        found = json.loads(Program(cluster.bootstrap).run("doctor", "--output", "json").stdout)["findings"]
+        found = InProcessProgram(cluster.bootstrap).json("doctor")["findings"]
         return [one["code"] for one in found if one["subject"].startswith("group")]
 
     async def archive(source):
@@ -88,6 +86,6 @@ def test_doctor_warns_only_while_records_arrive_faster_than_they_are_stored(make
         finally:
             await connection.close()
 
-    with cluster.connect() as client:
+    with cluster.connect() as client, client.producer(compression=None) as producer:
         client.topics.create("logs", partitions=1)
-    asyncio.run(main())
+        asyncio.run(main())

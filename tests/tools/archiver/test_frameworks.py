@@ -14,7 +14,8 @@ from tests.harness.waiting import until
 from tests.tools.archiver.archivers import Archive
 
 pytestmark = [
-    pytest.mark.slow, pytest.mark.processes,
+    pytest.mark.slow,
+    pytest.mark.processes,
     pytest.mark.timeout(900),  # it installs and compiles both clients
     pytest.mark.skipif(shutil.which("go") is None, reason="go is not installed"),
 ]

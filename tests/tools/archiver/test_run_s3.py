@@ -50,7 +50,9 @@ def stored_values(store, partition):
     return [int(value) for table in tables for value in table["value"].to_pylist()]
 
 
-def test_each_committed_record_is_stored_once(make_cluster, tmp_path_factory, monkeypatch):
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("rounds", [1, 4])
+def test_each_committed_record_is_stored_once(make_cluster, tmp_path_factory, monkeypatch, rounds):
     rng = random.Random(1)
     with ExitStack() as stack:
         endpoint = stack.enter_context(seaweedfs(tmp_path_factory.mktemp("s3")))
@@ -71,7 +73,7 @@ def test_each_committed_record_is_stored_once(make_cluster, tmp_path_factory, mo
             time.sleep(rng.uniform(0.2, 0.6))  # so that the next fault may meet a file on its way
 
         archive_more()
-        for number in range(4):
+        for number in range(rounds):
             victim = number % 2
             assert archivers[victim].poll() is None
             archivers[victim].send_signal(signal.SIGSTOP)

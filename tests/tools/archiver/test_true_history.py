@@ -243,7 +243,7 @@ class World:
             self.seen["times"] += 1
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("first_seed", range(0, 25, SEEDS_PER_TEST))
 def test_an_archive_gives_exactly_what_its_log_has_lost(first_seed, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", lambda _: None)
