@@ -7,6 +7,7 @@ know yet that they were deposed; replicas behind; logs that are trimmed while th
 
 import heapq
 import json
+import pickle
 import random
 import re
 from collections.abc import Generator, Sequence
@@ -24,6 +25,11 @@ Play = Generator[int]
 NODES = (1, 2, 3)
 MS = 1_000_000
 LONG = 400 * MS
+
+
+def copy_of(lines):
+    """As `copy.deepcopy`, which is several times slower."""
+    return pickle.loads(pickle.dumps(lines))
 
 
 @dataclass

@@ -1,6 +1,5 @@
 """Histories as those who break them see them: lines, paired, to be changed in place."""
 
-import copy
 import random
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -9,7 +8,7 @@ from typing import Any, ClassVar
 from quorumlog.chaos.history.events import History
 from quorumlog.chaos.history.reading import gather
 from quorumlog.chaos.history.values import value_of
-from tests.chaos.model import World
+from tests.chaos.model import World, copy_of
 
 Line = dict[str, Any]
 
@@ -61,7 +60,7 @@ class Tape:
         self.ops: list[Op] = []
         self._ghosts = 0
         pending: dict[tuple[str, int], Op] = {}
-        for line in copy.deepcopy(world.lines):
+        for line in copy_of(world.lines):
             key = (line["p"], line["s"])
             if line["e"] == "invoke":
                 pending[key] = op = Op(line, None)
@@ -79,7 +78,7 @@ class Tape:
             lines.append(op.begin)
             if op.end is not None and op.end is not op.begin:
                 lines.append(op.end)
-        return gather(self.run, [], copy.deepcopy(lines))
+        return gather(self.run, [], copy_of(lines))
 
     def of(self, *functions: str, tp: str | None = None) -> list[Op]:
         """Operations that succeeded, in an order that is drawn."""

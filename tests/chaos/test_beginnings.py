@@ -132,7 +132,7 @@ def lawful(seed: int) -> World:
     return world
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("part", range(10))
 def test_consumers_that_commit_in_the_background_raise_no_alarm(part: int) -> None:
     for seed in range(part, 200, 10):

@@ -28,8 +28,6 @@ BREAKERS: list[Breaker] = [
     if name.startswith("k") and name[1:2].isdigit()
 ]
 SEEDS = 40
-TIMES = 3
-"""How often each is tried with success."""
 
 
 @cache
@@ -46,8 +44,10 @@ def test_every_code_is_broken() -> None:
     assert {code_of(breaker) for breaker in BREAKERS} | {code for code, _ in cases if code} == set(CHECKERS)
 
 
+@pytest.mark.sweep(quick=len(BREAKERS))
 @pytest.mark.parametrize("breaker", BREAKERS, ids=lambda breaker: breaker.__name__)
-def test_a_broken_history_raises_its_code_alone(breaker: Breaker) -> None:
+@pytest.mark.parametrize("histories", [1, 3])
+def test_a_broken_history_raises_its_code_alone(breaker: Breaker, histories: int) -> None:
     times = 0
     for seed in range(SEEDS):
         tape = Tape(world(seed), seed)
@@ -57,6 +57,6 @@ def test_a_broken_history_raises_its_code_alone(breaker: Breaker) -> None:
         assert set(verdict.counts) == {code_of(breaker)}, f"seed {seed}: {verdict.to_text()}"
         assert all(one.explanation and one.operations for one in verdict.anomalies)
         times += 1
-        if times == TIMES:
+        if times == histories:
             return
     pytest.fail(f"{times} of {SEEDS} histories could be broken")

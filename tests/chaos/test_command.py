@@ -37,7 +37,7 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_green_seed_is_told_in_few_lines(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(ONE) == Verdict.GREEN
+    assert main(["--seed", "1", "--nodes", "3", "--seconds", "1"]) == Verdict.GREEN
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == lines[-1] == "seed 1"
     assert lines[1].startswith("trace ")

@@ -103,7 +103,7 @@ class Stage:
             client_advertised="127.0.0.1:1",
             peer_advertised="127.0.0.1:3",
             settings={},
-            program=("-c", SERVES if self.library is None else USES_ITS_DISK),
+            program=("-S", "-c", SERVES if self.library is None else USES_ITS_DISK),
             preload=Preload(self.library, folder / "preload", folder) if self.library else None,
         )
         for name, size in FILES.items():

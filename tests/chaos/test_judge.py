@@ -1,8 +1,10 @@
 """The judge: no false alarm over legal histories, its gates, its command."""
 
+import copy
 import json
 import os
 from collections import Counter
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -16,17 +18,17 @@ from quorumlog.chaos.checkers.verdict import Finding
 from quorumlog.chaos.history.reading import gather
 from quorumlog.chaos.judge import judge, judge_history
 from quorumlog.cli.main import main
-from tests.chaos.model import MS, World
+from tests.chaos.model import MS, World, copy_of
 from tests.chaos.model_groups import lawful
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("without_matplotlib")]
 
 HISTORIES = int(os.environ.get("QUORUMLOG_HISTORIES", "100"))
 """How many legal histories are judged; `make judge` takes 10,000."""
 PARTS = max(10, HISTORIES // 200)
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_legal_history_raises_no_alarm(part: int) -> None:
     for seed in range(part, HISTORIES, PARTS):
@@ -69,10 +71,17 @@ def test_legal_histories_have_what_is_hard_to_judge() -> None:
     assert min(hard.values()) >= 5, hard
 
 
+@cache
+def read_to_the_end() -> World:
+    worlds = (lawful(seed) for seed in range(20))
+    return next(world for world in worlds if all(read.ok for read in world.history().final_reads))
+
+
 def complete() -> World:
     """A legal run in which every final read succeeded, and a fault bit long before."""
-    worlds = (lawful(seed) for seed in range(20))
-    world = next(world for world in worlds if all(read.ok for read in world.history().final_reads))
+    world = copy.copy(read_to_the_end())
+    world.run = copy_of(world.run)
+    world.lines = copy_of(world.lines)
     nemesis(world, -60_000, -59_999, [], {"resets": 1}, number=0, kind="reset")
     return world
 

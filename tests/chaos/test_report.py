@@ -1,7 +1,6 @@
 """The report of a run: what it tells, and that it needs nothing else."""
 
 import re
-import sys
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -57,14 +56,14 @@ def test_an_anomaly_is_told_with_its_operations(world: World) -> None:
     assert "<script" not in text
 
 
+@pytest.mark.usefixtures("without_matplotlib")
 def test_the_end_of_a_node_is_told_by_its_signal(world: World) -> None:
     end = {"node": 2, "pid": 77, "status": -9, "at_seconds": world.run["began_ns"] / 1e9 + 3, "expected": True}
     assert "<td>3.0 s</td><td>2</td><td>77</td><td>SIGKILL</td><td>this run</td>" in report(world, exits=[end])
 
 
-def test_without_matplotlib_it_says_what_to_install(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "quorumlog.chaos.report.picture", raising=False)
-    monkeypatch.setitem(sys.modules, "matplotlib.axes", None)
+@pytest.mark.usefixtures("without_matplotlib")
+def test_without_matplotlib_it_says_what_to_install(world: World) -> None:
     text = report(world)
     assert "There is no picture without matplotlib: pip install '.[chaos]' in a clone of quorumlog" in text
     assert "<svg" not in text
@@ -157,6 +156,7 @@ def test_the_applications_rates_are_drawn_and_its_names_stay_text() -> None:
     assert "<b>" not in text
 
 
+@pytest.mark.usefixtures("without_matplotlib")
 def test_the_programs_output_stands_between_the_faults_as_text() -> None:
     history = struck(("kill", 2, 4, ["node 1"]), application={"command": ["app"], "exit_code": 0, "overdue": False})
     history.output += [

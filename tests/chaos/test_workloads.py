@@ -2,7 +2,7 @@
 
 import asyncio
 import importlib
-import subprocess
+import runpy
 import sys
 from pathlib import Path
 from typing import Any
@@ -22,7 +22,7 @@ from quorumlog.errors import InvalidRequest
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.errors import make_error
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("padding", [0, 1, 5, 700_000])
@@ -92,11 +92,11 @@ def test_workloads_that_there_are_not_are_answered_with_those_there_are(names: t
 
 
 @pytest.mark.parametrize("module", sorted({one.module for one in WORKLOADS.values()}))
-def test_every_workload_is_a_program(module: str, tmp_path: Path) -> None:
-    assert importlib.import_module(module).play
-    ran = subprocess.run([sys.executable, "-m", module], cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert ran.returncode == 2
-    assert "--bootstrap" in ran.stderr
+def test_every_workload_is_a_program(module, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", [module])
+    with pytest.raises(SystemExit, match="2"):
+        runpy.run_path(importlib.import_module(module).__file__, run_name="__main__")
+    assert "--bootstrap" in capsys.readouterr().err
 
 
 class Answering:
