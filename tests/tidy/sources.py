@@ -49,11 +49,31 @@ SOURCES = [
 
 @cache
 def nodes(source: Source) -> list[ast.AST]:
-    """All of its tree, which every rule goes through."""
-    return list(ast.walk(source.tree))
+    """Its tree, parents first, which every rule goes through. A third of `ast.walk` would be `Load` and `Store`."""
+    found: list[ast.AST] = [source.tree]
+    for node in found:
+        for field in node._fields:
+            child = getattr(node, field)
+            if type(child) is list:
+                found += [item for item in child if isinstance(item, ast.AST)]
+            elif field != "ctx" and isinstance(child, ast.AST):
+                found.append(child)
+    return found
+
+
+def dotted(node: ast.expr) -> str:
+    """As `ast.unparse`, which is slow, but without the arguments of calls."""
+    match node:
+        case ast.Name():
+            return node.id
+        case ast.Attribute():
+            return f"{dotted(node.value)}.{node.attr}"
+        case ast.Call():
+            return f"{dotted(node.func)}()"
+    return ast.unparse(node)
 
 
 @cache
 def calls(source: Source) -> list[tuple[int, str, ast.Call]]:
     """Line, dotted text and node of every call."""
-    return [(node.lineno, ast.unparse(node.func), node) for node in nodes(source) if isinstance(node, ast.Call)]
+    return [(node.lineno, dotted(node.func), node) for node in nodes(source) if isinstance(node, ast.Call)]

@@ -4,7 +4,8 @@ import ast
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from functools import cache
 
 import pytest
 
@@ -164,16 +165,20 @@ def each_source(rule):
     return rule
 
 
-def imports(source: Source) -> Iterator[tuple[int, str]]:
+@cache
+def imports(source: Source) -> list[tuple[int, str]]:
     """Line and dotted name of everything imported; `from a import b` gives a.b."""
+    found = []
     for node in nodes(source):
         if isinstance(node, ast.Import):
-            yield from ((node.lineno, alias.name) for alias in node.names)
+            found += [(node.lineno, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{source.name}:{node.lineno}: relative import: write it from quorumlog on"
-            yield from ((node.lineno, f"{node.module}.{alias.name}") for alias in node.names)
+            found += [(node.lineno, f"{node.module}.{alias.name}") for alias in node.names]
+    return found
 
 
+@cache
 def directions(source: Source) -> set[str]:
     """What a module may import of this package: by its folder, or by a more exact one."""
     return DIRECTIONS[max((path for path in DIRECTIONS if f"{source.name}/".startswith(f"{path}/")), key=len)]
@@ -240,7 +245,7 @@ def time_comes_from_the_clock(source: Source) -> None:
 
 @each_source
 def randomness_is_passed_in(source: Source) -> None:
-    found = list(imports(source))
+    found = imports(source)
     for line, module in found:
         shared = module.startswith("random.") and module not in ("random.Random", "random.SystemRandom")
         assert not shared, f"{source.name}:{line}: {module}: take a random.Random"

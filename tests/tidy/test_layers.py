@@ -1,6 +1,7 @@
 """Imports follow the layers of each package, and form no cycle. Imports for typing count too."""
 
 import ast
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 
 import pytest
@@ -56,6 +57,12 @@ def imported_files(node, typing=True):
                 yield from imported_files(child, typing)
 
 
+@cache
+def imports_of(source, typing):
+    return set(imported_files(source.tree, typing))
+
+
+@cache
 def layer_of(name, package):
     """None for a file outside the package, and for its `__init__`."""
     unit = name.removeprefix(f"{package}/").removesuffix(".py").split("/")[0]
@@ -68,7 +75,7 @@ def layer_of(name, package):
 
 
 def violations(source):
-    for name in imported_files(source.tree):
+    for name in imports_of(source, typing=True):
         if source.name.startswith("node/listeners/"):
             listener = "/".join(source.name.split("/")[:3])
             if name.startswith(("node/broker/", "node/listeners/")) and not name.startswith(listener):
@@ -87,7 +94,7 @@ def find_cycle(sources, depth=None):
     """A cycle among files, or among the folders that the first `depth` parts of their paths name."""
     graph = {}
     for source in sources:
-        imported = imported_files(source.tree, typing=source.name not in TYPING_CYCLES)
+        imported = imports_of(source, typing=source.name not in TYPING_CYCLES)
         own, *others = ("/".join(name.split("/")[:depth]) for name in (source.name, *imported))
         graph.setdefault(own, set()).update(set(others) - {own})
     try:
