@@ -23,7 +23,7 @@ CODECS = [pb.NONE, pb.GZIP, pb.SNAPPY, pb.LZ4, pb.ZSTD]
 REAL_CODECS = CODECS[1:]
 names = pb.Compression.Name
 
-BOMB_BYTES = 400_000_000
+BOMB_BYTES = 80_000_000
 BOUND_BYTES = 1 << 20
 
 
@@ -62,15 +62,18 @@ def test_the_ratio_bound_refuses_what_compresses_too_well(codec: int) -> None:
 
 
 BOMB_PROGRAM = """
-import resource, sys
+import re, sys
 from quorumlog.proto.compression import inflate
 from quorumlog.proto.invalid import BatchInvalid
+def peak_bytes():  # getrusage would count the peak of the parent too
+    with open("/proc/self/status") as status:
+        return int(re.search(r"VmHWM:\\s*(\\d+)", status.read())[1]) * 1024
 codec, bound, payload = int(sys.argv[1]), int(sys.argv[2]), sys.stdin.buffer.read()
-before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+before = peak_bytes()
 try:
     inflate(codec, payload, bound, 1e9)
 except BatchInvalid as error:
-    print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024, error.code)
+    print(peak_bytes() - before, error.code)
 """
 
 
