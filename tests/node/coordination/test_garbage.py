@@ -86,7 +86,7 @@ class Liar:
 
 
 @pytest.mark.slow
-@pytest.mark.sweep(quick=4)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("huge", [False, True])
 @pytest.mark.parametrize("seed", range(5))
 def test_well_formed_nonsense_is_survived_within_bounds(seed: int, huge: bool) -> None:

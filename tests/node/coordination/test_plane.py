@@ -119,6 +119,7 @@ def test_two_voters_that_restart_empty_while_the_third_is_cut_off_agree_with_it_
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("seed", range(10))
 def test_nodes_that_hear_of_a_removal_one_after_the_other_know_everything_again_within_seconds(seed: int) -> None:
     network = settled(5, seed)
@@ -204,7 +205,8 @@ def test_with_a_fifth_of_all_messages_lost_everyone_hears_everyone(seed: int) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("members", "seed"), [(members, seed) for members in (3, 6) for seed in range(6)])
+@pytest.mark.sweep(quick=4)
+@pytest.mark.parametrize(("members", "seed"), [(members, seed) for seed in range(6) for members in (3, 6)])
 def test_after_any_mixture_of_kills_cuts_and_losses_everyone_hears_everyone(members: int, seed: int) -> None:
     print(f"seed {seed}")
     network = Network(members, seed)
@@ -258,7 +260,7 @@ def test_the_log_stays_short_for_ever() -> None:
     settings = PlaneSettings()
     network = settled(3, settings=settings)
     longest = 0
-    for _ in range(40):
+    for _ in range(12):  # without compaction, the log would reach twice the limit
         network.run(60)
         longest = max(longest, *(plane.log_entries for plane in network.planes.values()))
     assert longest <= settings.compact_entries + 50

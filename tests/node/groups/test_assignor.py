@@ -87,8 +87,10 @@ def most_that_can_stay(members: list[str], counts: dict[bytes, int], current: As
 
 
 @pytest.mark.slow
-def test_no_even_assignment_moves_fewer_partitions() -> None:
-    for seed in range(1500):
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("seeds", [range(300), range(300, 1500)])
+def test_no_even_assignment_moves_fewer_partitions(seeds: range) -> None:
+    for seed in seeds:
         rng = random.Random(seed)
         members = [f"m{number}" for number in range(rng.randint(2, 5))]
         counts = {bytes([number]): rng.randint(1, 8) for number in range(rng.randint(1, 7))}

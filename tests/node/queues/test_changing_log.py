@@ -12,11 +12,13 @@ from tests.node.queues.rig import Attached, Log
 
 
 @pytest.mark.slow
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("alters_tags", [False, True])
-def test_every_message_is_delivered_once_or_counted_as_missed(alters_tags, monkeypatch):
+@pytest.mark.parametrize("seeds", [range(15), range(15, 30)])
+def test_every_message_is_delivered_once_or_counted_as_missed(seeds, alters_tags, monkeypatch):
     for module in (backlog, removals, state):
         monkeypatch.setattr(module, "BLOCK_OFFSETS", 4)
-    for seed in range(30):
+    for seed in seeds:
         check_random_history(random.Random(seed), alters_tags)
 
 

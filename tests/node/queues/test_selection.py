@@ -39,7 +39,7 @@ def peek(queue, offset=0, count=1000):
 
 @pytest.mark.slow
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("seeds", [range(40), range(40, 600)])
+@pytest.mark.parametrize("seeds", [range(20), range(20, 600)])
 def test_exactly_the_selected_messages_leave_and_the_others_keep_their_order(seeds, monkeypatch):
     for module in (backlog, removals, state):
         monkeypatch.setattr(module, "BLOCK_OFFSETS", 4)

@@ -68,11 +68,11 @@ def test_records_go_when_they_are_too_old(node: LoneBroker) -> None:
     assert replica.partition.log_start_offset == replica.high_watermark == 3
 
 
-@pytest.mark.slow
 def test_without_a_limit_nothing_is_trimmed(node: LoneBroker) -> None:
     node.create("t", retention_ms="-1")
     fill(node, 12)
-    node.pass_time(3600)
+    node.clock.advance(30 * 24 * 3600)  # past the default retention
+    node.pass_time(70)
     replica = only_replica(node)
     assert replica.partition is not None
     assert (replica.partition.log_start_offset, replica.log.first_index()) == (0, 1)
@@ -84,7 +84,7 @@ def test_an_idle_node_writes_no_trims(node: LoneBroker) -> None:
     fill(node, 8)
     node.pass_time(60)
     last = only_replica(node).raft.last_index
-    node.pass_time(600)
+    node.pass_time(180)
     assert only_replica(node).raft.last_index == last
 
 

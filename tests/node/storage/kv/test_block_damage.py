@@ -1,16 +1,16 @@
 """Damage to any 512-byte block of any file of a database: an unsynced tail is cut, or the node is in REPAIR, or what is
 damaged is named and can be mended. Nothing synced is ever missing in silence, and nothing false is ever read.
 
-A sample of the blocks, drawn anew each time: QUORUMLOG_BLOCKS of them for each kind of file and damage, all with a
-number that is large enough. The seed is printed, and QUORUMLOG_SEED repeats it.
+Each seed draws three blocks for each kind of file and damage. QUORUMLOG_BLOCKS sets another number, and with one that
+is large enough, all blocks are damaged.
 """
 
 import os
 import random
 import shutil
-import zlib
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -42,6 +42,7 @@ LAST = 120
 VOTE = HardState(Term(5), NodeId(2))
 
 
+@cache
 def entry(group_id: int, index: int) -> Entry:
     payload = pack_stored(header_for(1, first_timestamp_ms=index), random.Random(index).randbytes(GROUPS[group_id]))
     data = encode_entry(
@@ -113,17 +114,15 @@ def cut(path: Path, at: int) -> None:
     os.truncate(path, at)
 
 
-def blocks(folder: Path, pattern: str, name: str) -> Iterator[tuple[str, int]]:
+def blocks(folder: Path, pattern: str, seed: str) -> Iterator[tuple[str, int]]:
     """(file name, start) of the blocks to damage."""
     found = [
         (path.name, at)
         for path in sorted((folder / DATABASE_NAME).glob(pattern))
         for at in range(0, path.stat().st_size, BLOCK_BYTES)
     ]
-    sample = int(os.environ.get("QUORUMLOG_BLOCKS", "6"))
-    seed = int(os.environ.get("QUORUMLOG_SEED", random.SystemRandom().getrandbits(32)))
-    print(f"QUORUMLOG_SEED={seed}")
-    rng = random.Random(seed ^ zlib.crc32(name.encode()))
+    sample = int(os.environ.get("QUORUMLOG_BLOCKS", "3"))
+    rng = random.Random(seed)
     return iter(rng.sample(found, min(sample, len(found))))
 
 
@@ -155,16 +154,18 @@ def check(opened: Opened, where: str) -> str:
     return "+".join(sorted(outcomes))
 
 
+@pytest.mark.sweep(quick=12)
 @pytest.mark.parametrize("damage", [flip, zero, cut])
 @pytest.mark.parametrize(
     ("name", "pattern"),
     [("log", "*.log"), ("tables", "*.sst"), ("tables", "MANIFEST-*"), ("tables", "CURRENT")],
 )
+@pytest.mark.parametrize("seed", range(8))
 def test_damage_to_any_block_is_cut_repaired_or_named(
-    folders: dict[str, Path], name: str, pattern: str, damage: Callable[[Path, int], None], tmp_path: Path
+    folders: dict[str, Path], name: str, pattern: str, damage: Callable[[Path, int], None], seed: int, tmp_path: Path
 ) -> None:
     outcomes: dict[str, int] = {}
-    for file_name, at in blocks(folders[name], pattern, f"{name}{pattern}{damage.__name__}"):
+    for file_name, at in blocks(folders[name], pattern, f"{seed}{pattern}{damage.__name__}"):
         where = f"{damage.__name__} {file_name} at {at}"
         path = tmp_path / "data"
         shutil.copytree(folders[name], path)

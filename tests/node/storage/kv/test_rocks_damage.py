@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,7 @@ GROUP, OTHER = 7, 8
 ENTRIES = 3000
 
 
+@cache
 def entries_of(group_id: int, size_bytes: int, first: int = 1, last: int = ENTRIES) -> list[Entry]:
     """One record each of random bytes; the offset is the index - 1."""
     rng = random.Random(group_id)

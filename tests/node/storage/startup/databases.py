@@ -1,6 +1,7 @@
 """A database with Raft groups of several shapes."""
 
 import random
+from functools import cache
 
 from quorumlog.node.storage.datadir.repair_flags import mark_whole
 from quorumlog.node.storage.datadir.votes import put_hard_state
@@ -42,22 +43,27 @@ def entry(
     group_id: int, index: int, *, term: int | None = None, holds: internal_pb2.GroupConfiguration | None = None
 ) -> Entry:
     """An entry with one record, or with the configuration `holds`; the offset is the index - 1."""
+    term = term or term_of(index)
+    if holds is None:
+        return _record_entry(group_id, index, term)
+    return _encoded(EntryKind.CONFIGURATION, group_id, index, term, holds.SerializeToString())
+
+
+@cache
+def _record_entry(group_id: int, index: int, term: int) -> Entry:
     size_bytes = 6000 if group_id == LARGE else 100
     payload = pack_stored(header_for(1, first_timestamp_ms=index), random.Random(index).randbytes(size_bytes))
-    term = term or term_of(index)
-    kind = EntryKind.RECORDS
-    count = 1
-    if holds is not None:
-        kind = EntryKind.CONFIGURATION
-        count = 0
-        payload = holds.SerializeToString()
+    return _encoded(EntryKind.RECORDS, group_id, index, term, payload)
+
+
+def _encoded(kind: EntryKind, group_id: int, index: int, term: int, payload: bytes) -> Entry:
     data = encode_entry(
         kind,
         group_id,
         index,
         term,
         base_offset=index - 1,
-        count=count,
+        count=1 if kind is EntryKind.RECORDS else 0,
         append_time_ms=index,
         payload=payload,
         batch_crc=crc32c(payload),
