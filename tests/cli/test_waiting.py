@@ -16,9 +16,11 @@ from quorumlog.cli.commands import cluster as cluster_verbs
 from quorumlog.cli.commands import members, topic
 from quorumlog.cli.main import main
 from quorumlog.cli.waiting import ALIKE_MAX, ALIKE_SECONDS, Waiting
-from quorumlog.descriptions import MovingPartition, PartitionDescription, PlacementChange, TopicDescription
+from quorumlog.descriptions import MovingPartition, PlacementChange, TopicDescription
 from quorumlog.errors import ConnectionFailed, NoLeader
 from quorumlog.proto import client_pb2 as pb
+from quorumlog.tools.operations.action import Result
+from quorumlog.tools.operations.topics import CreatedTopic
 from quorumlog.util.clock import monotonic
 from quorumlog.waiting import Wait
 
@@ -108,36 +110,29 @@ def test_a_wait_for_moves_goes_on_though_no_node_answers_and_says_so(
     assert capsys.readouterr().err == "quorumlog: waiting: cannot connect to a:1 (start the node)\n"
 
 
-@pytest.mark.parametrize(("leader", "waited_seconds", "code"), [(None, 30.0, 1), (1, 30.0, 0), (None, 0.0, 0)])
-def test_the_creation_of_a_topic_fails_when_it_has_waited_for_leaders_in_vain(
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    leader: int | None,
-    waited_seconds: float,
-    code: int,
-) -> None:
-    client = MagicMock()
-    partition = PartitionDescription(0, leader, "", 0, (1, 2, 3))
-    client.__enter__().topics.create.return_value = TopicDescription("orders", b"t" * 16, (partition,), {})
-    monkeypatch.setattr(topic, "open_client", lambda arguments: client)
-    monkeypatch.setattr(topic, "monotonic", Mock(side_effect=[0.0, waited_seconds]))
-    assert main(["topic", "create", "orders", "--if-not-exists", "--timeout", "30"]) == code
-    assert (
-        "topic orders was created, but there is no leader for 1 of its 1 partitions" in capsys.readouterr().err
-    ) == bool(code)
+def test_the_creation_of_a_topic_fails_when_it_has_waited_for_leaders_in_vain(capsys, monkeypatch):
+    created = CreatedTopic(TopicDescription("orders", b"t" * 16, (), {}), before=None)
+    monkeypatch.setattr(topic, "open_client", MagicMock())
+    monkeypatch.setattr(topic, "perform", Mock(return_value=Result(created, failure=NoLeader("no leader for orders"))))
+    assert main(["topic", "create", "orders"]) == 1
+    assert capsys.readouterr() == ("", "quorumlog: no leader for orders\n")
 
 
 @pytest.mark.parametrize(
     ("outcome", "code", "then"),
-    [(False, 0, ""), (NoLeader("no leader for orders[0]"), 1, "quorumlog: no leader for orders[0]")],
+    [(Result(False), 0, ""), (NoLeader("no leader for orders[0]"), 1, "quorumlog: no leader for orders[0]")],
 )
 def test_a_terminal_is_shown_a_transfer_while_it_is_under_way(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, outcome: NoLeader | bool, code: int, then: str
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    outcome: NoLeader | Result,
+    code: int,
+    then: str,
 ) -> None:
     client = MagicMock()
-    client.__enter__().cluster.transfer.side_effect = [outcome]
     client.__exit__.return_value = False
     monkeypatch.setattr(cluster_verbs, "open_client", lambda arguments: client)
+    monkeypatch.setattr(cluster_verbs, "wait_for", Mock(side_effect=[outcome]))
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     assert main(["cluster", "transfer", "orders", "0", "--to", "3", "--temporary"]) == code
     first_line = capsys.readouterr().err.partition("\n")[0]
