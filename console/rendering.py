@@ -69,8 +69,8 @@ def exact_size(size_bytes: int | None) -> str:
     return f"{size_bytes:,} B" if text.isdecimal() else text
 
 
-def queue_setting(value: Any, row: Setting) -> str | None:
-    """Return the value of a queue's setting; None if it is off."""
+def queue_setting(value: Any, row: Setting, *, as_typed: bool = False) -> str | None:
+    """Return the value of a queue's setting; None if it is off. A count `as_typed` has no separators."""
     if value is None or value == ():
         return None
     if row.kind is SIZE:
@@ -79,7 +79,7 @@ def queue_setting(value: Any, row: Setting) -> str | None:
         case bool():
             return "yes" if value else "no"
         case int():
-            return number(value)
+            return str(value) if as_typed else number(value)
         case float():
             return duration(value)
         case tuple():
