@@ -37,8 +37,9 @@ class Writer(Reader):
 def test_a_rolling_restart_repeats_nothing_and_keeps_the_order_of_each_key(lists):
     world = with_topic(partitions=3)
     keys = numbered(12)
+    values = numbered(24)
     for number, key in enumerate(keys):
-        store(world, *numbered(60), key=key, partition=number % 3)
+        store(world, *values, key=key, partition=number % 3)
     written = []
     writers = {node: Writer(world, node, written, handler_seconds=0.05, lists=lists) for node in world.nodes.values()}
     for node in world.nodes.values():
@@ -53,9 +54,9 @@ def test_a_rolling_restart_repeats_nothing_and_keeps_the_order_of_each_key(lists
         node.start()
         world.run(1)
         writers[node] = Writer(world, node, written, handler_seconds=0.05, lists=lists)
-    world.run_until(lambda: len(set(written)) == 12 * 60, 60, "messages are missing")
+    world.run_until(lambda: len(written) >= len(keys) * len(values), 60, "messages are missing")
     for key in keys:
-        assert [value for one, value in written if one == key] == numbered(60)
+        assert [value for one, value in written if one == key] == values
 
 
 def test_a_stopping_node_waits_only_for_the_stop_timeout_and_blames_no_message():

@@ -2,6 +2,7 @@
 
 import re
 from contextlib import suppress
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -13,6 +14,7 @@ from quorumlog.node.broker.cleanup.retention import Retention
 from quorumlog.node.broker.consuming import served_queue
 from quorumlog.node.broker.core.cluster.metadata_group import MetadataGroup
 from quorumlog.node.broker.fetch import list_offsets
+from quorumlog.node.broker.leadership import catch_up
 from quorumlog.node.broker.queues import letter_routes
 from quorumlog.node.broker.scheduling import runner
 from quorumlog.node.compaction.cleaner import Cleaner
@@ -31,6 +33,7 @@ from tests.simulation.helpers.compaction import EAGER
 from tests.simulation.helpers.queues import CONTEXT, SOURCE, Worker, call, send, stats, with_queue, work
 from tests.simulation.helpers.scheduling import CANCELLED, resolve, store
 from tests.simulation.scenes import (
+    FAST,
     acked,
     answer,
     batch,
@@ -46,6 +49,9 @@ from tests.simulation.scenes import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
+PACE = replace(FAST, tick_seconds=0.1)
+"""For tests that wait through backoffs, whose cost is that of the ticks."""
+
 
 def stays_contained(world, caplog, seconds=20):
     for _ in range(seconds):
@@ -60,7 +66,7 @@ def stays_contained(world, caplog, seconds=20):
 @pytest.mark.main_path
 @pytest.mark.parametrize("remedy", ["fix", "delete"])
 def test_a_bug_in_dead_lettering_costs_one_queue_of_the_topic(caplog, remedy):
-    world = with_queue(with_topic(configs={"retention.ms": "1000"})[0], topic="t", ttl_ms=100)
+    world = with_queue(with_topic(pace=PACE, configs={"retention.ms": "1000"})[0], topic="t", ttl_ms=100)
     call(world, leader(world), "change_queue", pb.CreateQueueRequest(name="sibling", topic="t"))
     with bug(letter_routes, "dead_letter"):
         send(world, b"a")
@@ -129,7 +135,7 @@ def test_an_amqp_client_deletes_a_failed_queue():
 
 
 def test_a_consumer_that_cannot_be_told_of_the_failure_strands_no_other():
-    world = founded()
+    world = founded(pace=PACE)
     (client := AmqpClient(world, world.nodes[1])).open()
     client.declare()
     client.consume(prefetch=1)
@@ -145,7 +151,7 @@ def test_a_consumer_that_cannot_be_told_of_the_failure_strands_no_other():
 
 
 def test_a_failed_transient_queue_keeps_taking_messages_and_its_consumer_resumes():
-    world = founded()
+    world = founded(pace=PACE)
     (client := AmqpClient(world, world.nodes[1])).open()
     client.declare(exclusive=True)
     client.consume(prefetch=1)
@@ -162,7 +168,7 @@ def test_a_failed_transient_queue_keeps_taking_messages_and_its_consumer_resumes
 
 
 def test_failed_timers_can_be_cancelled_and_the_others_fire_once(caplog):
-    world, _ = with_topic()
+    world, _ = with_topic(pace=PACE)
     with bug(runner.TimerRunner, "propose", lambda _, command, *__: command.HasField("fire")):
         first = store(world, b"a", b"b", delay_ms=[100, 100])
         stays_contained(world, caplog)
@@ -172,7 +178,7 @@ def test_failed_timers_can_be_cancelled_and_the_others_fire_once(caplog):
 
 
 def test_retention_of_other_topics_goes_on(caplog):
-    world, _ = with_topic(configs=(brief := {"retention.ms": "1000"}))
+    world, _ = with_topic(pace=PACE, configs=(brief := {"retention.ms": "1000"}))
     create_topic(world, "u", 1, brief)
     with bug(Retention, "_search_of", lambda _, replica, __: replica.descriptor.topic == "t"):
         for topic in "tu":
@@ -185,7 +191,7 @@ def test_retention_of_other_topics_goes_on(caplog):
 
 
 def test_compaction_resumes_after_a_bug_in_its_thread(caplog):
-    world, _ = with_topic(configs=EAGER)
+    world, _ = with_topic(pace=PACE, configs=EAGER)
     with bug(Cleaner, "steps"):
         for value in b"a", b"b":
             rows = pb.Rows(records=[pb.Record(key=b"k", value=value)])
@@ -197,15 +203,16 @@ def test_compaction_resumes_after_a_bug_in_its_thread(caplog):
 
 
 @pytest.mark.parametrize("remedy", ["fix", "delete"])
-def test_a_bug_in_apply_stops_the_partition_also_at_start_and_skips_nothing(caplog, remedy):
+def test_a_bug_in_apply_stops_the_partition_also_at_start_and_skips_nothing(caplog, monkeypatch, remedy):
     def restart_all():
         for node in sorted(world.nodes.values(), key=lambda one: replica_of(one).failed):
             node.stop()
             node.start()
             world.run(3)
-            world.run_until(lambda one=node: why_not_ready(one.api.host) is None, 70, "a rollout would wait forever")
+            world.run_until(lambda one=node: why_not_ready(one.api.host) is None, 15, "a rollout would wait forever")
 
-    world, _ = with_topic()
+    monkeypatch.setattr(catch_up, "LEADERLESS_SECONDS", 5)
+    world, _ = with_topic(pace=PACE)
     send(world, b"a")
     with bug(PartitionMachine, "apply", lambda _, __, data: b"poison" in data):
         assert answer(world, produce(leader(world), batch([b"poison"]))).error.outcome == pb.OUTCOME_UNKNOWN
@@ -248,7 +255,7 @@ def test_a_bug_in_raft_storage_or_the_metadata_ends_the_node_even_in_a_request(p
 
 
 def test_a_bug_in_decoding_a_stored_batch_costs_only_its_queue(caplog):
-    world, _ = with_topic()
+    world, _ = with_topic(pace=PACE)
     send(world, b"a")
     with bug(batches, "to_wire"):
         with_queue(world, topic="t", ttl_ms=100)

@@ -1,5 +1,7 @@
 """A recovered `__cluster` may not know where a group has moved. That costs the group no copy."""
 
+from dataclasses import replace
+
 import pytest
 
 from quorumlog.chaos.sim.cluster.admission import Admission
@@ -31,10 +33,11 @@ def moved_soon_after_birth() -> tuple[World, list[SimNode], list[SimNode]]:
     """A catalogue that still waits for a group's first commit. Returns the nodes of its birth that are down, and those
     where it lives, all of them down.
     """
-    world = World(1, nodes=7, pace=FAST)
+    world = World(1, nodes=7, pace=replace(FAST, tick_seconds=0.1))  # fast ticks of seven nodes are costly
     Admission(world)
     behind, before = settled_unknown_to_one(world)
     now = moved_unknown_to(world, behind, before)
+    assert not group_of(world).settled
     return world, [one for one in others(world, behind) if one.node_id in before], now
 
 
@@ -94,6 +97,8 @@ def test_voters_that_the_catalogue_does_not_know_are_repaired_like_any() -> None
             node.storage.damage(Family.META, meta_key(group_id, row), b"?")
         node.start()
         world.run(10.0)
+        assert replica_of(node).counting
+    assert not set(group_of(world).replicas) & set(replica_of(leader(world)).voters)
     assert values_on(world, leader(world)) == [b"a"]
 
 

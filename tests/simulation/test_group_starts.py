@@ -6,6 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.clients.kafka.client import fetch_request
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.broker.starts.watches import StartWatches
 from quorumlog.node.groups.group import Group
@@ -160,7 +161,7 @@ def stored(world):
 
 
 def with_history(*counts, make=with_kafka):
-    world, topic_id = with_topic(partitions=len(counts), make=make)
+    world, topic_id = with_topic(partitions=len(counts), make=make, pace=Pace())
     for partition, count in enumerate(counts):
         if count:
             send(world, count, partition)
