@@ -85,6 +85,7 @@ def test_copies_for_durable_queues_share_their_batch_requests_and_syncs(monkeypa
     assert sum(one.counts()[2] for one in readers) == 37
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_each_publishers_order_holds_while_consumers_stall_and_packets_are_lost(seed):
     world, rng = founded(seed), random.Random(seed)
@@ -173,6 +174,7 @@ def observed(seed):
     return [*seen, dead.deliveries, sender.broker.context.drops]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [3, 6, 12])
 def test_clients_see_the_same_with_and_without_direct_delivery(seed, monkeypatch):
     leased, settled = (calls_of(monkeypatch, Bypass, name) for name in ("_lease_newest", "_count_settled"))

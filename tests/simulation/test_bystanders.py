@@ -13,8 +13,8 @@ from quorumlog.node.replica.copy_window import CopyWindow
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
-@pytest.mark.sweep(quick=2)
-@pytest.mark.parametrize("fault", dict.fromkeys(["deaf", "queue_bug", *FAULTS]))
+@pytest.mark.sweep(quick=0)  # CI runs `make sim`, whose seeds take these faults in turn
+@pytest.mark.parametrize("fault", FAULTS)
 def test_bystanders_make_progress(fault):
     outcome = perform(Job(1, bystanders=fault))
     assert outcome.verdict is Verdict.GREEN, outcome.story
