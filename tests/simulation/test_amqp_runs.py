@@ -174,6 +174,7 @@ def publish_at_random(seed):
     return logs, waiting, client.outcomes, client.received, held, client.account.held_bytes
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_runs_of_publishes_change_no_result(seed, monkeypatch):
     in_runs = publish_at_random(seed)
@@ -219,7 +220,7 @@ def publish_under_limits(case):
     if case == "revoked":
         scene.deny()
         scene.home.start()
-    world.run(8)
+    world.run(8 if case in ("revoked", "quota") else 1)
     closes = [one.reply_code for one in ann.methods if one.name == "Channel.Close"]
     values = [int(value) for _, value, _ in stored(world, "t")]
     return confirmed_soon, values, closes, ann.outcomes[1]
@@ -283,6 +284,7 @@ def settle_at_random(seed):
     return sorted(reader.bodies(left)), client.received
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_runs_of_acks_change_no_result(seed, monkeypatch):
     in_runs = settle_at_random(seed)

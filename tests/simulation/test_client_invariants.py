@@ -7,6 +7,7 @@ import pytest
 from quorumlog.chaos.sim.clients.members import SimMember
 from quorumlog.chaos.sim.clients.producers import SimProducer
 from quorumlog.chaos.sim.cluster.failures import Violation
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.core.consumer.chunk import Chunk
 from quorumlog.core.consumer.decoded_batch import memory_bytes
 from quorumlog.core.consumer.fetch_requests import NodeRequest
@@ -111,13 +112,13 @@ class SlowConsumer:
     """A member that is handling the record at offset 0, and has three more batches in its buffer."""
 
     def __init__(self):
-        self.world, _ = with_topic(partitions=1)
+        self.world, _ = with_topic(partitions=1, pace=Pace())
         self.deliveries = []
         self.member = SimMember(
             self.world, number=0, group="g", topics=["t"], deliveries=self.deliveries, handler_seconds=lambda: 3.0
         )
         producer = SimProducer(self.world)
-        self.world.run(5)
+        self.world.run_until(lambda: self.member.core.cursors, 5, "it gets no partition")
         (self.cursor,) = self.member.core.cursors.values()
         for _ in range(4):
             producer.send("t", 0, b"x")

@@ -5,7 +5,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import ADMIN
 from quorumlog.common.acls import Acl, acl_to_wire
 from quorumlog.node.broker.share_groups import temporary_groups
-from quorumlog.node.metadata.queues import QUEUES_PER_TOPIC_MAX
+from quorumlog.node.metadata import queues
 from quorumlog.node.queues.dispatcher import Dispatcher
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto import messaging_pb2 as mp
@@ -101,10 +101,11 @@ def test_without_a_dead_letter_queue_a_rejected_message_is_kept():
     assert Reader(world, world.nodes[2]).wait(1)[0].message.value == b"bad"
 
 
-def test_temporary_groups_end_with_their_last_stream_and_leave_nothing():
+def test_temporary_groups_end_with_their_last_stream_and_leave_nothing(monkeypatch):
+    monkeypatch.setattr(queues, "QUEUES_PER_TOPIC_MAX", 6)
     world = with_topic()
     store(world, b"v")
-    for number in range(QUEUES_PER_TOPIC_MAX + 1):  # more than could exist at once
+    for number in range(queues.QUEUES_PER_TOPIC_MAX + 1):  # more than could exist at once
         reader = Reader(world, world.nodes[1 + number % 3], group=f"process-{number}", temporary=True)
         reader.send(reject=[reader.wait(1)[0].ack_id], stop=True)
         assert reader.error() is None
@@ -146,7 +147,7 @@ def test_a_temporary_group_without_a_queue_ends_too(monkeypatch, cause):
     monkeypatch.setattr(temporary_groups, "REOPEN_SECONDS", 2)
     world = with_topic()
     if cause == "limit":
-        monkeypatch.setattr("quorumlog.node.metadata.queues.QUEUES_PER_TOPIC_MAX", 0)
+        monkeypatch.setattr(queues, "QUEUES_PER_TOPIC_MAX", 0)
     reader = Reader(world, world.nodes[1], temporary=True)
     if cause == "deleted topic":
         reader.opened()

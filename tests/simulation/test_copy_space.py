@@ -92,7 +92,7 @@ def test_a_rebuild_waits_for_room_and_tells_what_is_left():
     wiped.start()
     world.run_until(lambda: wiped.broker is not None, 20.0, "it is not admitted")
     give_room(wiped, 500_000)
-    world.run(20.0)
+    world.run(8.0)
     assert find_replica(wiped) is None
     (moving,) = decider(world).broker.parts.reporting.status().moving  # the small internal partitions are back
     assert moving.left_bytes == pytest.approx(1_000_000, rel=0.01)

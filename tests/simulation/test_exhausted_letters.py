@@ -198,16 +198,16 @@ def test_each_letter_is_kept_once_whenever_a_node_crashes(seed):
     client.send(Method.BASIC_NACK, 0, True, True)
     world.run(rng.choice([0.001, 0.005, 0.02, 0.05, 0.2]))
     restart(world, rng.choice(list(world.nodes.values())))
-    world.run(10)
+    world.run(3)
     survivor = AmqpClient(world, leader(world)).open()
     survivor.consume()
-    world.run(2)
+    world.run(1)
     survivor.close()  # which fails what the crash has returned
-    world.run(10)
+    world.run(2)
     kept = letters(world)
     waiting = AmqpClient(world, leader(world)).open()
     waiting.consume()
-    world.run(2)
+    world.run(1)
     assert sorted(kept + waiting.bodies(0)) == bodies
 
 

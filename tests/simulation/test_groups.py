@@ -62,7 +62,7 @@ def delivered(deliveries: list[Delivery]) -> Counter[bytes | None]:
 def all_delivered(world: World, deliveries: list[Delivery], count: int, seconds: float = 20.0) -> None:
     wanted = {b"%d" % number for number in range(count)}
     world.run_until(
-        lambda: {one.value for one in deliveries} >= wanted,
+        lambda: len(deliveries) >= count and {one.value for one in deliveries} >= wanted,
         seconds,
         f"records are skipped: {len(wanted)} wanted",
     )
@@ -80,6 +80,7 @@ def coordinator(world: World) -> SimNode:
 
 
 @pytest.mark.main_path
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_group_of_three_over_six_partitions_skips_nothing_when_a_member_dies(seed: int) -> None:
     world = scene(seed)
@@ -180,6 +181,7 @@ def test_a_member_whose_background_loop_is_stuck_loses_its_partitions() -> None:
     settle(world, members)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_committed_offsets_and_membership_survive_the_death_of_the_coordinator(seed: int) -> None:
     world = scene(seed)
@@ -219,7 +221,7 @@ def test_a_group_goes_on_where_it_was_after_everything_lost_its_power() -> None:
 
 
 def test_committed_offsets_outlive_a_catalogue_that_begins_anew_under_their_coordinator() -> None:
-    world = scene()
+    world = scene(pace=Pace())
     members, deliveries = group(world, 1)
     send(world, SimProducer(world), RECORDS)
     all_delivered(world, deliveries, RECORDS)

@@ -235,7 +235,7 @@ def test_a_backup_has_the_copies():
     assert backup.content(world)[0][2] == b"held"
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_two_queues_keep_exactly_their_unsettled_messages(seed):
     world, rng = queue(seed, max_priority=2), random.Random(seed)

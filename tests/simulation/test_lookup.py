@@ -6,6 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.node import CALLER
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.core.key_places import Latest, newest
 from quorumlog.node.broker.controller import reassignment
 from quorumlog.node.broker.lookup import index, request
@@ -245,7 +246,7 @@ def test_a_value_that_an_unsafe_recovery_dropped_is_not_found():
 
 
 def test_leadership_stays_with_a_replica_that_has_the_index(monkeypatch):
-    world, _ = with_topic(configs=LAZY)
+    world, _ = with_topic(configs=LAZY, pace=Pace())
     Admission(world)
     put(world, *[KEYS] * 3, value=b"1")
     expected, preferred = look_up(world), leader(world)
@@ -276,7 +277,7 @@ def test_leadership_stays_with_a_replica_that_has_the_index(monkeypatch):
 
 @pytest.mark.parametrize("finishes", [True, False])
 def test_a_move_of_the_only_replica_waits_for_the_new_index_but_not_forever(monkeypatch, finishes):
-    world, _ = with_topic(configs=LAZY)
+    world, _ = with_topic(configs=LAZY, pace=Pace())
     old, new = leader(world), others(world, leader(world))[0]
     put(world, *[KEYS] * 3, value=b"1")
     world.run(6)  # until the cluster knows that the partition has begun

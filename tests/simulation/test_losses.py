@@ -6,6 +6,7 @@ import pytest
 
 from quorumlog.aio.managing import losses as calls
 from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.consumers import call, change_queue, store
 from tests.simulation.helpers import backup, compaction, queues
@@ -159,6 +160,7 @@ def test_a_limit_removes_as_many_jobs_as_its_preview_said(changes):
     assert rows.get(("jobs", "t"), 0) == 10 - queues.stats(world).ready
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_purge_spares_retrying_jobs_also_for_the_next_leader(seed):
     rng = random.Random(seed)
@@ -191,7 +193,7 @@ def test_a_purge_spares_retrying_jobs_also_for_the_next_leader(seed):
 
 
 def test_a_leader_that_cannot_be_asked_is_unknown_and_not_nothing():
-    world = founded()
+    world = founded(pace=Pace())
     create_topic(world, "t", 1, replicas=1)
     fill(world, 3)
     asked = others(world, leader(world))[0]
