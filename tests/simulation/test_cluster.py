@@ -15,11 +15,14 @@ from quorumlog.chaos.sim.cluster.options import NAMES, Options, draw_options
 from quorumlog.chaos.sim.seeds import Job, perform
 from quorumlog.chaos.sim.tally import OPTION_WORK, Tally
 from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED
+from tests.simulation.scenes import founded
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SEEDS = 16
 SECONDS = 12.0
+ALL_OPTIONS_SEED = 18659
+"""It draws every option and every kind of fault, and is cheap: three nodes, slow ticks and one producer."""
 
 
 @cache
@@ -54,15 +57,15 @@ def test_a_cluster_of_one_or_two_nodes_keeps_its_promises_too(nodes: int) -> Non
 
 
 @pytest.mark.sweep(quick=1)
-@pytest.mark.parametrize("seed", [1, 12])
+@pytest.mark.parametrize("seed", [ALL_OPTIONS_SEED, 1, 12])
 @pytest.mark.processes
 def test_the_same_seed_gives_the_same_trace_whatever_the_hash_seed(seed: int) -> None:
     here = outcome_of(seed).trace
     command = [sys.executable, "-m", "quorumlog.chaos.sim", "--seed", str(seed), "--seconds", str(SECONDS)]
-    for hash_seed in ("1", "2"):
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
-        assert f"trace {here}" in done.stdout, f"PYTHONHASHSEED={hash_seed}: {done.stdout} {done.stderr}"
+    hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"  # another than this process has
+    environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert f"trace {here}" in done.stdout, f"PYTHONHASHSEED={hash_seed}: {done.stdout} {done.stderr}"
 
 
 @pytest.mark.sweep(quick=0)
@@ -77,11 +80,12 @@ def test_every_option_does_its_work_and_is_counted(monkeypatch):
     assert counted in tally.last_line()
 
 
-def test_publish_and_consume_lose_repeat_and_reorder_nothing_under_faults(monkeypatch):
-    monkeypatch.setattr("quorumlog.chaos.sim.cluster.swarm.draw_options", lambda _: Options(messaging=True))
-    (tally := Tally()).add(outcome := perform(Job(2, 3, SECONDS)))
+def test_publish_and_consume_lose_repeat_and_reorder_nothing_under_faults():
+    assert set(draw_options(ALL_OPTIONS_SEED).names) == set(NAMES)
+    outcome = outcome_of(ALL_OPTIONS_SEED)
     assert outcome.verdict is Verdict.GREEN, outcome.story
-    assert tally.counts["stream_acks"]
+    assert outcome.counts["stream_acks"]
+    assert sum(times for name, times in outcome.counts.items() if name.startswith("fault ")) >= 2
 
 
 def test_each_option_is_on_in_some_seeds_and_off_in_others():
@@ -91,4 +95,4 @@ def test_each_option_is_on_in_some_seeds_and_off_in_others():
 
 
 def test_different_seeds_give_different_traces() -> None:
-    assert outcome_of(0).trace != outcome_of(1).trace
+    assert founded(0).trace != founded(1).trace
