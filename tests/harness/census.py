@@ -39,7 +39,7 @@ def take_census(roots, is_outside=lambda _: False):
         seen[id(one)] = one
         census.objects[type(one).__qualname__] += 1
         census.size_bytes += sys.getsizeof(one, 0)
-        if issubclass(type(one), _CONTAINERS):
+        if issubclass(type(one), _CONTAINERS) and not hasattr(type(one), "_fields"):  # a named tuple cannot grow
             census.items[holder] += len(one)
         waiting.extend(_held_by(one, holder))
     return census

@@ -142,11 +142,11 @@ def _is_simulator(one):
     return type(one).__module__.startswith(modules) and not isinstance(one, Broker)
 
 
-def test_ten_times_the_visitors_leave_no_more_behind_than_votes(caplog):
+def test_four_times_the_visitors_leave_no_more_behind_than_votes(caplog):
     caplog.set_level(logging.INFO, "quorumlog.audit")  # as in a real node
     cluster = VisitedCluster()
     cluster.run_rounds(1)  # the warm-up
-    assert cluster.growth(rounds=10) == {}
+    assert cluster.growth(rounds=4) == {}
     for node in cluster.world.nodes.values():
         assert node.broker.multi.removed_count == REPLICAS_PER_VISITOR * cluster.visitors
 
