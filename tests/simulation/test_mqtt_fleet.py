@@ -8,7 +8,7 @@ import pytest
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.api.mqtt.admin import MqttAdminApi
 from quorumlog.node.api.security import SecurityApi
-from quorumlog.node.broker.mqtt import retained_admin, session_admin, session_review, subscriber
+from quorumlog.node.broker.mqtt import limits, matcher, retained_admin, session_admin, session_review, subscriber
 from quorumlog.node.broker.mqtt.reading import read_to_end
 from quorumlog.node.mqtt.expiry import PROTOCOL_UNKNOWN, ExpiryLimits
 from quorumlog.node.mqtt.packets import PUBACK
@@ -80,7 +80,7 @@ def metric(fleet, name):
 
 
 def delayed_will(topic):
-    delay = encode_properties(PacketTypes.WILLMESSAGE, WillDelayInterval=20)
+    delay = encode_properties(PacketTypes.WILLMESSAGE, WillDelayInterval=8)
     return client_packets.Will(topic, b"gone", properties=delay)
 
 
@@ -89,7 +89,7 @@ def replace_keeper(fleet):
     old = fleet.keeper
     old.crash()
     restart(fleet.world, old)
-    fleet.world.run(5)
+    fleet.world.run(3)
 
 
 def test_clean_sessions_on_any_node_show_their_filters_and_are_selected_by_them(fleet):
@@ -108,7 +108,7 @@ def test_sessions_are_selected_across_pages(fleet, monkeypatch):
     monkeypatch.setattr(session_admin, "EXAMINED_MAX", 3)
     for name in "old-2", "old-1", "old-10":
         fleet.client(0, user="ann").resume(name).subscribe("a/#").disconnect()
-    fleet.world.run(10)
+    fleet.world.run(4)
     fleet.client(0, user="anna").resume("new", SessionExpiryInterval=NEVER_EXPIRES).subscribe("b").disconnect()
     fleet.client(2).connect("writer", will=client_packets.Will(b"gone", b"x")).publish("a/1", b"x", b"y")
     fleet.world.run(0.5)
@@ -116,7 +116,7 @@ def test_sessions_are_selected_across_pages(fleet, monkeypatch):
     assert (writer.node_id, writer.offline_since_ms, writer.will_topic) == (fleet.nodes[2].broker.node_id, 0, "gone")
     assert (old.user, old.filters, old.backlog, old.expiry_seconds) == ("ann", ["a/#"], 2, 3600)
     assert (new.backlog, new.HasField("expiry_seconds")) == (0, False)
-    assert client_ids(fleet, user="ann") == client_ids(fleet, offline_ms=5000) == ["old-1", "old-10", "old-2"]
+    assert client_ids(fleet, user="ann") == client_ids(fleet, offline_ms=2000) == ["old-1", "old-10", "old-2"]
     assert client_ids(fleet, user="") == client_ids(fleet, online=True) == ["writer"]
     assert client_ids(fleet, client_id="old-1") == ["old-1"]
     assert client_ids(fleet, client_id_prefix="old-1") == ["old-1", "old-10"]
@@ -178,7 +178,7 @@ def test_a_deleted_user_leaves_no_session_or_delayed_will_to_its_namesake(
         new = fleet.client(1, user="ann").resume("device")
     assert not new.session_present
     new.disconnect()
-    assert watcher.take_payloads(25) == []
+    assert watcher.take_payloads(10) == []
     replace_keeper(fleet)
     assert [one.user for one in sessions(fleet, online=False) if one.user] == ["ann", "bob"]
     assert len(fleet.keeper.broker.catalogue.queues) == 1  # bob's shared subscription
@@ -193,11 +193,11 @@ def test_lowered_limits_end_the_stored_sessions_whose_protocol_is_known(fleet):
         stored = node.broker.multi.replicas[fleet.replica.group_id].partition.mqtt.by_key
         for key in b"\0old-v3", b"\0old-v5":
             stored[key].protocol = PROTOCOL_UNKNOWN
-    fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=5, v5=15)
+    fleet.keeper.broker.parts.mqtt.keeper.expiry_limits = ExpiryLimits(before_v5=3, v5=8)
     # In the order new-v3, new-v5, old-v3, old-v5.
-    assert [one.expiry_seconds for one in sessions(fleet)] == [5, 15, 0, 3600]  # 0: none
+    assert [one.expiry_seconds for one in sessions(fleet)] == [3, 8, 0, 3600]  # 0: none
     for sessions_left in 3, 2:
-        fleet.world.run(10)
+        fleet.world.run(6)
         assert len(fleet.keeper.broker.parts.mqtt.keeper.state.by_key) == sessions_left
     assert client_ids(fleet) == ["old-v3", "old-v5"]
 
@@ -215,6 +215,7 @@ def test_a_client_of_mqtt_5_is_told_the_cap_and_cannot_pass_it_when_it_leaves(fl
 
 
 def test_sessions_on_one_filter_share_a_backlog_and_read_only_what_matches(fleet, monkeypatch):
+    monkeypatch.setattr(matcher, "TRIM_SECONDS", 3)
     for name in "one", "two":
         fleet.client(0).resume(name).subscribe("a").disconnect()
     payloads = [b"%d" % number for number in range(1100)]  # more than a session could list as single offsets
@@ -227,24 +228,25 @@ def test_sessions_on_one_filter_share_a_backlog_and_read_only_what_matches(fleet
     looked_at = []
     of_filters = subscriber.Trie.of_filters
     monkeypatch.setattr(subscriber.Trie, "of_filters", lambda trie, key: looked_at.append(key) or of_filters(trie, key))
-    assert fleet.client(1).resume("one").take_payloads(5) == payloads
+    assert fleet.client(1).resume("one").take_payloads(2) == payloads
     assert b"other" not in looked_at
     assert end_sessions(fleet, client_id="two") == 1
-    fleet.world.run(30)
+    fleet.world.run(matcher.TRIM_SECONDS)
     fleet.produce(other)
     fleet.world.run(6)
     assert not state.filter_backlogs
 
 
-def test_a_connected_subscriber_that_falls_behind_is_named_until_it_catches_up(fleet):
+def test_a_connected_subscriber_that_falls_behind_is_named_until_it_catches_up(fleet, monkeypatch):
+    monkeypatch.setattr(limits, "BEHIND_SECONDS", 3)
     slow = fleet.client(0, user="ann", acks=False).connect("slow", ReceiveMaximum=1).subscribe("a")
     fleet.client(0, user="bob").connect("quick").subscribe("a")
     fleet.client(1).connect().publish("a", b"x", b"y", b"z")
-    fleet.world.run(35)
+    fleet.world.run(8)
     (found,) = findings(fleet, "MQTT_SUBSCRIBER_BEHIND")
     assert "'slow' of user 'ann'" in found.message
     assert "quick" not in found.message
-    assert 30 < metric(fleet, Metric.MQTT_SUBSCRIBER_LAG)["ann",] <= 35
+    assert 3 < metric(fleet, Metric.MQTT_SUBSCRIBER_LAG)["ann",] <= 8
     slow.acks = True
     slow.feed(client_packets.ack(PUBACK, slow.messages[0].packet_id))
     fleet.world.run(3)
@@ -361,7 +363,7 @@ def test_a_cleared_message_leaves_a_topic_that_was_created_without_a_compaction_
     def go_to_day(days):
         for one in fleet.nodes:
             one.clock.set_wall_offset(days * 24 * 3600)
-        fleet.world.run(60)
+        fleet.world.run(10)
 
     fleet.produce(*(retained_record(b"%d" % number, b"state") for number in range(100)))
     fleet.world.run(1)

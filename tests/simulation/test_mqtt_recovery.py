@@ -96,7 +96,7 @@ def test_empty_topics_are_replaced_with_their_shared_subscriptions():
     assert "RESTORE_UNFINISHED" not in fleet.findings()
 
 
-@pytest.mark.sweep(quick=6)
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_seal_counts_every_message_that_is_ever_acknowledged(seed):
     rng = random.Random(seed)
@@ -179,7 +179,7 @@ def test_pings_are_answered_while_a_subscription_waits_for_the_log(monkeypatch):
     reach = Hub.reach
 
     async def reach_late(hub, offset, connection=0):
-        await hub.context.tasks.sleep(30)
+        await hub.context.tasks.sleep(3)
         await reach(hub, offset)
 
     monkeypatch.setattr(Hub, "reach", reach_late)
@@ -190,5 +190,5 @@ def test_pings_are_answered_while_a_subscription_waits_for_the_log(monkeypatch):
     device.feed(ping)  # a real one
     fleet.world.run(1)
     assert [kind for kind, _ in device.packets] == [PINGRESP]
-    fleet.world.run(35)
+    fleet.world.run(3)
     assert [kind for kind, _ in device.packets] == [PINGRESP, SUBACK, PUBACK]
