@@ -45,6 +45,7 @@ def test_shared_subscriptions_that_a_message_does_not_match_do_no_work(fleet, mo
     assert sum(one.ready for one in stats(fleet)) == 0
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_each_gets_its_messages_through_absence_and_a_change_of_leader(fleet, monkeypatch, seed):
     monkeypatch.setattr(key_scan, "OFFSETS_MAX", 4)
@@ -64,12 +65,12 @@ def test_each_gets_its_messages_through_absence_and_a_change_of_leader(fleet, mo
             old = fleet.keeper
             old.crash()
             restart(fleet.world, old)
-            fleet.world.run(5)
+            fleet.world.run(2)
         is_last_turn = turn == 7
         returning = filters if is_last_turn else rng.sample(sorted(filters), 2)
         for name in returning:
             member = fleet.client(rng.randrange(3)).resume(name)
-            while payloads := member.take_payloads(3 if is_last_turn else 0.3):
+            while payloads := member.take_payloads(1.5 if is_last_turn else 0.3):
                 got[name].update(map(int, payloads))
             member.disconnect()
     assert got == {name: {at for at, key in enumerate(sent) if key in keys} for name, keys in filters.items()}

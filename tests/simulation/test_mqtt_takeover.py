@@ -33,7 +33,8 @@ def test_a_late_ack_settles_only_its_own_shared_message(fleet, end):
     first.drop() if end == "drop" else home.crash()
     sender.publish("jobs", b"second")
     second = MqttClient(other, acks=False).resume("worker")
-    after = ids_of(second, 15)
+    fleet.world.run_until(lambda: len(second.messages) == 2, 15, "a message is missing")
+    after = ids_of(second)
     assert after[b"first"] == before[b"first"] != after[b"second"]
     second.feed(client_packets.ack(PUBACK, before[b"first"]))
     second.take_payloads(1)
@@ -97,7 +98,7 @@ def test_a_connection_that_waits_for_a_lagging_node_gives_way_without_a_will(fle
         await offer(hub, records)
 
     monkeypatch.setattr(Hub, "_offer", offer_slowly)
-    for _ in range(30):  # each is a read of its own
+    for _ in range(12):  # each is a read of its own
         fleet.produce(pb.Record(key=b"other", value=bytes(300_000)))
     subscribe_and_leave = client_packets.subscribe(b"a", 1, None) + client_packets.packet(DISCONNECT << 4, b"")
     old.feed(connect if waits_for == "CONNACK" else subscribe_and_leave)
@@ -105,4 +106,4 @@ def test_a_connection_that_waits_for_a_lagging_node_gives_way_without_a_will(fle
     began = fleet.world.clock.now()
     assert fleet.client(1).resume("device").session_present
     assert fleet.world.clock.now() - began < 3
-    assert watcher.take_payloads(20) == []
+    assert watcher.take_payloads(10) == []

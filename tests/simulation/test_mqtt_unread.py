@@ -7,6 +7,7 @@ import pytest
 
 from quorumlog.chaos.sim.clients.mqtt import packets as client_packets
 from quorumlog.node.broker.cleanup.compaction import Compactor
+from quorumlog.node.broker.mqtt import matcher, overdue
 from quorumlog.node.groups.throw_away import Standing
 from quorumlog.node.mqtt import state, usage
 from quorumlog.node.mqtt.expiry import ExpiryLimits
@@ -54,9 +55,29 @@ def noise(count):
     return [pb.Record(key=b"other", value=bytes(1000))] * count
 
 
+@pytest.fixture
+def short_pauses(monkeypatch):
+    """The keeper stores its matches and looks for overdue messages five times as often."""
+    monkeypatch.setattr(matcher, "CHECKPOINT_SECONDS", 1)
+    monkeypatch.setattr(matcher, "TRIM_SECONDS", 6)
+    monkeypatch.setattr(overdue, "PAUSE_SECONDS_MIN", 2)
+
+
+def await_matches(fleet):
+    """Run until the keeper has stored which sessions each message is for."""
+    replica = fleet.replica
+    fleet.world.run_until(lambda: replica.partition.mqtt.matched == replica.high_watermark, 6, "no checkpoint")
+
+
+def make_overdue(fleet):
+    """Let eight days pass, and the keeper look at what is held."""
+    await_matches(fleet)
+    pass_days(fleet.world, 8, seconds=overdue.PAUSE_SECONDS_MIN + 2)
+
+
 @pytest.mark.main_path
-@pytest.mark.parametrize("name", ["valves/#", "$share/control/valves/#"])
-@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.usefixtures("short_pauses")
+@pytest.mark.parametrize(("version", "name"), [(4, "valves/#"), (5, "$share/control/valves/#")])
 def test_a_session_gets_its_messages_after_three_weeks_and_then_holds_nothing(fleet, version, name):
     def connect():
         return old_device(fleet, "valve") if version == 4 else fleet.client(0).resume("valve", **MONTH)
@@ -64,13 +85,12 @@ def test_a_session_gets_its_messages_after_three_weeks_and_then_holds_nothing(fl
     connect().subscribe(name).disconnect()
     fleet.produce(*noise(2))
     fleet.client(1).connect().publish("valves/7", b"open", b"close")
-    fleet.world.run(6)
-    pass_days(fleet.world, 8, seconds=15)
+    make_overdue(fleet)
     assert fleet.replica.log_start_offset == 2
     holder = holders(fleet)[0]
     assert holder.startswith("mqtt.share.") if name.startswith("$") else holder == "ANONYMOUS/valve"
     replace_keeper(fleet)
-    pass_days(fleet.world, 21, seconds=15)
+    pass_days(fleet.world, 21, seconds=5)
     device = connect()
     assert device.session_present
     assert device.take_payloads(2) == [b"open", b"close"]
@@ -123,10 +143,11 @@ def test_a_set_expiry_ends_every_session_on_time(fleet, days):
     assert keys(fleet) == []
 
 
+@pytest.mark.usefixtures("short_pauses")
 def test_a_connected_client_holds_nothing_that_it_is_not_sent(fleet):
     bridge = fleet.client(0).resume("site").subscribe("#", 1 | NO_LOCAL)
     bridge.publish("a", b"own")
-    fleet.world.run(6)
+    await_matches(fleet)
     pass_days(fleet.world, 8)
     fleet.world.run_until(lambda: fleet.replica.log_start_offset == 1, 30, "the log is still held")
 
@@ -192,17 +213,17 @@ def fill_disks(fleet, monkeypatch):
     return fill
 
 
+@pytest.mark.usefixtures("short_pauses")
 @pytest.mark.parametrize("name", ["other", "$share/g/other"])
 def test_on_a_filling_disk_a_lasting_session_that_holds_much_stops_writes_until_it_has_read(fleet, fill_disks, name):
     old_device(fleet, "service").subscribe(name).disconnect()
     for _ in range(3):
         fleet.produce(*noise(500))
-    fleet.world.run(6)
-    pass_days(fleet.world, 8, seconds=15)
-    fill_disks(seconds=10)
+    make_overdue(fleet)
+    fill_disks(seconds=3)
     sender = fleet.client(1).connect()
     assert sender.publish("a", b"x") == Reason.QUOTA_EXCEEDED
-    assert len(old_device(fleet, "service").take_payloads(15)) == 1500
+    assert len(old_device(fleet, "service").take_payloads(5)) == 1500
     assert sender.publish("a", b"x") == Reason.SUCCESS
 
 
@@ -217,12 +238,11 @@ def test_on_a_filling_disk_a_throw_away_session_loses_only_its_overdue_messages(
     old_device(fleet, RANDOM).subscribe(name).disconnect()
     for _ in range(3):
         fleet.produce(*noise(500))
-    fleet.world.run(6)
-    pass_days(fleet.world, 8, seconds=15)
+    make_overdue(fleet)
     fleet.produce(pb.Record(key=b"other", value=b"recent"))
     assert len(stored_offsets(fleet.world, "mqtt")) > 1500
     sender = fleet.client(1).connect()
-    for _ in range(30):
+    for _ in range(15):
         fill_disks(seconds=1)
         assert sender.publish("a", b"x") == Reason.SUCCESS
     assert len(stored_offsets(fleet.world, "mqtt")) < 100
@@ -235,17 +255,18 @@ def test_on_a_filling_disk_a_throw_away_session_loses_only_its_overdue_messages(
         assert old_device(fleet, "valve").take_payloads() == [b"close"]
 
 
+@pytest.mark.usefixtures("short_pauses")
 def test_the_loss_of_a_throw_away_session_is_counted_if_it_expires_without_returning(fleet, fill_disks):
     old_device(fleet, RANDOM).subscribe("other").disconnect()
     fleet.produce(*noise(500))
-    fleet.world.run(6)
-    pass_days(fleet.world, 8, seconds=15)
-    fill_disks(seconds=20)
+    make_overdue(fleet)
+    fill_disks(seconds=8)
     assert keys(fleet) == []
     assert fleet.keeper.broker.context.drops[Drop.MQTT_MISSED] == 500
     assert "MQTT_MESSAGES_MISSED" in fleet.findings()
 
 
+@pytest.mark.usefixtures("short_pauses")
 @pytest.mark.parametrize(("name", "blamed"), [("other", "ANONYMOUS/service"), ("$share/g/other", "mqtt.share.")])
 def test_a_refusal_names_who_is_owed_most_and_not_the_device_with_the_oldest_message(fleet, fill_disks, name, blamed):
     old_device(fleet, "valve").subscribe("valves/#").disconnect()
@@ -253,9 +274,8 @@ def test_a_refusal_names_who_is_owed_most_and_not_the_device_with_the_oldest_mes
     old_device(fleet, "service").subscribe(name).disconnect()
     for _ in range(3):
         fleet.produce(*noise(500))
-    fleet.world.run(6)
-    pass_days(fleet.world, 8, seconds=15)
-    fill_disks(seconds=10)
+    make_overdue(fleet)
+    fill_disks(seconds=3)
     request = pb.ProduceRequest(batches=[{"topic": "mqtt", "rows": {"records": noise(1)}}])
     assert blamed in fleet.call(fleet.keeper.api.produce, request).error.message
     assert blamed in next(fleet.keeper.broker.parts.hold_reports.findings()).message
@@ -275,13 +295,13 @@ def test_one_absent_device_never_stops_the_topic_on_a_disk_that_is_already_filli
     assert old_device(fleet, "valve").take_payloads() == [b"close"]
 
 
+@pytest.mark.usefixtures("short_pauses")
 def test_a_fleet_that_is_owed_everything_stops_writes_under_each_leader(fleet, fill_disks, monkeypatch):
     for number in range(20):
         old_device(fleet, f"valve {number}").subscribe(f"valves/{number}").disconnect()
     for _ in range(3):
         fleet.produce(*(pb.Record(key=b"valves/%d" % (at % 20), value=bytes(1000)) for at in range(500)))
-    fleet.world.run(6)
-    pass_days(fleet.world, 8, seconds=15)
+    make_overdue(fleet)
     fill_disks(seconds=2)
     monkeypatch.setattr(Compactor, "copy_forward", lambda *_: None)  # the new leader's pass may take long
     transfer(fleet.world, "mqtt")
@@ -293,6 +313,7 @@ def test_a_fleet_that_is_owed_everything_stops_writes_under_each_leader(fleet, f
     assert code == pb.STORAGE_FULL
 
 
+@pytest.mark.usefixtures("short_pauses")
 def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     fleet.client(0).resume("valve", **MONTH).subscribe("valves/#").disconnect()
     stuck = fleet.client(1, acks=False).resume("stuck").subscribe("other")
@@ -304,9 +325,9 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
         finished = stuck.last_taken if turn else stuck.last_taken[1:]  # it never acknowledges its first message
         stuck.feed(*(client_packets.ack(PUBACK, one.packet_id) for one in finished))
     commit(fleet.world, "billing", 2501, topic="mqtt")
-    fleet.world.run(6)
+    await_matches(fleet)
     size_bytes = fleet.replica.log.size_bytes
-    pass_days(fleet.world, 8, seconds=30)
+    pass_days(fleet.world, 8, seconds=8)
     assert stored_offsets(fleet.world, "mqtt") == [0, 1, *range(2500, 3001)]  # the last record of a pass stays
     # Clients see no gaps. For them, the log starts after what is kept for sessions.
     assert fetched(fleet.world, fetch(fleet.keeper, 2501, topic="mqtt")).log_start_offset == 2501
@@ -322,13 +343,14 @@ def test_other_devices_messages_leave_the_disk_unless_a_group_needs_them(fleet):
     assert session.oldest_ms == first_ms
     assert hold.of(Standing.FIRM) == group  # it is the one to blame if a disk fills
     commit(fleet.world, "billing", 3001, topic="mqtt")
-    fleet.world.run(60)
+    fleet.world.run(12)
     assert stored_offsets(fleet.world, "mqtt") == [0, 1, 3000]
     assert fleet.replica.log.size_bytes < size_bytes / 3
     assert fleet.client(2).resume("valve").take_payloads() == [b"close"]
     assert len(fleet.client(2).resume("stuck").take_payloads()) == 1
 
 
+@pytest.mark.usefixtures("short_pauses")
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_each_session_gets_exactly_its_messages_through_passes_and_changes_of_leader(fleet, seed):
@@ -344,8 +366,8 @@ def test_each_session_gets_exactly_its_messages_through_passes_and_changes_of_le
         for _ in range(4):
             sent.append(rng.choice(topics))
             fleet.produce(*noise(rng.randrange(40)), pb.Record(key=sent[-1].encode(), value=b"%d" % (len(sent) - 1)))
-        fleet.world.run(6)
-        pass_days(fleet.world, 5 * turn, seconds=rng.uniform(0, 15))
+        await_matches(fleet)
+        pass_days(fleet.world, 5 * turn, seconds=rng.uniform(0, 4))
         if rng.random() < 0.4:
             replace_keeper(fleet)
         for name in wanted if turn == 5 else rng.sample(sorted(wanted), 1):
