@@ -13,6 +13,7 @@ from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.controller import reassignment
 from quorumlog.node.broker.core.peers import ticker
 from quorumlog.node.broker.core.peers.outbox import Lane, Packet
+from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 from tests.simulation.scenes import founded, leaders, replica_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -42,13 +43,21 @@ def world(monkeypatch: pytest.MonkeyPatch) -> BusyWorld:
     world = founded(pace=Pace(), make=BusyWorld)
     assert isinstance(world, BusyWorld)
     create_topic(world, "t", PARTITIONS)
-    world.run(60.0)
-    assert all_sleep(world)
+    fall_asleep(world)
     return world
 
 
 def all_sleep(world: World) -> bool:
     return all(one.raft.quiesced for broker in world.brokers().values() for one in broker.multi.replicas.values())
+
+
+def fall_asleep(world: World) -> None:
+    """Run until all groups sleep, also after a round in which leaders may be balanced."""
+    for _ in range(10):
+        world.run(BALANCE_SECONDS + 1)
+        if all_sleep(world):
+            return
+    pytest.fail("some groups stay awake")
 
 
 def terms(node: SimNode) -> list[int]:
@@ -74,8 +83,7 @@ def test_all_partitions_get_leaders_and_fall_asleep_after_all_nodes_have_restart
     world.start_all()
     world.run(10.0)
     assert all(leaders(world, partition) for partition in range(PARTITIONS))
-    world.run(60.0)
-    assert all_sleep(world)
+    fall_asleep(world)
 
 
 def test_a_node_with_few_groups_waits_for_the_heartbeats_of_one_with_many(world: BusyWorld) -> None:

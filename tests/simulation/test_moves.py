@@ -9,6 +9,7 @@ import random
 import pytest
 
 from quorumlog.chaos.sim.cluster.failures import SeededBug
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.node.api.queues import QueuesApi
 from quorumlog.node.broker.produce import internal_producer, receipt_expiry
 from quorumlog.node.queues import dead_letters
@@ -94,9 +95,9 @@ def remembered(world, topic):
     return [len(ranges) for ranges in receipts.moves.by_source.values()]
 
 
-def expiring(seed=1):
+def expiring(seed=1, **options):
     """A cluster whose queue `t` holds BODIES, which expire into `t.dead` after 50 ms."""
-    world = with_queue(founded(seed), ttl_ms=50)
+    world = with_queue(founded(seed, **options), ttl_ms=50)
     acked(world, produce(leader(world), batch(BODIES)))
     return world
 
@@ -285,7 +286,7 @@ def test_dead_letters_go_on_after_an_exception_while_they_are_sent(monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(internal_producer.InternalProducer, "_send_batch", fail)
-        world = expiring()
+        world = expiring(pace=Pace())
         world.run(15)
         assert is_failure_reported()
     world.run(25)

@@ -9,7 +9,7 @@ from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
 from quorumlog.node.metadata.topics import GROUPS_TOPIC
 from quorumlog.proto import client_pb2 as pb
-from tests.simulation.scenes import FAST, answer, leader
+from tests.simulation.scenes import answer, leader
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
@@ -31,7 +31,7 @@ def move(world: World, replicas: list[int]) -> None:
 
 
 def test_a_node_that_has_a_partition_again_coordinates_from_what_it_holds_now() -> None:
-    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
+    world = World(1, nodes=4, groups_partitions=1)
     world.found()
     create_topic(world, "t", 1)
     move(world, [1, 2, 3])

@@ -9,7 +9,8 @@ from quorumlog.aio.managing import losses as calls
 from quorumlog.chaos.sim.cluster.node import CALLER
 from quorumlog.common.findings.archives import ARCHIVE_ID, REMOTE_STORAGE, RUNNING, Report
 from quorumlog.node.api.queues import QueuesApi
-from quorumlog.node.archive.answers import LINKS_SECONDS
+from quorumlog.node.archive import answers
+from quorumlog.node.broker.core.archive import questions
 from quorumlog.node.broker.core.archive.downloads import DOWNLOADS_MAX
 from quorumlog.node.broker.core.resources.batch_limits import OPEN_LIMITS
 from quorumlog.node.groups.kafka.errors import GroupError
@@ -137,7 +138,7 @@ def test_readers_skip_nothing_while_the_store_fails_and_trims_overtake_them(tmp_
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_faulty_store_is_reported_and_delays_only_those_who_need_it(tmp_path, fault):
+def test_a_faulty_store_is_reported_and_delays_only_those_who_need_it(tmp_path, monkeypatch, fault):
     world = with_archive(tmp_path, partitions=4)
     world.fill(10)
     node = leader(world)
@@ -163,7 +164,8 @@ def test_a_faulty_store_is_reported_and_delays_only_those_who_need_it(tmp_path, 
     world.store.fault = None
     world.run(1.5)
     assert offsets(world.read(0)) == list(range(10))
-    world.run(40)
+    monkeypatch.setattr(questions, "REMEMBERED_SECONDS", 1)
+    world.run(6)
     assert reported(world, f"node {node.node_id}", Metric.ARCHIVE_UNREADABLE) == ([], 0)
 
 
@@ -201,7 +203,8 @@ def test_a_slow_lookup_is_answered_to_its_retry(tmp_path):
     assert world.look_up(timestamp_ms=EPOCH_MS + 1).offset == 5
 
 
-def test_only_expiry_and_accepted_gaps_are_out_of_range(tmp_path):
+def test_only_expiry_and_accepted_gaps_are_out_of_range(tmp_path, monkeypatch):
+    monkeypatch.setattr(answers, "LINKS_SECONDS", 5)
     world = with_archive(tmp_path)
     world.fill(5)
     world.run(0.1)
@@ -212,7 +215,7 @@ def test_only_expiry_and_accepted_gaps_are_out_of_range(tmp_path):
     world.trim(world.archive(start=15))
     world.write(1)
     assert world.chain().expire(world.chain().open(5).footer.append_time_ms) == 1
-    world.run(LINKS_SECONDS)  # a small file is remembered whole
+    world.run(answers.LINKS_SECONDS)  # a small file is remembered whole
 
     expired = world.read(0, **AS_KAFKA).error
     assert (expired.code, expired.log_start_offset, expired.in_gap) == (pb.OUT_OF_RANGE, 5, False)

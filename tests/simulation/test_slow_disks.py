@@ -2,6 +2,7 @@
 
 import pytest
 
+from quorumlog.node.broker.leadership import slowness
 from quorumlog.node.storage.kv.interface import Pressure
 from tests.simulation.helpers.links import under_load
 from tests.simulation.scenes import leader, others, replica_of, restart
@@ -23,7 +24,8 @@ def named(world):
 
 @pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("fault", ["slow", "hanging", "pressure"])
-def test_a_slow_disk_leads_nothing_until_it_has_long_been_quick(fault):
+def test_a_slow_disk_leads_nothing_until_it_has_long_been_quick(fault, monkeypatch):
+    monkeypatch.setattr(slowness, "REMEMBERED_ROUNDS", 6)  # half a minute
     world, node, term = loaded()
     node.sync_slowness, node.sync_held = 300 if fault == "slow" else 1, fault == "hanging"
     node.storage.pressure_now = Pressure(0.7 if fault == "pressure" else 0)
@@ -32,9 +34,9 @@ def test_a_slow_disk_leads_nothing_until_it_has_long_been_quick(fault):
     assert named(world) == [node.node_id]
     world.heal()
     node.storage.pressure_now = Pressure(0)
-    world.run(100)
+    world.run(25)
     assert (named(world), replica_of(node).raft.term) == ([], term + 1)
-    world.run(40)
+    world.run(25)
     assert (leader(world), replica_of(node).raft.term) == (node, term + 2)
 
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.node.api.audit import DISTINCT_MAX, SUM_SECONDS
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.security.decisions import decide
@@ -51,7 +52,7 @@ def test_groups_names_and_deletions_follow_a_model_through_snapshots(seed, monke
 
 
 def test_a_group_lasts_as_long_as_any_token_on_any_node_and_until_the_next_login():
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     first, second, third = world.nodes.values()
     log_in_by_token(first, "ab", valid_seconds=20)  # before there is a record
     world.run(1)
@@ -73,7 +74,7 @@ def test_a_group_lasts_as_long_as_any_token_on_any_node_and_until_the_next_login
 
 
 def test_a_fleet_that_reconnects_causes_few_entries_and_lines_and_is_counted_in_full(caplog):
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     node, fleet = world.nodes[1], [RequestContext("amqp", f"oidc:{n}", host=str(n)) for n in range(1000)]
     audit, applied = node.api.access.audit, node.broker.cluster.applied
     with caplog.at_level(logging.INFO, "quorumlog.audit"):

@@ -5,6 +5,7 @@ import pytest
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
 from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.node import clock
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID as CLUSTER
 from quorumlog.node.storage.log.sparse_index import ENTRIES_PER_ROW
 from quorumlog.proto import client_pb2 as pb
@@ -26,6 +27,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 DAY_SECONDS = 86_400
 YEAR_SECONDS = 365 * DAY_SECONDS
+HEARD_PERIOD_SECONDS = 2.0
+SETTLE_SECONDS = 3 * HEARD_PERIOD_SECONDS
+"""By when the nodes have forgotten the earlier readings of each other's clocks."""
+
+
+@pytest.fixture(autouse=True)
+def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(clock, "HEARD_PERIOD_SECONDS", HEARD_PERIOD_SECONDS)
 
 
 def warnings(node: SimNode) -> list[pb.Finding]:
@@ -52,7 +61,7 @@ def test_a_clock_that_leaps_by_days_drops_no_records() -> None:
     acked(world, produce(node, batch([b"a"])))
     world.run(1.0)
     node.clock.set_wall_offset(8 * DAY_SECONDS)
-    world.run(30.0)
+    world.run(SETTLE_SECONDS)
     assert replica_of(leader(world)).log_start_offset == 0
 
 
@@ -67,7 +76,7 @@ def test_records_are_kept_that_were_written_while_nobody_could_tell_which_of_two
     create_topic(world, "t", 1)
     acked(world, produce(leader(world), batch([b"a"])))
     late.clock.set_wall_offset(0)
-    world.run(30.0)
+    world.run(SETTLE_SECONDS)
     assert replica_of(leader(world)).log_start_offset == 0
 
 
@@ -114,7 +123,7 @@ def test_a_node_that_is_down_is_a_witness_still_when_another_comes_back_with_a_w
     wrong.crash()
     wrong.clock.set_wall_offset(seconds)
     wrong.start()
-    world.run(30.0)
+    world.run(SETTLE_SECONDS)
     assert node.broker is not None
     assert node.broker.clock.wall_ms() == pytest.approx(world.clock.wall_ms(), abs=1000)
 
@@ -159,4 +168,4 @@ def set_clocks(world: World, offset_seconds: int) -> None:
     """Have all clocks be wrong, and wait until the nodes believe each other."""
     for node in world.nodes.values():
         node.clock.set_wall_offset(offset_seconds)
-    world.run(30.0)
+    world.run(SETTLE_SECONDS)
