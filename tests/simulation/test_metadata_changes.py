@@ -139,8 +139,16 @@ class Scene:
         return self.streamed - before
 
 
+# Each case sends all kinds through the queue. The first three keep it busy, each from another API.
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
-    "busy", [kind if kind != "amqp" else pytest.param(kind, marks=pytest.mark.main_path) for kind in REPEATABLE]
+    "busy",
+    [
+        pytest.param("amqp", marks=pytest.mark.main_path),
+        "user",
+        "quota",
+        *(kind for kind in REPEATABLE if kind not in ("amqp", "user", "quota")),
+    ],
 )
 def test_no_kind_of_change_starves_another(busy):
     scene, counts = Scene(OLDEST_SERVED), {}

@@ -81,7 +81,11 @@ def assert_replicas_agree(world: World, level: int) -> None:
     acked(world, produce(node, batch([b"next"])))
 
 
-@pytest.mark.parametrize("level", [1, *(pytest.param(one, marks=pytest.mark.slow) for one in range(2, OLDEST_SERVED))])
+# The first three lie on either side of each level that changes how entries are replayed.
+@pytest.mark.sweep(quick=3)
+@pytest.mark.parametrize(
+    "level", [1, *(pytest.param(level, marks=pytest.mark.slow) for level in (7, 13, 2, 3, 4, 5, 6, 8, 9, 10, 11, 12))]
+)
 def test_replicas_agree_after_a_migration_with_crashes(level: int) -> None:
     rng = random.Random(level)
     world = stopped_old_cluster(level, level)

@@ -447,6 +447,7 @@ def test_purging_takes_no_delayed_message_from_another_queue():
     assert replica_of(node).partition.timers.delayed == 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_runs_are_skipped_while_one_is_pending_through_restarts_and_a_new_put(seed, many_snapshots):
     def runs():

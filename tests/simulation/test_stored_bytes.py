@@ -16,6 +16,7 @@ from tests.simulation.scenes import acked, answer, leader, restart, with_topic
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_all_nodes_agree_when_a_team_is_full(seed):
     rng, (world, _) = random.Random(seed), with_topic(seed, partitions=3)

@@ -190,6 +190,7 @@ def said_of(world: World, node: SimNode, name: str) -> set[pb.ErrorCode.ValueTyp
     return {answer(world, listed).topics[0].error.code, answer(world, described).error.code}
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(5))
 def test_whoever_waits_at_a_topic_that_is_deleted_is_answered(seed: int) -> None:
     world, topic_id = with_topic(seed)
