@@ -8,6 +8,8 @@ import pytest
 
 from quorumlog.chaos.sim.clients.amqp.client import publish_frames
 from quorumlog.node.broker.amqp import publisher
+from quorumlog.node.broker.core.cluster.contact import CUT_OFF_SECONDS
+from quorumlog.node.broker.produce import internal_producer
 from quorumlog.node.listeners.amqp import publishing
 from quorumlog.node.listeners.amqp.codec import CONTENT_HEADER, Method, frame, method_frame
 from quorumlog.node.listeners.amqp.connection import amqp_connections
@@ -120,7 +122,8 @@ def test_a_client_gets_its_exclusive_queue_back_while_its_node_seems_alive(fault
     assert other.declare("mine", exclusive=True).queue == "mine"
 
 
-def test_a_node_that_is_cut_off_tells_its_clients():
+def test_a_node_that_is_cut_off_tells_its_clients(monkeypatch):
+    monkeypatch.setattr(internal_producer, "TIMEOUT_SECONDS", 2 * CUT_OFF_SECONDS)
     world, careful, _ = with_queue()
     hasty, reader = (AmqpClient(world, careful.node).open() for _ in range(2))
     careful.call(Method.CONFIRM_SELECT, False)

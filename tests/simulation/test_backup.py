@@ -25,6 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_checkpoint_outlives_cleaning_and_is_imported_exactly_once(seed):
     source, _ = with_topic(seed, configs=EAGER)

@@ -126,15 +126,16 @@ def test_a_node_is_neither_called_empty_nor_removed_while_it_may_have_the_only_c
     go_on_from(world, world.nodes[2])
     world.cut |= {(1, 4), (4, 1)}  # so it cannot move back
     world.start_all()
-    world.run(15.0)
+    world.run(8.0)
     drain(world, 4)
-    world.run(20.0)
+    world.run(12.0)
     status = world.brokers()[2].parts.reporting.status()
     assert [one.leaving for one in status.moving if one.topic == "t"] == [[4]]
     assert "drained, and empty" not in [one.message for one in status.findings]
     assert "t partition 0" in remove(world, 4).error.message
     world.heal()
-    world.run(20.0)
+    world.run_until(lambda: hosts(world) == [1], 20.0, "it does not move back")
+    world.run(2.0)
     assert not remove(world, 4).HasField("error")
     assert hosts(world) == [1]
     assert values_on(world, leader(world)) == [b"a"]
@@ -151,6 +152,6 @@ def test_one_new_node_is_enough_to_replace_a_dead_one_although_another_was_wiped
     new = admitted(world)
     world.run(6.0)
     drain(world, dead.node_id)
-    world.run(15.0)
+    world.run(8.0)
     assert not remove(world, dead.node_id).HasField("error")
     assert [values_on(world, node) for node in (survivor, wiped, new)] == [[b"a", b"b"]] * 3

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.raft import NodeId
@@ -117,7 +117,7 @@ def test_no_node_is_drained_onto_a_full_one() -> None:
 
 
 def test_a_full_node_is_not_given_its_leadership_back() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     world.run(2 * BALANCE_SECONDS)  # until the preferred replica leads
     full = leader(world)
     find(world, full, full=True)
