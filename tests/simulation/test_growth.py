@@ -159,7 +159,7 @@ def test_leaks_in_memory_and_on_disk_are_found_and_named(monkeypatch):
 
     close = ConsumeStream.close
     monkeypatch.setattr(ConsumeStream, "close", close_and_keep)
-    monkeypatch.setattr(GroupExpiry, "_expired_in", lambda *_: ())
+    monkeypatch.setattr(GroupExpiry, "tick", lambda *_: None)
     monkeypatch.setattr(GroupsState, "_delete_group", lambda _, command: GroupChange(command.group))
     cluster = VisitedCluster()
     cluster.run_rounds(1)  # the warm-up
