@@ -71,6 +71,24 @@ def test_acks_share_a_request_until_the_prefetched_jobs_run_low():
     assert sent == [[0, 1, 2], [3], [4]]
 
 
+def test_the_ack_of_an_announced_job_does_not_wait_for_a_batch():
+    """A crash in a job of another partition would otherwise cost the finished job an attempt."""
+    wakings = []
+    session = WorkSession(pb.QueuePartition(), 1, 9, lambda: wakings.append(None))
+    session.batch_above = 2
+    session.next_request()
+    new = pb.Deliveries(records=[{"offset": at} for at in range(9)], attempts=[1] * 9, redelivered=[True] * 9)
+    plain, announced, *_ = session.on_response(pb.WorkResponse(deliveries=new))
+    session.announce(announced)
+    assert list(session.next_request(may_wait=True).starting) == [1]
+    plain.ack()
+    assert session.next_request(may_wait=True) is None
+    wakings.clear()
+    announced.ack()
+    assert wakings
+    assert list(session.next_request(may_wait=True).acks) == [0, 1]
+
+
 def test_acks_of_a_large_prefetch_linger_until_half_of_the_unconfirmed_limit():
     session, requests = WorkSession(pb.QueuePartition(), 1, 1000, lambda: None), []
     session.next_request()

@@ -372,12 +372,17 @@ class WorkSession:
     def _batch_has_room(self) -> bool:
         """Whether the unsent settlements may wait for those of the jobs ahead."""
         unsent = len(self._outbox)
-        return 0 < unsent < self.batch_max and not self.waited and len(self.held) - unsent > self.batch_above
+        has_room = 0 < unsent < self.batch_max and len(self.held) - unsent > self.batch_above
+        return has_room and not self.waited and not self._has_announced_unsent()
+
+    def _has_announced_unsent(self) -> bool:
+        """Whether an announced job's settlement is queued. Until the node has it, a crash costs that job an attempt."""
+        return bool(self._announced) and not self._announced.isdisjoint(self._outbox)
 
     def _can_wait(self) -> bool:
         """Whether to hold settlements back for a later request: more will follow soon, and no job is delayed."""
         is_urgent = self.stopped or self._withdraw or self._starting or self._unreported or self._renewals
-        if is_urgent or (self.waited and self._lingering):
+        if is_urgent or (self.waited and self._lingering) or self._has_announced_unsent():
             return False
         if self._batch_has_room():
             return True
