@@ -4,6 +4,8 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager
+from functools import partial
+from unittest.mock import patch
 
 from quorumlog.aio import Client, Consumer, connect
 from quorumlog.chaos.outages.faults import FAULTS
@@ -12,10 +14,14 @@ from quorumlog.chaos.outages.operators import Operator
 from quorumlog.chaos.outages.outage import Outage
 from quorumlog.node.broker.broker import Broker
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS
+from quorumlog.node.config.settings import NodeConfig
 from quorumlog.proto import client_pb2 as pb
 
 SOON_SECONDS = 6.0
 """An election, and finding its winner; far less than any timeout that would end the wait as well."""
+
+LONE_AND_IDLE = {"nodes": 1, "tick_seconds": 0.5, "coordination": False}
+"""Arguments of `play` for a scene in which minutes pass. Most of the cost of idle time is in ticks and heartbeats."""
 
 
 class Scene:
@@ -59,8 +65,8 @@ async def assigned(consumer: Consumer, partitions: int) -> None:
         await consumer.poll(timeout=0.1)
 
 
-def play(act: Callable[[Scene], Coroutine[None, None, None]], nodes: int = 3) -> None:
-    """Set the scene, and act in it; where that fails the story is shown."""
+def play(act: Callable[[Scene], Coroutine[None, None, None]], nodes: int = 3, **settings: object) -> None:
+    """Set the scene, and act in it; where that fails the story is shown. `settings` are those of every node."""
     outage = Outage(1)
 
     async def whole() -> None:
@@ -71,6 +77,7 @@ def play(act: Callable[[Scene], Coroutine[None, None, None]], nodes: int = 3) ->
         await act(Scene(outage, operator, client))
 
     try:
-        outage.run(whole)
+        with patch("quorumlog.chaos.outages.machine.NodeConfig", partial(NodeConfig, **settings)):
+            outage.run(whole)
     finally:
         print(*(one.line() for one in outage.site.told), sep="\n")

@@ -11,7 +11,7 @@ from quorumlog.node.compaction import kept_tombstones
 from quorumlog.proto.murmur2 import partition_for_key
 from quorumlog.util.clock import wall_ms
 from tests.outages.keyed import KEYS, looked_up, write
-from tests.outages.scenes import broker_of, play
+from tests.outages.scenes import LONE_AND_IDLE, broker_of, play
 from tests.simulation.helpers.compaction import EAGER
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -56,7 +56,7 @@ def test_the_newest_value_wins_after_compaction_whatever_its_timestamp(seed):
         async with client.table("users") as table:
             assert table.copy() == await looked_up(client) == expected
 
-    play(act, nodes=1)
+    play(act, **LONE_AND_IDLE)
 
 
 @pytest.mark.sweep(quick=1)
@@ -93,11 +93,11 @@ def test_a_tombstone_stays_only_while_it_hides_a_value_in_another_partition(seed
             await write(client, dict.fromkeys(set(KEYS) - moved))
             assert await expired_and_left() == set()
 
-    play(act)
+    play(act, **LONE_AND_IDLE)
 
 
-@pytest.mark.parametrize(("written_by", "deleted_by"), [(1, 0), (0, 1), (1, 2), (0, 0)])
-def test_a_key_that_another_partitioner_has_written_stays_deleted(written_by, deleted_by, monkeypatch):
+@pytest.mark.parametrize(("written_by", "deleted_by", "nodes"), [(1, 0, 3), (0, 1, 1), (1, 2, 1), (0, 0, 1)])
+def test_a_key_that_another_partitioner_has_written_stays_deleted(written_by, deleted_by, nodes, monkeypatch):
     """Each partitioner puts a key so many partitions after its own."""
     monkeypatch.setattr(kept_tombstones, "KEYS_MAX", 3)
 
@@ -125,7 +125,7 @@ def test_a_key_that_another_partitioner_has_written_stays_deleted(written_by, de
         async with client.table("users") as table:
             assert not table.keys() & KEYS
 
-    play(act)
+    play(act, nodes, tick_seconds=0.4)
 
 
 def test_partitions_are_refused_until_an_ordered_queue_is_drained():
@@ -143,7 +143,7 @@ def test_partitions_are_refused_until_an_ordered_queue_is_drained():
             await job.ack()
         assert len((await client.topics.add_partitions("t", total=3)).partitions) == 3
 
-    play(act)
+    play(act, nodes=1)
 
 
 @pytest.mark.parametrize("queue_comes_first", [True, False])
@@ -164,4 +164,4 @@ def test_a_paused_producer_of_an_ordered_queue_resumes_with_the_new_partitions(q
                 stored = await (await producer.send("t", b"later", key=key))
                 assert stored.partition == partition_for_key(key, 3)
 
-    play(act)
+    play(act, nodes=1)

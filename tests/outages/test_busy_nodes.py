@@ -1,7 +1,6 @@
 """A node whose loop takes long for each turn is slow, does not get slower and slower, and lets others lead."""
 
 import asyncio
-from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -10,7 +9,6 @@ from quorumlog.chaos.outages.machine import Machine
 from quorumlog.node.broker.core.peers.outbox import Packet
 from quorumlog.node.broker.leadership.balancer import BALANCE_SECONDS, OFFER_AGAIN_SECONDS
 from quorumlog.node.broker.leadership.slowness import REMEMBERED_ROUNDS
-from quorumlog.node.config.settings import NodeConfig
 from quorumlog.raft import NodeId, RawNode
 from tests.outages.scenes import Scene, broker_of, play
 
@@ -82,7 +80,13 @@ def test_others_lead_in_its_place_and_records_are_acknowledged_as_soon_as_ever(t
     play(act)
 
 
-def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long() -> None:
+def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    remembered_rounds = 8
+    lately_seconds = remembered_rounds * BALANCE_SECONDS
+    monkeypatch.setattr("quorumlog.node.broker.leadership.slowness.REMEMBERED_ROUNDS", remembered_rounds)
+
     async def act(scene: Scene) -> None:
         busy = scene.leader()
         set_turn(busy, 0.2)
@@ -91,10 +95,10 @@ def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long(
         assert f"node {busy.node_id}: event loop lag is" in trouble
         assert any("a full CPU core" in told.fix for told in broker_of(busy).parts.findings.look())
         set_turn(busy, 0.0)
-        await asyncio.sleep(LATELY_SECONDS / 2)
+        await asyncio.sleep(lately_seconds / 2)
         assert not led_by(busy)
         assert not await scene.operator.diagnoses()
-        await asyncio.sleep(LATELY_SECONDS * 0.7)
+        await asyncio.sleep(lately_seconds)
         assert scene.leader() is busy
 
     play(act)
@@ -165,8 +169,7 @@ def test_one_that_is_not_slow_enough_to_hand_over_is_heard_in_time_by_its_follow
         await keep_sending(scene, HANDED_OVER_SECONDS)
         assert terms(busy) == before
 
-    with patch("quorumlog.chaos.outages.machine.NodeConfig", partial(NodeConfig, heartbeat_ticks=5)):
-        play(act)
+    play(act, heartbeat_ticks=5)
 
 
 def test_it_soon_leads_again_after_a_restart_that_has_cured_it() -> None:

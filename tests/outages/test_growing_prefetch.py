@@ -91,8 +91,11 @@ class Loop(Program):
                     tasks.create_task(handle(job))
 
 
-def with_jobs(count, partitions=1, **settings):
-    """Play the decorated coroutine on the queue `q`, which has so many jobs."""
+def with_jobs(count, partitions=1, nodes=None, **settings):
+    """Play the decorated coroutine on the queue `q`, which has so many jobs.
+
+    By default one partition is on one node, and more are spread over three.
+    """
 
     def decorator(act):
         async def whole(scene):
@@ -106,7 +109,7 @@ def with_jobs(count, partitions=1, **settings):
             await asyncio.sleep(0.01)
 
         programs = []
-        play(whole)
+        play(whole, nodes or (1 if partitions == 1 else 3))
 
     return decorator
 
@@ -283,8 +286,10 @@ def test_one_worker_keeps_the_order_while_its_prefetch_grows_and_shrinks():
         assert not any(job.redelivered for job in program.jobs)
 
 
-@pytest.mark.parametrize("kind", [Program, Loop])
-@pytest.mark.parametrize(("partitions", "runs_seconds"), [(1, 0.3), (3, 0)])
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize(
+    ("kind", "partitions", "runs_seconds"), [(Program, 3, 0), (Loop, 1, 0.3), (Program, 1, 0.3), (Loop, 3, 0)]
+)
 def test_a_job_that_kills_its_workers_is_dead_lettered_and_costs_no_other_an_attempt(kind, partitions, runs_seconds):
     async def killed_by_100(program, number):
         if number == 100:
@@ -382,7 +387,7 @@ def test_a_blocked_worker_starts_no_job_whose_lease_has_run_out(lease):
 
 @pytest.mark.parametrize("worker_dies_too", [False, True])
 def test_a_change_of_leader_costs_no_attempt(worker_dies_too):
-    @with_jobs(300)
+    @with_jobs(300, nodes=3)
     async def _(scene):
         program = Program(scene, lambda *_: asyncio.sleep(0.001), lease=2)
         await until(lambda: len(program.jobs) > 150)

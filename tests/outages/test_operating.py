@@ -124,7 +124,8 @@ def test_the_metadata_group_is_not_said_to_be_missing_when_its_leader_is_to_be_c
     play(act)
 
 
-@pytest.mark.parametrize("timeout", [1.0, 5.0, None])
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("timeout", [1.0, None, 5.0])
 def test_a_wrong_address_is_blamed_and_not_the_leader_that_waits_for_it(timeout: float | None) -> None:
     async def act(scene: Scene) -> None:
         async with asyncio.timeout(60.0):

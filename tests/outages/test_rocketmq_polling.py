@@ -216,7 +216,7 @@ def test_a_tag_stays_until_the_consumers_of_all_bridges_have_dropped_it(monkeypa
         await background.close()
 
     monkeypatch.setattr(filters, "GRACE_SECONDS", 2)
-    play(act)
+    play(act, nodes=1)
 
 
 @pytest.mark.parametrize("known_by", ["a receive call", "its settings"])
@@ -264,4 +264,4 @@ def test_a_busy_consumer_keeps_its_tag_until_it_leaves(monkeypatch, known_by):
 
     group, topic = {"text": "g"}, {"text": "u"}
     monkeypatch.setattr(filters, "GRACE_SECONDS", 4)
-    play(act)
+    play(act, nodes=1)

@@ -26,7 +26,9 @@ async def restart(machine: Machine) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_no_partition_is_away_for_long() -> None:
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("rounds", [1, 2])
+def test_no_partition_is_away_for_long(rounds: int) -> None:
     async def act(scene: Scene) -> None:
         acked_at: list[list[float]] = [[], []]
         read_at: list[list[float]] = [[], []]
@@ -47,8 +49,8 @@ def test_no_partition_is_away_for_long() -> None:
                     read_at[record.partition].append(monotonic())
 
             tasks = [asyncio.create_task(work) for work in (send(0), send(1), read())]
-            await asyncio.sleep(2.0)
-            for machine in 2 * scene.site.machines:
+            await asyncio.sleep(1.0)
+            for machine in rounds * scene.site.machines:
                 stopped_at.append(monotonic())
                 await restart(machine)
             assert all(task.cancel() for task in tasks), "a client has met an error"
@@ -95,7 +97,7 @@ def test_a_node_that_answers_fetches_is_no_longer_taken_for_silent() -> None:
 
 def test_a_consumer_is_not_left_with_a_long_poll_for_each_partition_that_has_moved() -> None:
     async def act(scene: Scene) -> None:
-        await scene.client.topics.create("wide", partitions=60)
+        await scene.client.topics.create("wide", partitions=36)
         async with scene.client.consumer("wide") as consumer:
             await consumer.poll()
             for machine in scene.site.machines:

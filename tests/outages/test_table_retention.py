@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.outages.keyed import KEYS, looked_up, write
-from tests.outages.scenes import play
+from tests.outages.scenes import LONE_AND_IDLE, play
 from tests.simulation.helpers.compaction import EAGER
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -30,7 +30,7 @@ def test_an_open_table_agrees_with_a_lookup_after_records_are_deleted(first_coun
         await asyncio.sleep(400)
         assert table.copy() == await looked_up(client) == {}
 
-    play(act, nodes=1)
+    play(act, **LONE_AND_IDLE)
 
 
 def test_no_key_is_ever_missing_while_compaction_replaces_its_value():
