@@ -108,6 +108,7 @@ class Model:
         assert log.last_at_or_below_term(LogIndex(upto), Term(term)) == expected
 
 
+@pytest.mark.sweep(quick=50)
 @pytest.mark.parametrize("seed", range(150))
 def test_it_agrees_with_a_plain_list(seed: int) -> None:
     model = Model(seed)
