@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import random
 import re
 import shutil
 import subprocess
@@ -11,11 +12,14 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import quorumlog
+from quorumlog.aio.cluster import Cluster
 from quorumlog.aio.rpc.channels import Connection
 from quorumlog.common.mirrors.health import SILENT_SECONDS
 from quorumlog.node.metadata.features import NEWEST
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.client_pb2_grpc import QueuesStub, SecurityStub
+from quorumlog.tools.mirror.native_source import NativeSource
+from quorumlog.tools.mirror.source import SourceUnavailable
 from tests.compat import sample_data
 from tests.compat.nodes import SAMPLE_LISTENERS, listen
 from tests.compat.release import PREVIOUS, RELEASES, Release, in_history
@@ -278,6 +282,17 @@ def test_a_node_from_before_the_release_is_refused_also_by_a_client_that_met_it_
         asyncio.run(greet_twice())
     assert refused.value.code == "UNSUPPORTED_VERSION"
     assert f"needs {PREVIOUS} or later" in cli(cluster, "topic", "list", code=1)
+
+    async def list_as_a_mirror():
+        source = NativeSource(cluster.bootstrap, Cluster([cluster.bootstrap], "test", random.Random()), 30)
+        try:
+            await source.topics()
+        finally:
+            await source.close()
+
+    with pytest.raises(SourceUnavailable, match=f"runs release {before}") as unavailable:
+        asyncio.run(list_as_a_mirror())
+    assert unavailable.value.hint == refused.value.hint
 
 
 def test_a_group_of_the_released_client_reads_a_served_archive(release, make_cluster, tmp_path):

@@ -56,7 +56,8 @@ class NativeSource:
         except WrongCluster:
             raise SourceReplaced(self.address, "with another id", self.cluster_id) from None
         except QuorumlogError as error:
-            hint = "check --from, --source-tls, --source-user and --source-password-file"
+            flags = "check --from, --source-tls, --source-user and --source-password-file"
+            hint = error.hint if error.code == "UNSUPPORTED_VERSION" else flags
             raise SourceUnavailable(f"cannot read from the source: {error.message}", hint=hint) from None
         self.cluster_id = self._cluster.cache.cluster_id.hex()
         stores = {queue.topic for queue in queues if queue.owns_topic}
