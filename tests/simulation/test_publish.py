@@ -6,6 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.chaos.sim.cluster.topics import create_topic
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.node.api.context import RequestContext
 from quorumlog.node.api.messaging.publishing import publish
 from quorumlog.node.api.queues import QueuesApi
@@ -79,6 +80,7 @@ def test_a_repeat_has_the_same_user_id_and_messages():
     assert b"".join(stored(world)) == b"ab" + b"ac" + b"ab" + b"ab" + b"dd"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_repeats_through_crashes_are_stored_once_and_in_key_order(seed, monkeypatch):
     monkeypatch.setattr(snapshots, "SNAPSHOT_SIZE_BYTES_MIN", 300)
@@ -302,7 +304,7 @@ def test_an_exception_in_the_internal_producer_strands_no_later_write(place, ste
     def fail(*_):
         raise SeededBug(step)
 
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     node = leader(world)
     failures = node.broker.context.supervisor.failures
     with monkeypatch.context() as patch:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.proto import client_pb2 as pb
 from tests.simulation.helpers.leadership import deposed_leader
 from tests.simulation.scenes import (
@@ -36,7 +37,7 @@ def test_a_replica_that_hears_no_leader_sends_its_readers_to_another_one() -> No
 @pytest.mark.parametrize("offset", [1, 2])
 @pytest.mark.sweep(quick=1)
 def test_a_subscription_at_a_replica_that_is_cut_off_is_told_so(offset: int) -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     acked(world, produce(leader(world), batch([b"a"])))
     world.run(1.0)
     lonely = others(world, leader(world))[0]
@@ -54,7 +55,7 @@ def test_a_subscription_at_a_replica_that_is_cut_off_is_told_so(offset: int) -> 
 
 
 def test_a_subscription_without_credit_does_not_take_two_short_interruptions_for_a_long_one() -> None:
-    world, _ = with_topic(partitions=2)
+    world, _ = with_topic(partitions=2, pace=Pace())
     for partition in range(2):
         acked(world, produce(leader(world, partition), batch([b"a"]), partition=partition))
     world.run(1.0)
@@ -85,7 +86,7 @@ def test_a_subscription_without_credit_does_not_take_two_short_interruptions_for
 
 @pytest.mark.main_path
 def test_a_subscription_at_a_follower_outlives_an_election() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     acked(world, produce(leader(world), batch([b"a"])))
     old = leader(world)
     follower = others(world, old)[0]

@@ -24,7 +24,7 @@ from quorumlog.proto import internal_pb2
 from quorumlog.proto.epochs import RECOVERED_TERMS
 from quorumlog.raft import EntryKind, LogIndex
 from tests.simulation.helpers.disks import flip, lose_database, lose_snapshots, short_log_of_one
-from tests.simulation.helpers.moving import ask_to_reassign, decider, group_of, hosts, reassign, settled, world_of
+from tests.simulation.helpers.moving import ask_to_reassign, decider, group_of, hosts, reassign, settled
 from tests.simulation.helpers.recovering import (
     admitted,
     allocate,
@@ -44,6 +44,7 @@ from tests.simulation.scenes import (
     batch,
     fetch,
     fetched,
+    find_replica,
     founded,
     leader,
     leaders,
@@ -56,6 +57,27 @@ from tests.simulation.scenes import (
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
+
+SMALL = partial(World, groups_partitions=1)
+"""Raft groups do not sleep beside a dead node, so those of `__groups` would take most of the time here."""
+
+
+def larger_world(nodes: int) -> World:
+    """A cluster with a topic `t`."""
+    world, _ = with_topic(make=partial(SMALL, nodes=nodes))
+    return world
+
+
+def reunited(world: World) -> None:
+    """Wait until all three nodes vote again in the topic's group and in the metadata group."""
+
+    def votes(node: SimNode) -> bool:
+        assert node.broker is not None
+        replicas = find_replica(node), node.broker.multi.replicas.get(CLUSTER_GROUP_ID)
+        return all(replica is not None and replica.counting and len(replica.voters) == 3 for replica in replicas)
+
+    world.run_until(lambda: all(map(votes, world.nodes.values())), 20.0, "the groups do not spread again")
+    world.run(2.0)
 
 
 def test_it_is_told_first_what_may_be_gone() -> None:
@@ -72,7 +94,7 @@ def test_a_stopped_replica_is_no_source_until_it_runs_again(error, monkeypatch) 
     def fail(*_):
         raise error("seeded")
 
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = others(world, leader(world))[0]
     machine = replica_of(survivor).machine
     apply = type(machine).apply
@@ -98,7 +120,7 @@ def test_a_replica_tells_the_term_of_its_last_entry_for_the_choice_among_several
 
 @pytest.mark.parametrize("in_flight", [False, True])
 def test_a_producer_goes_on_although_some_of_its_records_were_given_up(in_flight: bool) -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     producer = SimProducer(world)
 
     def send(*values: bytes) -> None:
@@ -151,7 +173,7 @@ def test_a_group_goes_on_from_one_replica_and_spreads_again() -> None:
 
 def recovered_beside_two_that_are_down() -> tuple[World, SimNode, SimNode, SimNode]:
     """Of five nodes: the one that a partition goes on from, and its two others."""
-    world = world_of(5)
+    world = larger_world(5)
     settled(world)
     node, back, gone = (world.nodes[node_id] for node_id in group_of(world).replicas)
     back.crash()
@@ -176,7 +198,7 @@ def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_still
 
 
 def test_whoever_comes_back_to_a_recovered_group_votes_although_another_is_full() -> None:
-    world = world_of(5)
+    world = larger_world(5)
     settled(world)
     node, back, full = (world.nodes[node_id] for node_id in group_of(world).replicas)
     back.crash()
@@ -212,7 +234,7 @@ def test_the_metadata_group_and_a_partition_are_recovered_in_one_turn() -> None:
 
 
 def test_a_topic_that_is_made_right_after_a_recovery_goes_where_it_can_be_led() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = world.nodes[1]
     go_on_from(world, survivor)
     world.run(1.0)  # the others are learners again, and not yet silent for longer than a restart takes
@@ -222,13 +244,13 @@ def test_a_topic_that_is_made_right_after_a_recovery_goes_where_it_can_be_led() 
 
 @pytest.mark.parametrize("lost", [1, 40])
 def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lost: int) -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     acked(world, produce(leader(world), batch([b"a"])))
     survivor = survivor_that_lacks(world, lost)
     acked(world, produce(survivor, batch([b"new"])))
     for one in others(world, survivor):
         one.start()
-    world.run(20.0)
+    reunited(world)
     for one in world.nodes.values():
         assert values_on(world, one) == [b"a", b"new"]
         assert set(replica_of(one).voters) == {1, 2, 3}
@@ -242,7 +264,7 @@ def test_whoever_has_what_was_given_up_takes_over_what_the_group_went_on_with(lo
 
 def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
     """The table that is lost had said that it is deleted."""
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = survivor_that_lacks(world, 3)
     one = others(world, survivor)[0]
     one.start()
@@ -253,14 +275,14 @@ def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
         acked(world, produce(survivor, batch([b"new", b"er"])))
     for node in others(world, survivor):
         node.start()
-    world.run(20.0)
+    reunited(world)
     one.crash()
     lose_snapshots(one, group_id)
     for key, value in old.items():
         one.storage.damage(Family.STATE, key, value)
     one.database.refusing = frozenset(RecoveryMode)
     one.start()
-    world.run(20.0)
+    reunited(world)
     assert values_on(world, one) == [b"new", b"er"] * 20
     assert len({broker.catalogue.digest() for broker in world.brokers().values()}) == 1
 
@@ -268,7 +290,7 @@ def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
 @pytest.mark.parametrize("made", [0, 40])
 def test_whoever_has_what_was_given_up_takes_over_a_log_that_was_cut_since(made: int) -> None:
     """It has an entry where that log begins now, or has none there."""
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = survivor_that_lacks(world, 20)
     for number in range(made):
         create_topic(world, f"new{number}", 1, replicas=1)
@@ -287,7 +309,7 @@ def test_whoever_has_what_was_given_up_takes_over_a_log_that_was_cut_since(made:
 
 
 def test_voters_left_behind_elect_nobody_once_they_have_heard_of_the_recovery() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = survivor_that_lacks(world, 1)
     acked(world, produce(survivor, batch([b"new"])))
     left_behind = others(world, survivor)
@@ -298,7 +320,7 @@ def test_voters_left_behind_elect_nobody_once_they_have_heard_of_the_recovery() 
     world.run(10.0)
     assert not leaders(world)
     survivor.start()
-    world.run(20.0)
+    reunited(world)
     for one in world.nodes.values():
         assert values_on(world, one) == [b"new"]
         assert set(replica_of(one).voters) == {1, 2, 3}
@@ -321,7 +343,7 @@ def test_whoever_has_an_entry_of_a_recovered_group_knows_who_votes() -> None:
 
 
 def test_what_voters_took_without_having_heard_of_the_recovery_is_given_up() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = survivor_that_lacks(world, 1)
     acked(world, produce(survivor, batch([b"new"])))
     survivor.crash()
@@ -329,7 +351,7 @@ def test_what_voters_took_without_having_heard_of_the_recovery_is_given_up() -> 
         one.start()
     acked(world, produce(leader(world), batch([b"old"])))
     survivor.start()
-    world.run(20.0)
+    reunited(world)
     for one in world.nodes.values():
         assert values_on(world, one) == [b"new"]
         assert set(replica_of(one).voters) == {1, 2, 3}
@@ -337,7 +359,7 @@ def test_what_voters_took_without_having_heard_of_the_recovery_is_given_up() -> 
 
 @pytest.mark.parametrize("folded", [False, True])
 def test_a_group_goes_on_from_before_an_entry_that_nobody_can_mend(folded: bool) -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = others(world, leader(world))[0]
     for value in (b"a", b"b", b"c"):
         acked(world, produce(leader(world), batch([value])))
@@ -368,7 +390,7 @@ def test_a_group_goes_on_from_before_an_entry_that_nobody_can_mend(folded: bool)
 
 
 def test_no_state_is_left_of_what_a_recovery_cuts_off() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     acked(world, produce(leader(world), batch([b"a"])))
     acked(world, produce(leader(world), batch([b"b"])))
     world.run(0.5)
@@ -390,7 +412,7 @@ def test_no_state_is_left_of_what_a_recovery_cuts_off() -> None:
 
 
 def test_a_metadata_group_that_lost_its_end_makes_topics_that_can_be_led() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = others(world, leader(world))[0]
     world.run(0.5)
     assert survivor.broker is not None
@@ -481,7 +503,7 @@ def test_a_recovered_metadata_group_is_the_same_everywhere() -> None:
 
 
 def test_a_group_that_has_a_leader_is_left_alone() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     node = leader(world)
     (told,) = recover(others(world, node)[0], "t", accept_loss=True)
     assert told.error.code == pb.INVALID_REQUEST
@@ -529,7 +551,7 @@ def begins_cluster_anew(node: SimNode) -> bool:
 
 @pytest.mark.parametrize("restarted", [False, True])
 def test_a_topic_that_was_made_before_the_others_are_back_is_led(restarted: bool) -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = survivor_that_lacks(world, 1)
     create_topic(world, "later", 1)
     for one in others(world, survivor):
@@ -541,7 +563,7 @@ def test_a_topic_that_was_made_before_the_others_are_back_is_led(restarted: bool
 
 
 def test_a_group_may_be_recovered_while_its_replicas_are_to_move() -> None:
-    world = world_of(5)
+    world = larger_world(5)
     settled(world)
     survivor, *gone = group_of(world).replicas
     for node_id in gone:
@@ -553,7 +575,7 @@ def test_a_group_may_be_recovered_while_its_replicas_are_to_move() -> None:
 
 
 def test_nodes_keep_what_a_group_lives_on_though_the_recovered_catalogue_has_it_elsewhere() -> None:
-    world = world_of(6)
+    world = larger_world(6)
     settled(world)
     before = group_of(world).replicas
     world.nodes[before[0]].crash()
@@ -569,7 +591,7 @@ def test_nodes_keep_what_a_group_lives_on_though_the_recovered_catalogue_has_it_
 
 
 def test_nodes_keep_it_over_restarts_while_it_moves_back() -> None:
-    world = world_of(6)
+    world = larger_world(6)
     settled(world)
     before = group_of(world).replicas
     world.nodes[before[0]].crash()
@@ -587,7 +609,7 @@ def test_nodes_keep_it_over_restarts_while_it_moves_back() -> None:
 
 
 def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settled_once() -> None:
-    world = World(1, nodes=6, pace=FAST)
+    world = World(1, nodes=6, pace=FAST, groups_partitions=1)
     behind, before = settled_unknown_to_one(world)
     for one in moved_unknown_to(world, behind, before):
         one.start()
@@ -600,20 +622,20 @@ def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settl
 
 
 def test_a_group_heals_that_was_moved_and_whose_recovered_catalogue_waits_for_its_birth_on_wiped_nodes() -> None:
-    world = World(1, nodes=6, pace=FAST)
+    world = World(1, nodes=6, pace=FAST, groups_partitions=1)
     Admission(world)
     behind, before = settled_unknown_to_one(world)
     moved_unknown_to(world, behind, before)
     for node_id in sorted(set(before) - {behind.node_id})[:2]:
         world.nodes[node_id].lose_disk()
     world.start_all()
-    world.run(40.0)
-    assert group_of(world).settled
+    world.run(10.0)
+    settled(world, 30.0)
     assert [values_on(world, world.nodes[node_id]) for node_id in group_of(world).replicas] == [[b"a"]] * 3
 
 
 def test_a_replica_of_a_wish_that_is_forgotten_goes_where_its_group_was_recovered_without_it() -> None:
-    world = world_of(4)
+    world = larger_world(4)
     settled(world)
     before = group_of(world).replicas
     behind, *gone = before
@@ -637,7 +659,7 @@ def test_a_replica_of_a_wish_that_is_forgotten_goes_where_its_group_was_recovere
 
 
 def test_a_replica_that_was_recovered_outlives_a_restart_wherever_the_recovered_catalogue_has_the_group() -> None:
-    world = world_of(6)
+    world = larger_world(6)
     settled(world)
     before = group_of(world).replicas
     world.nodes[before[0]].crash()
@@ -683,7 +705,7 @@ def test_the_power_may_go_before_a_recovery_is_durable(monkeypatch: pytest.Monke
 
 
 def test_what_was_carried_out_of_the_old_catalogue_is_not_taken_for_the_new_one() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     survivor = others(world, decider(world))[0]
     world.run(1.0)
     survivor.crash()
@@ -703,7 +725,7 @@ def test_what_was_carried_out_of_the_old_catalogue_is_not_taken_for_the_new_one(
 
 
 def test_the_only_replica_of_a_partition_goes_on_behind_an_entry_that_nobody_can_mend() -> None:
-    world = founded()
+    world = founded(make=SMALL)
     create_topic(world, "t", 1, replicas=1)
     node = leader(world)
     for number in range(12):
@@ -731,7 +753,7 @@ def test_nothing_is_recovered_from_a_metadata_group_that_holds_nothing() -> None
 
 
 def test_a_group_recovered_before_it_had_settled_once_gets_other_replicas() -> None:
-    world = World(1, nodes=5, pace=FAST)
+    world = World(1, nodes=5, pace=FAST, groups_partitions=1)
     Admission(world)
     world.found()
     world.run(5.0)
@@ -751,7 +773,7 @@ def test_a_group_recovered_before_it_had_settled_once_gets_other_replicas() -> N
 
 
 def test_a_learner_of_a_wish_that_is_forgotten_goes() -> None:
-    world = world_of(3)
+    world = larger_world(3)
     settled(world)
     reassign(world, [1, 2])
     settled(world)
@@ -775,7 +797,7 @@ def test_a_learner_of_a_wish_that_is_forgotten_goes() -> None:
 
 def with_a_forgotten_topic() -> tuple[World, SimNode, int]:
     """A node with a replica of the topic `late`, which the recovered catalogue has never heard of, and its group."""
-    world = founded()
+    world = founded(make=SMALL)
     world.run(1.0)
     node = decider(world)
     behind = others(world, node)[0]
@@ -815,7 +837,7 @@ def test_a_replica_of_a_forgotten_topic_is_not_recovered_in_the_place_of_a_later
 
 
 def test_the_metadata_group_is_not_recovered_from_a_replica_that_ends_before_its_own_admission() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     Admission(world)
     node = others(world, decider(world))[0]
     node.crash()
@@ -837,7 +859,7 @@ def test_the_metadata_group_is_not_recovered_from_a_replica_that_ends_before_its
 
 def with_a_missed_admission() -> tuple[World, SimNode, SimNode]:
     """The only node that runs, and one of whose admission it has never heard."""
-    world = founded()
+    world = founded(make=SMALL)
     Admission(world)
     world.run(1.0)
     behind = others(world, decider(world))[0]
@@ -886,7 +908,7 @@ def test_a_second_recovery_from_the_node_that_the_first_one_forgot_stands() -> N
 
 
 def test_records_that_only_a_forgotten_node_has_are_saved_by_recovering_from_it() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(make=SMALL)
     Admission(world)
     settled(world)
     behind = others(world, decider(world))[0]
@@ -906,7 +928,7 @@ def test_records_that_only_a_forgotten_node_has_are_saved_by_recovering_from_it(
 
 
 def test_the_metadata_group_is_not_recovered_from_a_replica_that_has_yet_to_apply_its_own_replacement() -> None:
-    world = founded()
+    world = founded(make=SMALL)
     world.run(1.0)
     node = decider(world)
     assert node.broker is not None
@@ -946,7 +968,7 @@ def test_an_empty_replica_that_a_forgotten_wish_has_placed_goes_once_its_group_h
 
 
 def test_a_later_recovery_counts_on_above_one_that_was_made_twice() -> None:
-    world = founded()
+    world = founded(make=SMALL)
     world.run(1.0)
     twice, later, _ = world.nodes.values()
     for node in others(world, twice):
@@ -958,7 +980,9 @@ def test_a_later_recovery_counts_on_above_one_that_was_made_twice() -> None:
     twice.database.refusing = frozenset(RecoveryMode)  # salvaged, it has the first leap and cannot apply it
     go_on_from(world, twice)
     before = world.brokers()[twice.node_id].catalogue
-    world.run(60.0)
+    for node in world.nodes.values():
+        node.clock.set_wall_offset(60)
+    world.run(1.0)
     go_on_from(world, later)
     after = world.brokers()[later.node_id].catalogue
     assert after.catalogue_version > before.catalogue_version
@@ -966,7 +990,7 @@ def test_a_later_recovery_counts_on_above_one_that_was_made_twice() -> None:
 
 
 def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says() -> None:
-    world = founded()
+    world = founded(make=SMALL)
     Admission(world)
     create_topic(world, "t", 1, replicas=1)
     settled(world)
@@ -988,7 +1012,7 @@ def test_a_partition_of_which_no_copy_is_left_goes_on_empty_as_the_doctor_says()
 
 
 def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> None:
-    world = founded()
+    world = founded(make=SMALL)
     create_topic(world, "t", 1, replicas=1)
     settled(world)
     node = leader(world)
@@ -1009,7 +1033,7 @@ def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> No
 
 @pytest.mark.parametrize("since", [0, 1, 3])
 def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_so(since: int) -> None:
-    world = founded()
+    world = founded(make=SMALL)
     create_topic(world, "t", 1, replicas=1)
     settled(world)
     node = leader(world)
@@ -1029,7 +1053,7 @@ def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_s
 
 
 def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends_were_lost_since() -> None:
-    world = founded()
+    world = founded(make=SMALL)
     create_topic(world, "t", 1, replicas=1)
     node = leader(world)
     for value in (b"a", b"b"):
@@ -1052,7 +1076,7 @@ def test_a_replica_is_recovered_whose_last_entry_was_not_salvaged_and_whose_ends
 def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_commit_was_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    world = founded()
+    world = founded(make=SMALL)
     Admission(world)
     with monkeypatch.context() as patched:
         patched.setattr(Reassigner, "_report", lambda *_: None)
@@ -1071,7 +1095,7 @@ def test_a_partition_goes_on_empty_whose_nodes_were_all_wiped_before_its_first_c
 
 
 def test_a_node_tells_whom_it_has_heard_too_lately_to_be_given_up() -> None:
-    world = founded()
+    world = founded(make=SMALL)
     survivor, restarting, gone = world.nodes.values()
     assert survivor.broker is not None
     gone.crash()
