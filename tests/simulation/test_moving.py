@@ -187,7 +187,7 @@ def test_a_replica_that_left_and_came_back_while_its_node_was_down_begins_anew()
 
 
 def test_a_node_is_not_emptied_onto_one_that_is_down() -> None:
-    world = World(1, nodes=3, pace=FAST)
+    world = World(1, nodes=3)
     world.found()
     world.run(5.0)
     first = decider(world)
@@ -274,7 +274,7 @@ def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch
 
 
 def test_a_node_that_dies_before_it_votes_on_the_metadata_can_be_removed() -> None:
-    world = World(1, nodes=4, pace=FAST)
+    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
     world.found()
     world.run(5.0)
     first = decider(world)
@@ -289,7 +289,7 @@ def test_a_node_that_dies_before_it_votes_on_the_metadata_can_be_removed() -> No
     world.run(15.0)
     drain(world, leaving, end=True)
     drain(world, coming)
-    world.run_until(lambda: not catalogue.held_by(coming), 20.0, "it is not emptied")
+    world.run_until(lambda: not catalogue.held_by(coming) and coming not in catalogue.voters, 20.0, "it is not emptied")
     answers: list[pb.RemoveNodeResponse] = []
     first.broker.parts.members.remove_node(pb.RemoveNodeRequest(node_id=coming), answers.append)
     first.pump()
@@ -311,7 +311,7 @@ def test_a_node_is_removed_only_once_the_metadata_group_goes_on_without_its_vote
         response: pb.RemoveNodeResponse = answer(world, answers)
         return response
 
-    world = World(1, nodes=4, pace=FAST)
+    world = World(1, nodes=4, pace=FAST, groups_partitions=1)
     world.found()
     world.run(5.0)
     first = decider(world)

@@ -9,7 +9,7 @@ from quorumlog.chaos.sim.cluster.admission import Admission
 from quorumlog.chaos.sim.cluster.failures import SeededBug
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from quorumlog.node.broker.controller.reassignment import Reassigner
 from quorumlog.node.broker.core.peers.liveness import GONE_SECONDS
 from quorumlog.node.broker.repair.unsafe_recovery import IDS_SKIPPED_MIN
@@ -38,7 +38,6 @@ from tests.simulation.helpers.recovering import (
     with_a_stray,
 )
 from tests.simulation.scenes import (
-    FAST,
     acked,
     answer,
     batch,
@@ -59,12 +58,12 @@ from tests.simulation.scenes import (
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 SMALL = partial(World, groups_partitions=1)
-"""Raft groups do not sleep beside a dead node, so those of `__groups` would take most of the time here."""
+"""Raft groups do not sleep beside a dead node, so each one of `__groups` costs time here."""
 
 
 def larger_world(nodes: int) -> World:
-    """A cluster with a topic `t`."""
-    world, _ = with_topic(make=partial(SMALL, nodes=nodes))
+    """A cluster with a topic `t`, at the usual tick: its scenarios mostly wait."""
+    world, _ = with_topic(pace=Pace(), make=partial(SMALL, nodes=nodes))
     return world
 
 
@@ -609,7 +608,7 @@ def test_nodes_keep_it_over_restarts_while_it_moves_back() -> None:
 
 
 def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settled_once() -> None:
-    world = World(1, nodes=6, pace=FAST, groups_partitions=1)
+    world = World(1, nodes=6, groups_partitions=1)
     behind, before = settled_unknown_to_one(world)
     for one in moved_unknown_to(world, behind, before):
         one.start()
@@ -622,7 +621,7 @@ def test_nodes_keep_it_where_the_recovered_catalogue_has_not_heard_that_it_settl
 
 
 def test_a_group_heals_that_was_moved_and_whose_recovered_catalogue_waits_for_its_birth_on_wiped_nodes() -> None:
-    world = World(1, nodes=6, pace=FAST, groups_partitions=1)
+    world = World(1, nodes=6, groups_partitions=1)
     Admission(world)
     behind, before = settled_unknown_to_one(world)
     moved_unknown_to(world, behind, before)
@@ -753,7 +752,7 @@ def test_nothing_is_recovered_from_a_metadata_group_that_holds_nothing() -> None
 
 
 def test_a_group_recovered_before_it_had_settled_once_gets_other_replicas() -> None:
-    world = World(1, nodes=5, pace=FAST, groups_partitions=1)
+    world = World(1, nodes=5, groups_partitions=1)
     Admission(world)
     world.found()
     world.run(5.0)

@@ -1,19 +1,21 @@
 """A group is recovered from a replica that it has left, on a node that has not heard of that. The recovery stands."""
 
+from functools import partial
+
 import pytest
 
 from quorumlog.chaos.sim.cluster.node import SimNode
-from quorumlog.chaos.sim.cluster.world import World
-from tests.simulation.helpers.moving import group_of, hosts, reassign, settled, world_of
+from quorumlog.chaos.sim.cluster.world import Pace, World
+from tests.simulation.helpers.moving import group_of, hosts, reassign, settled
 from tests.simulation.helpers.recovering import recover, recovered
-from tests.simulation.scenes import acked, batch, leader, others, produce, values_on
+from tests.simulation.scenes import acked, batch, leader, others, produce, values_on, with_topic
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def left_unawares(staying: int) -> tuple[World, SimNode]:
     """The only node that runs. While it was down the group has left it; so many other replicas are where they were."""
-    world = world_of(5)
+    world, _ = with_topic(pace=Pace(), make=partial(World, nodes=5))
     settled(world)
     acked(world, produce(leader(world), batch([b"a"])))
     world.run(1.0)

@@ -6,7 +6,7 @@ import pytest
 
 from quorumlog.chaos.sim.cluster.node import SimNode
 from quorumlog.chaos.sim.cluster.topics import create_topic
-from quorumlog.chaos.sim.cluster.world import World
+from quorumlog.chaos.sim.cluster.world import Pace, World
 from tests.simulation.helpers.recovering import recover, recovered, survivor_that_lacks
 from tests.simulation.scenes import (
     acked,
@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 def test_the_later_of_two_recoveries_that_do_not_know_of_each_other_stands() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     first = survivor_that_lacks(world, 1)
     acked(world, produce(first, batch([b"first"])))
     create_topic(world, "earlier", 1)
@@ -55,7 +55,7 @@ def recover_at_once(world: World, *nodes: SimNode) -> None:
 
 
 def test_one_of_two_recoveries_within_a_second_stands() -> None:
-    world = founded(make=partial(World, nodes=5))
+    world = founded(pace=Pace(), make=partial(World, nodes=5))
     create_topic(world, "t", 1, replicas=5)
     acked(world, produce(leader(world), batch([b"a"])))
     world.run(1.0)
@@ -72,7 +72,7 @@ def test_one_of_two_recoveries_within_a_second_stands() -> None:
 
 
 def test_whoever_missed_two_recoveries_still_makes_topics_that_can_be_led() -> None:
-    world, _ = with_topic()
+    world, _ = with_topic(pace=Pace())
     world.run(1.0)
     first, second, third = world.nodes.values()
     for one in (first, second, third):
