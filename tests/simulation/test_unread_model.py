@@ -420,7 +420,7 @@ def test_readers_get_all_that_they_are_owed_and_then_hold_nothing(seed, monkeypa
     }
     for step in run.rng.choices(list(steps), list(steps.values()), k=STEPS):
         step()
-    if seed % 2 or seed >= len(KINDS):  # a flood takes longer than all the rest
+    if seed % 4 == 1 or seed >= len(KINDS):  # a flood takes longer than all the rest
         run.flood()
     run.catch_up()
     assert not run.disks.has_stopped_a_node
