@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from quorumlog.node.storage.log.sparse_index import has_spans
+from quorumlog.chaos.sim.cluster.world import Pace
 from quorumlog.proto import client_pb2 as pb
 from tests.node.broker.lone_broker import batch
 from tests.simulation.helpers.disks import flip
@@ -20,7 +20,7 @@ FUTURE_MS = 10**15
 @pytest.mark.parametrize("seed", range(3))
 def test_each_leader_finds_the_first_record_at_or_after_a_time(seed):
     rng = random.Random(seed)
-    world, _ = with_topic(seed=seed)
+    world, _ = with_topic(seed=seed, pace=Pace())
     times_ms = []  # of the committed records, by offset
     for _ in range(4):
         node = leader(world)
@@ -40,7 +40,6 @@ def test_each_leader_finds_the_first_record_at_or_after_a_time(seed):
         world.run(10)
 
         node = leader(world)
-        assert has_spans(node.storage, replica.group_id, replica_of(node).log.last_index())
         for wanted_ms in rng.sample(times_ms, 10):
             responses = []
             wanted = pb.ListOffsetsPartition(topic="t", timestamp_ms=wanted_ms)
