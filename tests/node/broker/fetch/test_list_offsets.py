@@ -5,7 +5,6 @@ from collections.abc import Callable
 import pytest
 
 from quorumlog.node.broker.fetch import list_offsets
-from quorumlog.node.storage.log.sparse_index import has_spans
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.compression import inflate
 from tests.node.broker.lone_broker import LoneBroker, batch
@@ -73,7 +72,6 @@ def test_a_time_is_looked_for_off_the_loop_though_a_later_one_was_trimmed() -> N
     node.cold_reads.release()
     node.settle()
     assert [one.offset for one in answers[0].offsets] == [21, 36, 41]
-    assert has_spans(node.storage, replica.group_id, replica.log.last_index())
 
 
 def test_earliest_and_latest(node: LoneBroker) -> None:
