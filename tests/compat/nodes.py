@@ -10,12 +10,15 @@ from pathlib import Path
 import quorumlog
 from tests.compat.release import HERE, RELEASES
 from tests.compat.sample_data import LOGIN
+from tests.compat.sample_part import SLOW_POLL
 from tests.harness.ports import free_ports
 from tests.harness.waiting import until
 
 RECORDED = HERE / "recorded"
 # Recorded groups must not expire as the recording gets older.
 SETTINGS = {"group_retention_seconds": 1_000_000_000, "retention_check_seconds": 0.2}
+USUAL_TICKS = {"tick_seconds": 0.1}
+"""For three nodes with samples. Their hundreds of partitions cost CPU time with each tick and each election."""
 THREE_NODES = ("0.7", "0.1", "0.3", "0.6", "0.7-from-0.1", "0.7-from-0.3", "0.8", "0.8-from-0.7")
 """The recordings of whole clusters; append to it.
 
@@ -63,6 +66,10 @@ def start_with_login(node):
 
     node.start()
     until(serves, "the node serves")
+
+
+def until_all_are_members(client):
+    until(lambda: all(node.state == "member" for node in client.cluster.status().nodes), "all nodes are up", SLOW_POLL)
 
 
 @contextmanager

@@ -4,6 +4,7 @@ ADDRESSES is a JSON object, by listener. `hold` writes, and keeps leases and tra
 A check uses its sample up. Recordings are checked years later, so nothing in a sample may expire.
 """
 
+import faulthandler
 import json
 import os
 import signal
@@ -12,8 +13,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, redirect_stdout
 from datetime import UTC, datetime
+from unittest.mock import patch
 from urllib.parse import quote
 
 import confluent_kafka as ck
@@ -21,10 +23,11 @@ import pika
 from confluent_kafka import admin
 
 import quorumlog
+from quorumlog.cli.main import main
 from quorumlog.proto import client_pb2 as pb
 from tests.compat.sample_messaging import ConsumeGroup, GroupDeadLetter, RequestId, TemporaryGroup
 from tests.compat.sample_mqtt import MqttExactResume, MqttFleet, MqttRetained, MqttSession, MqttShare, MqttWills
-from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, USER, YEAR, Part
+from tests.compat.sample_part import DECADES, FOREVER, PASSWORD, SLOW_POLL, USER, YEAR, Part
 from tests.compat.sample_readers import GeneratedGroups, MissedRecords, Mqtt3Sessions, NamedGroups
 from tests.compat.sample_schemas import Schemas
 from tests.harness.waiting import WAIT, until
@@ -40,6 +43,13 @@ RECORDS = [
     (b"", b"", ()),
 ]
 SECONDS = 1_700_000_000
+PART_SECONDS_MAX = 4 * WAIT
+
+
+def run_command(part, *words):
+    """Run it in this process. The standard output is reserved for `hold`."""
+    with patch.dict(os.environ, CLI_LOGIN), redirect_stdout(sys.stderr):
+        assert main([*words, "-b", part.addresses["client"]]) == 0
 
 
 class Log(Part):
@@ -131,6 +141,8 @@ class Kafka(Part):
                 consumer.commit(consumer.poll(WAIT), asynchronous=False)
 
     def check(self):
+        scram = admin.AdminClient(self.kafka_settings() | {"sasl.mechanism": "SCRAM-SHA-512"})
+        assert self.name in scram.list_topics(timeout=WAIT).topics
         expected = RECORDS * len(CODECS)
         assert [(r.key, r.value, tuple(r.headers)) for r in self.read()] == expected
         for protocol in self.protocols:
@@ -369,7 +381,7 @@ class HeldMessage(Part):
                 for _ in range(20):
                     producer.send(self.name, bytes(1_000_000))
                     worker.get(timeout=WAIT).ack().result()
-        until(lambda: b"dead" not in self.values())
+        until(lambda: b"dead" not in self.values(), "the copy", SLOW_POLL)
 
     def check(self):
         assert b"dead" not in self.values()
@@ -392,7 +404,7 @@ class PausedSchedule(Part):
         self.client.schedules.put("tick", self.name, "run", cron="* * * * * *", skip_if_pending=True)
         self.client.schedules.pause("tick", self.name)
         self.client.schedules.resume("tick", self.name)
-        until(lambda: self.client.schedules.list(self.name)[0].skipped)
+        until(lambda: self.client.schedules.list(self.name)[0].skipped, "a skipped run", SLOW_POLL)
         self.client.schedules.pause("tick", self.name)
 
     def check(self):
@@ -480,7 +492,7 @@ class SwitchedGroup(Kafka):
         with self.consumer("classic", self.name) as classic:
             classic.commit(classic.poll(WAIT), asynchronous=False)
             with self.consumer("consumer", self.name):
-                until(lambda: len(self.client.groups.describe(self.name).members) == 2)
+                until(lambda: len(self.client.groups.describe(self.name).members) == 2, "both members", SLOW_POLL)
 
     def check(self):
         with self.consumer("consumer", self.name) as consumer:
@@ -492,8 +504,8 @@ class Mirror(Part):
 
     level, suffix = 9, "-mirror"
 
-    def start(self, verb, *arguments):
-        command = [sys.executable, "-m", "quorumlog", "mirror", verb, self.name, *arguments]
+    def start(self, source):
+        command = [sys.executable, "-m", "quorumlog", "mirror", "run", self.name, "--from", source]
         return subprocess.Popen([*command, "-b", self.addresses["client"]], env=os.environ | CLI_LOGIN, stdout=2)
 
     def write(self):
@@ -507,11 +519,11 @@ class Mirror(Part):
                     with producer.transaction():
                         producer.send(self.name, value)
             source.groups.reset(self.name, self.name, to={0: 1})
-            with self.start("run", "--from", cluster.bootstrap) as mirror:
+            with self.start(cluster.bootstrap) as mirror:
                 try:
-                    until(lambda: self.name in [group.group for group in self.client.groups.list()])
+                    until(lambda: self.name in [group.group for group in self.client.groups.list()], pause=SLOW_POLL)
                     until(lambda: self.committed(self.name) == {0: 1} and len(self.read()) == 2)
-                    assert self.start("promote", f"{self.name}-promoted", "--force").wait() == 0
+                    run_command(self, "mirror", "promote", self.name, f"{self.name}-promoted", "--force")
                 finally:
                     mirror.terminate()
 
@@ -529,7 +541,7 @@ class Mirror(Part):
         assert self.takes_writes(f"{self.name}-promoted")
         if not self.restored:
             assert not self.takes_writes(self.name)
-            assert self.start("promote", self.name, "--force").wait() == 0
+            run_command(self, "mirror", "promote", self.name, self.name, "--force")
         assert self.takes_writes(self.name)
 
 
@@ -858,8 +870,7 @@ class ArchiverGroup(Part):
         with self.client.producer() as producer:
             producer.send_many(self.name, [b"first", b"second"])
         with tempfile.TemporaryDirectory() as folder:
-            command = [sys.executable, "-m", "quorumlog", "archive", "run", folder, self.name, "--until-idle"]
-            subprocess.run([*command, "-b", self.addresses["client"]], env=os.environ | CLI_LOGIN, stdout=2, check=True)
+            run_command(self, "archive", "run", folder, self.name, "--until-idle")
 
     def check(self):
         groups = [one.group for one in self.client.groups.list() if one.group.startswith("quorumlog-archive-")]
@@ -935,19 +946,30 @@ PARTS += (TeamSettings, FollowingQueue, PausedSchedule, AmqpExtensions, ShareGro
 PARTS += (LimitedQueue, CompressedTopic, Logins, Stream, Outbox)
 PARTS += (KeptRows, KeyIndex, CeleryResults, RetriedMessage, TokenUsers)
 PARTS += (RequestId, ConsumeGroup, MoveInFlight, Chord, MqttRetained, MqttSession, MqttWills, MqttShare)
-PARTS += (GroupDeadLetter, MqttExactResume, MqttFleet, WrongTimestamp, ArchiverGroup, TemporaryGroup)
+PARTS += (GroupDeadLetter, MqttExactResume, MqttFleet, WrongTimestamp, ArchiverGroup)
 PARTS += (NamedGroups, GeneratedGroups, MissedRecords, Mqtt3Sessions, Schemas)
 PARTS += (ExhaustedLetter, ManualRun, KeptTombstone)
+PARTS += (TemporaryGroup,)  # last, because its check waits for a timer
 
 
-def run(action, name, level, addresses, *, restored=False):
+def run(action, name, level, addresses, *, restored=False, parts=PARTS, on_step=lambda _step: None):
     with quorumlog.connect(addresses["client"], **LOGIN) as client, ExitStack() as held:
-        for part in (kind(client, addresses, name, held, restored) for kind in PARTS if kind.level <= level):
+        for part in (kind(client, addresses, name, held, restored) for kind in parts if kind.level <= level):
+            on_step(f"{action} {type(part).__name__}")
             {"write": part.write, "hold": part.write, "check": part.check}[action]()
         if action == "hold":
+            faulthandler.cancel_dump_traceback_later()
             print("written", flush=True)
             signal.pause()
+        on_step("close")
+
+
+def watch(step):
+    """Name the step. If it hangs, print the stack of every thread, and exit."""
+    print(f"sample: {step}", file=sys.stderr, flush=True)
+    faulthandler.dump_traceback_later(PART_SECONDS_MAX, exit=True)
 
 
 if __name__ == "__main__":
-    run(sys.argv[1], sys.argv[2], int(sys.argv[3]), json.loads(sys.argv[4]))
+    watch("connect")
+    run(sys.argv[1], sys.argv[2], int(sys.argv[3]), json.loads(sys.argv[4]), on_step=watch)

@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import grpc
 
-from tests.compat.sample_part import FOREVER, GRPC_LOGIN, Part
+from tests.compat.sample_part import FOREVER, GRPC_LOGIN, SLOW_POLL, Part
 from tests.harness.waiting import WAIT, until
 
 
@@ -120,4 +120,7 @@ class TemporaryGroup(ConsumeGroup):
 
     def check(self):
         assert self.values() == [b"held"]
-        until(lambda: self.name not in [queue.topic for queue in self.client.queues.list()], seconds=WAIT + 30)
+        until(self.is_deleted, "the group is deleted", SLOW_POLL, seconds=WAIT + 30)
+
+    def is_deleted(self):
+        return self.name not in [queue.topic for queue in self.client.queues.list()]

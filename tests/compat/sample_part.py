@@ -11,6 +11,8 @@ from tests.harness.waiting import WAIT
 USER = "admin"
 PASSWORD = "sample password"
 GRPC_LOGIN = [("authorization", "Basic " + base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode())]
+SLOW_POLL = 0.5
+"""The pause of an `until` that waits for seconds, or whose question is costly."""
 FOREVER = {"retention.ms": "-1"}
 YEAR = 365 * 86_400
 DECADES = 30 * YEAR
@@ -47,8 +49,8 @@ class Part:
             return call(getattr(pb, f"{method}Request")(**fields), timeout=WAIT, metadata=GRPC_LOGIN)
 
     def kafka_settings(self):
-        """For confluent-kafka."""
-        login = {"sasl.mechanism": "SCRAM-SHA-512", "sasl.username": USER, "sasl.password": PASSWORD}
+        """For confluent-kafka. SCRAM would take it ten times the CPU time of all else that a part does."""
+        login = {"sasl.mechanism": "PLAIN", "sasl.username": USER, "sasl.password": PASSWORD}
         return {"bootstrap.servers": self.addresses["kafka"], "security.protocol": "SASL_PLAINTEXT", **login}
 
     def committed(self, group):

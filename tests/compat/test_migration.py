@@ -17,6 +17,7 @@ import grpc
 import pytest
 
 import quorumlog
+from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST, OLDEST_SERVED, data_format
 from quorumlog.node.metadata.topics import CLUSTER_GROUP_ID
 from quorumlog.node.storage.datadir.database import DatabaseFolder
@@ -29,8 +30,15 @@ from quorumlog.node.storage.startup.open import open_node
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.proto.internal_pb2 import ClusterSnapshot, GroupSnapshot
 from tests.compat import sample_replicas
-from tests.compat.nodes import THREE_NODES, WITH_SAMPLES, listen, on_recorded_cluster
-from tests.compat.release import PREVIOUS, RELEASES, Release, in_history
+from tests.compat.nodes import (
+    THREE_NODES,
+    USUAL_TICKS,
+    WITH_SAMPLES,
+    listen,
+    on_recorded_cluster,
+    until_all_are_members,
+)
+from tests.compat.release import PREVIOUS, RELEASES, in_history
 from tests.compat.sample_data import LOGIN
 from tests.harness.ports import free_dev_port
 from tests.harness.waiting import until
@@ -77,7 +85,7 @@ def is_at_rest(cluster):
 
 def stop_with_snapshots(cluster):
     """For each node, the snapshots that it takes of its replicas as it stops."""
-    until(lambda: is_at_rest(cluster), "all replicas have applied everything")
+    until(lambda: is_at_rest(cluster), "all replicas have applied everything", 0.2)
     group_ids = {node: [one.group_id for one in node.status().replicas] for node in cluster.processes}
     for node in cluster.processes:
         node.signal(signal.SIGTERM)
@@ -119,7 +127,8 @@ def check_migrated(cluster, recording):
     assert topic.had_codec == (level_of(recording) >= 10)
 
 
-@pytest.mark.parametrize("recording", WITH_REPLICAS)
+@pytest.mark.sweep(quick=3)  # the next test begins with the oldest
+@pytest.mark.parametrize("recording", WITH_REPLICAS[::-1])
 def test_all_replicas_have_the_same_state_after_the_migration(cluster, recording):
     recorded = [newest_snapshots(node, [CLUSTER_GROUP_ID])[CLUSTER_GROUP_ID].index for node in cluster.processes]
     assert recorded[0] > recorded[1] > recorded[2]
@@ -128,7 +137,7 @@ def test_all_replicas_have_the_same_state_after_the_migration(cluster, recording
     check_migrated(cluster, recording)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("recording", WITH_REPLICAS)
 def test_a_migration_that_is_killed_half_way_goes_on_without_the_flag(cluster, recording):
     """First with only the new format written, then once a single node knows the new level, then at any time."""
@@ -156,9 +165,9 @@ def test_a_migration_that_is_killed_half_way_goes_on_without_the_flag(cluster, r
 def test_replaying_the_log_of_the_previous_release_gives_the_state_of_its_snapshots(cluster, recording):
     """Nodes 1 and 2 load the release's snapshots of the first sample. Node 3 has none, and applies its entries."""
     for node in cluster.processes:
-        start(node)
+        start(node, **USUAL_TICKS)
     with quorumlog.connect(cluster.bootstrap, **LOGIN) as client:
-        until(lambda: all(node.state == "member" for node in client.cluster.status().nodes), "all nodes are up")
+        until_all_are_members(client)
         client.acls.disable()  # the harness has no login
     cluster.until_ready()
     loaded, _, replayed = stop_with_snapshots(cluster)
@@ -178,19 +187,17 @@ def test_without_the_flag_a_node_changes_nothing_and_says_what_to_do(cluster):
     start(node)
     assert node.wait() == 1
     assert "--migrate" in node.output()
-    check = [sys.executable, "-m", "quorumlog", "config", "check", f"--config={node.config}"]
-    assert subprocess.run(check, capture_output=True, check=False).returncode == 1
-    assert subprocess.run([*check, "--migrate"], capture_output=True, check=False).returncode == 0
+    check = ["config", "check", f"--config={node.config}"]
+    assert main(check) == 1
+    assert main([*check, "--migrate"]) == 0
     assert contents(node.data) == before
 
 
 @needs_history
 @pytest.mark.parametrize("recording", ["0.8-from-0.7"])
-def test_old_programs_are_shut_out_first_and_no_client_is_served_until_the_level_has_risen(cluster, tmp_path):
+def test_old_programs_are_shut_out_first_and_no_client_is_served_until_the_level_has_risen(cluster, unpacked):
     first, second, third = cluster.processes
-    (tmp_path / "release").mkdir()
-    old = Release(tmp_path / "release", "0.7")
-    second.program = old.node
+    second.program = unpacked("0.7").node
     start(second)
     start(first, migrate=True)
     until(lambda: "supports only feature level 13" in second.output(), "the old node is told why it is refused")
@@ -210,10 +217,11 @@ def test_old_programs_are_shut_out_first_and_no_client_is_served_until_the_level
 
 @needs_history
 @pytest.mark.parametrize("recording", ["0.8-from-0.7"])
-def test_a_node_that_joins_0_8_with_an_empty_folder_leaves_raising_the_level_to_the_operator(cluster, tmp_path):
+def test_a_node_that_joins_0_8_with_an_empty_folder_leaves_raising_the_level_to_the_operator(
+    cluster, unpacked, tmp_path
+):
     first, second, third = cluster.processes
-    (tmp_path / "release").mkdir()
-    old = Release(tmp_path / "release", PREVIOUS)
+    old = unpacked(PREVIOUS)
     third.data.rename(tmp_path / "lost")
     first.program = old.node
     second.program = old.node
@@ -227,7 +235,7 @@ def test_a_node_that_joins_0_8_with_an_empty_folder_leaves_raising_the_level_to_
 
 @pytest.mark.parametrize("version", ["0.1", PREVIOUS])
 @needs_history
-def test_dev_migrates_its_folder_to_the_newest_level(tmp_path, version):
+def test_dev_migrates_its_folder_to_the_newest_level(unpacked, tmp_path, version):
     def run_dev(command, program):
         with subprocess.Popen([*command, *dev], stdout=subprocess.PIPE, text=True) as process:
             try:
@@ -242,7 +250,7 @@ def test_dev_migrates_its_folder_to_the_newest_level(tmp_path, version):
             assert client.cluster.status().feature_level == NEWEST
             assert [topic.name for topic in client.topics.list()] == ["kept"]
 
-    release = Release(tmp_path, version)
+    release = unpacked(version)
     port = free_dev_port()
     bootstrap = f"127.0.0.1:{port}"
     dev = ["dev", "--nodes=1", f"--port={port}", f"--data={tmp_path / 'data'}"]

@@ -17,17 +17,18 @@ from quorumlog.node.storage.datadir.identity import load_identity
 from tests.compat import sample_data
 from tests.compat.nodes import (
     SAMPLE_LISTENERS,
+    USUAL_TICKS,
     WITH_SAMPLES,
     listen,
     on_recorded_cluster,
     start_on_recorded_data,
     start_with_login,
     unpack,
+    until_all_are_members,
 )
 from tests.compat.release import PREVIOUS, RELEASES
 from tests.compat.sample_messaging import RequestId
 from tests.compat.sample_setup import CHOICES, manifest_in, nodes_in
-from tests.harness.waiting import until
 from tests.node.setup.machines import use_no_index
 
 pytestmark = pytest.mark.processes
@@ -49,7 +50,7 @@ def cluster(make_cluster):
 
 
 def check_samples(node, version, *, restored=False):
-    for name in SAMPLES:
+    for name in SAMPLES[-1:] if restored else SAMPLES:  # a backup stores both alike
         sample_data.run("check", name, RELEASES[version].level, node.addresses, restored=restored)
     if RELEASES[version].level >= sample_data.Users.level:
         with (
@@ -75,7 +76,7 @@ def test_an_old_data_folder_is_whole_after_its_migration(cluster, version):
     assert oldest_reader(node) == data_format(OLDEST_SERVED)
 
 
-@pytest.mark.sweep(quick=1)  # the newest release
+@pytest.mark.sweep(quick=0)  # CI raises the level of the previous release's cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("version", SINGLE_NODES)
 def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, version):
@@ -91,10 +92,10 @@ def test_the_data_is_whole_after_raising_the_level_and_restarting(cluster, versi
 def start_three_nodes(cluster, version, **settings):
     """Start them, and wait until all serve."""
     for node in cluster.processes:
-        listen(node, RELEASES[version].listeners, **settings)
+        listen(node, RELEASES[version].listeners, **USUAL_TICKS, **settings)
         node.start()
     with quorumlog.connect(cluster.bootstrap, **sample_data.LOGIN) as client:
-        until(lambda: all(node.state == "member" for node in client.cluster.status().nodes), "all nodes are up")
+        until_all_are_members(client)
 
 
 @pytest.mark.sweep(quick=1)
@@ -122,7 +123,7 @@ def test_three_nodes_of_an_older_release_are_whole_after_their_migration(make_cl
         assert {oldest_reader(node) for node in cluster.processes} == {data_format(OLDEST_SERVED)}
 
 
-@pytest.mark.sweep(quick=2)  # the newest releases
+@pytest.mark.sweep(quick=1)  # the newest release
 @pytest.mark.slow
 @pytest.mark.parametrize("version", WITH_BACKUPS)
 def test_the_backup_is_restored_whole(cluster, version, tmp_path):

@@ -2,9 +2,9 @@
 
 import contextlib
 import itertools
-import subprocess
-import sys
 import threading
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -13,8 +13,10 @@ from quorumlog.cli.main import main
 from quorumlog.node.metadata.features import NEWEST
 from tests.compat import sample_data
 from tests.compat.nodes import SAMPLE_LISTENERS, listen
-from tests.compat.sample_mqtt import CONTENT_TYPE, RETAIN, RawDevice
-from tests.compat.sample_part import PASSWORD, USER
+from tests.compat.sample_mqtt import CONTENT_TYPE, RETAIN, Mqtt, RawDevice
+from tests.compat.sample_part import PASSWORD, SLOW_POLL, USER
+from tests.harness.cluster import Cluster
+from tests.harness.programs import Program
 from tests.harness.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(500)]
@@ -32,6 +34,13 @@ MIRRORED_PARTS = (
     sample_data.Schemas,
 )
 """Those that keep all their state in topics and offsets."""
+MQTT_PARTS = [kind for kind in sample_data.PARTS if issubclass(kind, Mqtt)]
+
+
+def with_user(cluster):
+    with quorumlog.connect(cluster.bootstrap) as client:
+        client.users.create(USER, PASSWORD)
+    return cluster
 
 
 @pytest.fixture
@@ -42,9 +51,7 @@ def start(make_cluster):
         cluster = make_cluster(nodes=nodes)
         for node in cluster.processes:
             listen(node, SAMPLE_LISTENERS)
-        with quorumlog.connect(cluster.up().bootstrap) as client:
-            client.users.create(USER, PASSWORD)
-        return cluster
+        return with_user(cluster.up())
 
     return start
 
@@ -89,9 +96,33 @@ def wait_for_another_ack(acknowledged):
     until(lambda: len(acknowledged) > before, "the device is served")
 
 
-def test_everything_works_after_a_restore_that_devices_have_come_before(start, tmp_path, capsys):
+class Source(NamedTuple):
+    cluster: Cluster
+    backup: Path
+
+
+@pytest.fixture(scope="module")
+def sampled(tmp_path_factory):
+    """A node with the whole sample "saved", and its backup. The node is stopped: an idle one would cost CPU time."""
+    cluster = Cluster(nodes=1, bare=True)
+    backup = tmp_path_factory.mktemp("sampled") / "backup"
+    listen(cluster.node(1), SAMPLE_LISTENERS)
+    with cluster:
+        sample_data.run("write", "saved", NEWEST, with_user(cluster).node(1).addresses)
+        assert main(["backup", "create", str(backup), "-b", cluster.bootstrap]) == 0
+        assert cluster.node(1).stop() == 0
+        yield Source(cluster, backup)
+
+
+def test_everything_works_after_a_restore(start, sampled):
+    new = start(nodes=1)
+    assert main(["backup", "restore", str(sampled.backup), "-b", new.bootstrap]) == 0
+    sample_data.run("check", "saved", NEWEST, new.node(1).addresses, restored=True)
+
+
+def test_mqtt_works_on_three_nodes_after_a_restore_that_devices_have_come_before(start, tmp_path, capsys):
     old = start(nodes=1)
-    sample_data.run("write", "saved", NEWEST, old.node(1).addresses)
+    sample_data.run("write", "saved", NEWEST, old.node(1).addresses, parts=MQTT_PARTS)
     assert main(["backup", "create", str(tmp_path / "backup"), "-b", old.bootstrap]) == 0
     old.node(1).kill()
 
@@ -105,7 +136,7 @@ def test_everything_works_after_a_restore_that_devices_have_come_before(start, t
         assert main([*restore, "--keep-mqtt-as", "early"]) == 0
         wait_for_another_ack(acknowledged)
     assert set(acknowledged) <= device_payloads_in(new, "early", "mqtt")
-    sample_data.run("check", "saved", NEWEST, new.node(2).addresses, restored=True)
+    sample_data.run("check", "saved", NEWEST, new.node(2).addresses, restored=True, parts=MQTT_PARTS)
 
 
 def retain(cluster, topic, payload):
@@ -175,25 +206,24 @@ def test_the_queues_of_shared_subscriptions_are_not_restored_on_a_standby(start,
         assert client.topics.list() == []  # `mqtt` would come without its retained messages, and block the mirror
 
 
-def test_everything_works_on_a_promoted_standby(start):
-    east = start(nodes=1)
+def test_everything_works_on_a_promoted_standby(start, sampled):
+    east = sampled.cluster
+    east.start()
+    east.until_ready()
     west = start(nodes=1)
     addresses = west.node(1).addresses
-    sample_data.run("write", "saved", NEWEST, east.node(1).addresses)
-    command = [sys.executable, "-m", "quorumlog", "mirror", "run", "east", "--from", east.bootstrap]
     with (
-        quorumlog.connect(west.bootstrap, **sample_data.LOGIN) as client,
-        subprocess.Popen([*command, "-b", west.bootstrap]) as mirror,
-        contextlib.ExitStack() as held,
+        quorumlog.connect(west.bootstrap) as client,
+        Program(west.bootstrap).running("mirror", "run", "east", "--from", east.bootstrap),
     ):
-        held.callback(mirror.kill)
-        until(lambda: "mqtt" in [topic.name for topic in client.topics.list()], "the mirror has begun")
+        until(lambda: "mqtt" in [topic.name for topic in client.topics.list()], "the mirror has begun", SLOW_POLL)
         with publishing_device(west) as acknowledged:
             assert main(["mirror", "promote", "east", "-b", west.bootstrap]) == 0
             wait_for_another_ack(acknowledged)
-        assert set(acknowledged) <= device_payloads_in(west, "mqtt")
-        east.node(1).kill()
-        for kind in MIRRORED_PARTS:
-            kind(client, addresses, "saved", held, restored=True).check()
-    sample_data.run("write", "new", NEWEST, addresses)
-    sample_data.run("check", "new", NEWEST, addresses)
+    assert set(acknowledged) <= device_payloads_in(west, "mqtt")
+    east.node(1).kill()
+    sample_data.run("check", "saved", NEWEST, addresses, restored=True, parts=MIRRORED_PARTS)
+    # Only these write to topics that came from the mirror. All others make their own.
+    sharing_topics = [*MQTT_PARTS, sample_data.Schemas]
+    sample_data.run("write", "new", NEWEST, addresses, parts=sharing_topics)
+    sample_data.run("check", "new", NEWEST, addresses, parts=sharing_topics)

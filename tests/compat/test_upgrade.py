@@ -6,7 +6,6 @@ import random
 import re
 import shutil
 import subprocess
-import sys
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -22,8 +21,9 @@ from quorumlog.tools.mirror.native_source import NativeSource
 from quorumlog.tools.mirror.source import SourceUnavailable
 from tests.compat import sample_data
 from tests.compat.nodes import SAMPLE_LISTENERS, listen
-from tests.compat.release import PREVIOUS, RELEASES, Release, in_history
+from tests.compat.release import PREVIOUS, RELEASES, in_history
 from tests.compat.workload import PARTITIONS
+from tests.harness.forking import run_cli
 from tests.harness.waiting import until
 from tests.node.listeners.kafka.wire import Wire
 from tests.tools.archiver.archivers import Archive, send
@@ -39,17 +39,12 @@ TOPIC_WORKLOADS = {"log", "kafka"}
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    return Release(tmp_path_factory.mktemp("release"), PREVIOUS)
-
-
-def run_cli(cluster, *arguments):
-    command = [sys.executable, "-m", "quorumlog", *arguments, "-b", cluster.bootstrap]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
+def release(unpacked):
+    return unpacked(PREVIOUS)
 
 
 def cli(cluster, *arguments, code=0):
-    done = run_cli(cluster, *arguments)
+    done = run_cli([*arguments, "-b", cluster.bootstrap])
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout + done.stderr if code else done.stdout
 
@@ -62,6 +57,10 @@ def install(node, release=None):
 
 def restart(cluster, node, release=None):
     assert node.stop() == 0
+    start(cluster, node, release)
+
+
+def start(cluster, node, release=None):
     install(node, release)
     node.start()
     cluster.until_ready()
@@ -71,10 +70,6 @@ def restart(cluster, node, release=None):
 
 def old_client(release, action, name, node):
     release.run("tests.compat.sample_data", action, name, release.facts.level, json.dumps(node.addresses))
-
-
-def new_client(release, action, name, node):
-    sample_data.run(action, name, release.facts.level, node.addresses)
 
 
 @contextmanager
@@ -87,7 +82,7 @@ def under_load(release, cluster, client):
 
     def wait_for_writes():
         before = ends()
-        until(lambda: all(now > was for now, was in zip(ends(), before, strict=True)), "every partition grows")
+        until(lambda: all(now > was for now, was in zip(ends(), before, strict=True)), "every partition grows", 0.2)
 
     with ExitStack() as stack:
         loads = {}
@@ -103,7 +98,7 @@ def under_load(release, cluster, client):
             )
             loads[kind] = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             stack.callback(loads[kind].kill)
-        until(lambda: set(loads) <= {topic.name for topic in client.topics.list()}, "all topics exist")
+        until(lambda: set(loads) <= {topic.name for topic in client.topics.list()}, "all topics exist", 0.2)
         wait_for_writes()
         yield wait_for_writes
         wait_for_writes()
@@ -136,7 +131,7 @@ def check_doctor(cluster):
     expected = ["mirror by-new-mirror"]
 
     def with_expected_code():
-        done = run_cli(cluster, "doctor")
+        done = run_cli(["doctor", "-b", cluster.bootstrap])
         is_complete = done.returncode == len(expected) and all(one in done.stdout for one in expected)
         return is_complete and done.stdout + done.stderr
 
@@ -166,7 +161,6 @@ def check_the_release_is_refused(release, cluster, client):
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_level_is_raised(release, make_cluster):
     cluster, level = make_cluster(), release.facts.level
-    first = cluster.node(1)
     for node in cluster.processes:
         install(node, release)
     with quorumlog.connect(cluster.up().bootstrap) as client:
@@ -175,13 +169,10 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
                 check_the_level_cannot_rise(client, level)
                 restart(cluster, node)
                 wait_for_writes()
-            new_client(release, "write", "by-new", first)
-            check_doctor(cluster)
 
             for node in cluster.processes:
                 restart(cluster, node, release)
                 wait_for_writes()
-            old_client(release, "check", "by-new", first)
             assert client.cluster.status().feature_level == level
 
             for node in cluster.processes:
@@ -189,21 +180,36 @@ def test_a_rolling_upgrade_under_load_loses_nothing_and_can_be_undone_until_the_
             upgraded = json.loads(cli(cluster, "cluster", "upgrade", "--output", "json"))
             assert upgraded == {"previous_feature_level": level, "feature_level": NEWEST, "dry_run": False}
             client.topics.add_partitions("log", total=PARTITIONS + 1)
-        with Wire(first.addresses["kafka"]) as kafka:
+        with Wire(cluster.node(1).addresses["kafka"]) as kafka:
             until(lambda: len(kafka.call("DescribeCluster", 0)["brokers"]) == 3, "all Kafka ports are advertised")
         check_the_release_is_refused(release, cluster, client)
 
 
-@pytest.mark.timeout(400)  # the whole sample, four times
+@pytest.mark.timeout(400)
+def test_the_release_reads_the_entries_and_snapshots_of_this_version_until_the_level_is_raised(release, make_cluster):
+    """The sample passes through both. The release applies the entries as its followers do in a mixed cluster."""
+    cluster = make_cluster(nodes=1)
+    (node,) = cluster.processes
+    install(node, release)
+    restart(cluster.up(), node)
+    sample_data.run("write", "by-new", release.facts.level, node.addresses)
+    check_doctor(cluster)
+    node.kill()  # so it takes no snapshots
+    start(cluster, node, release)
+    restart(cluster, node)
+    restart(cluster, node, release)
+    old_client(release, "check", "by-new", node)
+
+
+@pytest.mark.timeout(400)
 def test_the_released_client_works_at_the_newest_level(release, make_cluster):
     cluster = make_cluster(nodes=1)
     (node,) = cluster.processes
     install(node)
     cluster.up()
     assert node.status().feature_level == NEWEST
-    for name, writer, reader in (("by-old", old_client, new_client), ("by-new", new_client, old_client)):
-        writer(release, "write", name, node)
-        reader(release, "check", name, node)
+    old_client(release, "write", "by-old", node)
+    old_client(release, "check", "by-old", node)
 
 
 def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_cluster, tmp_path):
@@ -222,16 +228,20 @@ def test_this_version_restores_a_group_into_nodes_of_the_release(release, make_c
     assert cli(cluster, "consume", "orders", "-g", "billing", "-o", "start", "-n", "1") == "unread\n"
 
 
-@pytest.mark.parametrize("old", [1, 2], ids=["initialized by the release", "initialized by this version"])
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize(
+    ("old", "parts"),
+    [(1, [sample_data.Log]), (2, [sample_data.Log]), (1, sample_data.PARTS)],
+    ids=["initialized by the release", "initialized by this version", "with the whole sample"],
+)
 @pytest.mark.timeout(300)
-def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old):
+def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release, make_cluster, old, parts):
     cluster = make_cluster(nodes=2)
     for node in cluster.processes:
         install(node, release if node.node_id == old else None)
     cluster.up()
-    features = release.facts.level if old == 1 else sample_data.Log.level  # the whole sample once is enough
-    sample_data.run("write", "mixed", features, cluster.node(1).addresses)
-    sample_data.run("check", "mixed", features, cluster.node(2).addresses)
+    sample_data.run("write", "mixed", release.facts.level, cluster.node(1).addresses, parts=parts)
+    sample_data.run("check", "mixed", release.facts.level, cluster.node(2).addresses, parts=parts)
     assert {node.status().feature_level for node in cluster.processes} == {release.facts.level}
 
 
@@ -261,11 +271,10 @@ def check_forwarded_changes(asked, name, step):
     assert asked.admin.DescribeQuotas(pb.DescribeQuotasRequest()).settings.limits["bindings"] == step
 
 
-def test_a_node_from_before_the_release_is_refused_also_by_a_client_that_met_it_uninitialized(make_cluster, tmp_path):
+def test_a_node_from_before_the_release_is_refused_also_by_a_client_that_met_it_uninitialized(make_cluster, unpacked):
     *_, before, _ = RELEASES
-    (folder := tmp_path / "before").mkdir()
     cluster = make_cluster(nodes=1)
-    install(cluster.node(1), Release(folder, before))
+    install(cluster.node(1), unpacked(before))
     cluster.start()
     cluster.node(1).until_waiting()
 
