@@ -28,6 +28,7 @@ def test_results_progress_groups_and_chords(new_app, start, tmp_path, pool):
     app, other = new_app(), new_app()
     add, total = app.tasks["add"], app.tasks["total"]
     start(app, f"{WORKER} -P {pool}")
+    add.delay(0, 0).get(4 * WAIT)  # the worker has started
     summed, failed = (chord([add.s(1, 1), add.s(2, two)], total.s()).delay() for two in (2, "2"))
     (many := group(add.s(n, n) for n in range(20)).delay()).save()
     assert other.GroupResult.restore(many.id, app=other).get(WAIT) == list(range(0, 40, 2))

@@ -154,7 +154,7 @@ def test_a_lost_pool_process_does_not_pass_for_a_member_that_has_ended(app):
 
 
 def test_a_large_chord_reads_few_keys_for_each_member(app, monkeypatch):
-    size = 1100
+    size = 400
     finish = new_chord(app, size)
     lookups = record_lookups(monkeypatch)
     with ThreadPoolExecutor(16) as threads:

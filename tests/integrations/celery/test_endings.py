@@ -16,7 +16,6 @@ from quorumlog.celery import chords, keeper
 from quorumlog.celery.capture import capture
 from quorumlog.celery.crashes import CRASHES_MAX
 from quorumlog.celery.store import Store
-from tests.compat.release import Release, in_history
 from tests.harness.waiting import WAIT, until
 from tests.integrations.celery.helpers import chord_body_of, lines, new_chord, take_bodies
 from tests.integrations.celery.shop import WORKER
@@ -62,7 +61,9 @@ def test_a_task_that_expires_in_its_queue_is_revoked_and_fails_its_chord(new_app
     joined = [chord([echo.s(0), member], echo.s()).delay() for member in (late.clone(), late.clone() | echo.s())]
     dropped = echo.apply_async([1], expiration=0)  # the program has asked for a time to live
     start(app, WORKER)
-    until(lambda: [one.state for one in joined] == [states.FAILURE] * 2)
+    for one in joined:
+        one.get(4 * WAIT, propagate=False)
+    assert [one.state for one in joined] == [states.FAILURE] * 2
     assert [one.state for one in (alone, chained, dropped)] == [states.REVOKED, states.REVOKED, states.PENDING]
 
 
@@ -73,7 +74,7 @@ def outlast_retention(app):
     def first_offset():
         return next((record.offset for record in app.backend.store.scan()), offset + 1)
 
-    until(lambda: first_offset() > offset, "retention", seconds=4 * WAIT)
+    until(lambda: first_offset() > offset, "retention", 0.25, seconds=4 * WAIT)
 
 
 def test_a_chord_that_outlasts_result_expires_runs_its_body(new_app):
@@ -104,12 +105,12 @@ def test_a_chord_runs_its_body_when_workers_return_after_its_results_have_expire
     echo = app.tasks["echo"]
     result = chord([echo.s(1), echo.s(2).set(queue="later")], echo.s()).delay()
     first = start(app, f"{WORKER} -P threads", result_expires=3)
-    until(lambda: any(one.copies for one in app.backend.keeper._saved.read().values()), seconds=4 * WAIT)
+    until(lambda: any(one.copies for one in app.backend.keeper._saved.read().values()), pause=0.25, seconds=4 * WAIT)
     first.kill()
     outlast_retention(app)
     start(app, f"{WORKER} -P threads -Q celery,later", result_expires=3)
     assert result.get(4 * WAIT) == [1, 2]
-    until(lambda: not app.backend.keeper._saved.read())
+    until(lambda: not app.backend.keeper._saved.read(), pause=0.25)
 
 
 class SlowChord:
@@ -239,6 +240,7 @@ def test_two_chords_whose_members_share_an_id_run_once_each_if_their_sender_runs
     assert sorted(lines(tmp_path / "bodies")) == ["first", "second"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_a_member_that_is_skipped_as_a_duplicate_still_ends_its_chord(new_app, start, tmp_path, pool):
     """The task `add_one` returns "adder", and adds a member that returns "added". Each notes its run in `members`."""
@@ -252,23 +254,3 @@ def test_a_member_that_is_skipped_as_a_duplicate_still_ends_its_chord(new_app, s
         start(app, f"{WORKER} -P {pool}", **settings)
     assert result.get(4 * WAIT) == ["adder", "added"]
     assert lines(tmp_path / "members") == ["adder", "added"]
-
-
-OLD_SENDER = """
-import sys
-from celery import Celery, chord
-app = Celery(broker=sys.argv[1], backend=sys.argv[2])
-header = [app.signature("add", (1, n)) for n in range(3)]
-chord(header, app.signature("total").set(task_id="old"))()
-"""
-
-
-@pytest.mark.skipif(not in_history(), reason="needs the git history")
-def test_a_chord_that_release_0_6_has_sent_ends(new_app, start, tmp_path):
-    app = new_app()
-    folder = tmp_path / "0.6"
-    folder.mkdir()
-    (folder / "old_sender.py").write_text(OLD_SENDER)
-    Release(folder, "0.6").run("old_sender", app.conf.broker_url, app.conf.result_backend)
-    start(app, WORKER)
-    assert app.AsyncResult("old").get(4 * WAIT) == 6

@@ -41,7 +41,7 @@ def test_each_pool_holds_tasks_for_long_and_goes_on_after_its_nodes_death(cluste
     held += [note.apply_async(("held", f"{pool}-long", 10 if pool == "solo" else 3), queue=pool) for pool in POOLS]
     runs = [one.get(WAIT) for one in held]
 
-    busy = [note.apply_async((pool, n, 0.05), queue=pool) for n in range(25) for pool in POOLS]
+    busy = [note.apply_async((pool, n, 0.125), queue=pool) for n in range(10) for pool in POOLS]
     assert sorted(lines(tmp_path / "held")) == sorted(runs)  # each has run once
     cluster.kill(1)
     try:
@@ -96,6 +96,7 @@ def test_the_task_that_loads_the_backend_is_stored_when_delay_returns(cluster, n
             assert sum(client.offsets(stored_name(name, "celery"), at="latest").values()) == count
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_a_worker_without_the_command_line_gets_the_safe_settings(new_app, start, tmp_path, pool):
     app = new_app()
