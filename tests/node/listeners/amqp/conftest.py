@@ -14,6 +14,6 @@ def cluster():
 
 @pytest.fixture
 def site(cluster):
-    made = Site([("127.0.0.1", int(address.split(":")[1])) for address in cluster.amqp_addresses])
+    made = Site.of(cluster)
     yield made
     made.clean()

@@ -21,6 +21,10 @@ class Site:
         self.prefix = "case-" + uuid.uuid4().hex[:10]
         self.queues, self.exchanges, self.connections = [], [], []
 
+    @classmethod
+    def of(cls, cluster):
+        return cls([("127.0.0.1", int(address.split(":")[1])) for address in cluster.amqp_addresses])
+
     def address(self):
         return next(self._addresses)
 

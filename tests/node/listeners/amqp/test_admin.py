@@ -8,10 +8,9 @@ import pytest
 from pika import BasicProperties as Props
 
 import quorumlog
-from tests.harness.forking import run_cli
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram
 from tests.harness.waiting import WAIT, until
-from tests.node.listeners.amqp.site import counts, holds, numbers, refused, send, take
+from tests.node.listeners.amqp.site import Site, counts, holds, numbers, refused, send, take
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -28,7 +27,7 @@ def named(items, name):
 
 def test_describe_says_that_only_other_workers_get_the_backoff(cluster, site):
     def has_note(name):
-        lines = run_cli(["queue", "describe", name, "-b", cluster.bootstrap]).stdout.splitlines()
+        lines = InProcessProgram(cluster.bootstrap).lines("queue", "describe", name)
         return any(line.startswith("note ") for line in lines)
 
     channel = site.channel()
@@ -111,7 +110,7 @@ def test_a_policy_changes_an_existing_queue_until_it_is_deleted(site, amqp, excl
 
 def test_policies_on_the_command_line(site, cluster):
     def cli(*words):
-        return Program(cluster.bootstrap).run("amqp", *words).stdout
+        return InProcessProgram(cluster.bootstrap).run("amqp", *words).stdout
 
     channel = site.channel()
     queue, exchange = site.queue(channel), site.exchange(channel, "direct")
@@ -156,7 +155,11 @@ def test_a_delayed_exchange_takes_each_form_of_delay(site, amqp, cluster):
     assert holder not in [one.name for one in cluster.native.queues.list()]
 
 
-def test_a_body_of_16_mib_is_delayed_delivered_and_dead_lettered(site):
+@pytest.mark.sweep(quick=1)  # on a busy machine, copying it makes three nodes miss each other's heartbeats
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_body_of_16_mib_is_delayed_delivered_and_dead_lettered(make_cluster, request, nodes):
+    site = Site.of(make_cluster(nodes, bare=False).up())
+    request.addfinalizer(site.clean)
     channel, body = site.channel(), random.Random(1).randbytes(16 << 20)
     dead = channel.queue_declare("", exclusive=True).method.queue
     queue = site.queue(channel, {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead})

@@ -13,7 +13,7 @@ from pika import exceptions as errors
 import quorumlog
 from tests.harness.cluster import Cluster
 from tests.harness.ports import free_ports
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram
 from tests.harness.waiting import until
 from tests.node.listeners.amqp.dead_letters import death, with_dead_letters
 from tests.node.listeners.amqp.site import (
@@ -152,7 +152,7 @@ def test_exclusive_use_and_cancellation(site, cluster):
 @pytest.mark.timeout(300)
 def test_virtual_hosts_and_the_command_line(site, cluster):
     def cli(*words):
-        return Program(cluster.bootstrap).run("amqp", *words).stdout
+        return InProcessProgram(cluster.bootstrap).run("amqp", *words).stdout
 
     cli("create-vhost", "staging")
     channel, name = site.connect(virtual_host="staging").channel(), "a b\x1b[2J"
@@ -189,7 +189,7 @@ def test_with_tls_a_certificate_names_the_user_deliveries_come_at_once_and_a_sto
     (port,), pki = free_ports(1), tmp_path / "pki"
     with contextlib.ExitStack() as stack:
         stack.callback((nodes := Cluster(1, folder=tmp_path, bare=True)).clean_up)
-        node, program, own = nodes.node(1), Program(nodes.bootstrap), pki / "client-app"
+        node, program, own = nodes.node(1), InProcessProgram(nodes.bootstrap), pki / "client-app"
         program.run("cert", pki, "--node=1=127.0.0.1", "--client=app")
         node.configure(tls=pki / "node-1", amqp_address=f"127.0.0.1:{port}")
         node.start()

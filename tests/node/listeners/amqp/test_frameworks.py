@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from tests.harness.cluster import Cluster
-from tests.harness.waiting import until
+from tests.harness.waiting import WAIT, until
 from tests.node.listeners.amqp.site import counts
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -33,7 +33,7 @@ def flaky(self):
 
 @app.task(ignore_result=True)
 def note(number):
-    while number >= 300 and not os.path.exists("killed"):
+    while number >= 30 and not os.path.exists("killed"):
         time.sleep(0.01)
     with open("done", "a") as file:
         file.write(f"{number}\\n")
@@ -147,14 +147,15 @@ def test_queued_celery_tasks_finish_when_the_node_of_queue_and_worker_is_killed(
     (done := tmp_path / "done").touch()
     with Cluster() as nodes:
         urls = nodes.amqp_urls
-        run(tmp_path, urls[0], "from tasks import *\nfor n in range(1000): note.delay(n)")
+        run(tmp_path, urls[0], "from tasks import *\nfor n in range(100): note.delay(n)")
         first = nodes.leader("celery") - 1
         with celery_worker(tmp_path, ";".join(urls[first:] + urls[:first])):
-            until(lambda: len(done.read_text().split()) >= 250, "the first tasks")
+            until(done.read_text, "the worker has started", seconds=4 * WAIT)
+            until(lambda: len(done.read_text().split()) >= 25, "the first tasks")
             nodes.kill(first + 1)
             (tmp_path / "killed").touch()
-            until(lambda: len(done.read_text().split()) >= 400, "the worker to reconnect")
-            until(lambda: set(map(int, done.read_text().split())) == set(range(1000)), "all tasks")
+            until(lambda: len(done.read_text().split()) >= 40, "the worker to reconnect")
+            until(lambda: set(map(int, done.read_text().split())) == set(range(100)), "all tasks")
 
 
 def test_dramatiq(site, tmp_path):

@@ -10,6 +10,7 @@ from tests.node.listeners.amqp.site import listen, private, pump, send
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
+@pytest.mark.sweep(quick=0)  # CI simulates this in test_amqp_memory.py
 def test_busy_workers_with_large_messages_keep_their_connections(site):
     channel, address = site.channel(), site.address()
     queues, site.address = [site.queue(channel) for _ in range(3)], lambda: address  # three leaders fill one pool

@@ -9,7 +9,7 @@ import quorumlog
 from quorumlog.aio.managing.amqp import Amqp
 from quorumlog.cli.main import main
 from tests.console.web import Http, console_address
-from tests.harness.programs import Program
+from tests.harness.programs import InProcessProgram
 from tests.node.listeners.amqp.site import counts, exactly, listen, pump, refused, send
 from tests.node.listeners.kafka.cluster import KafkaCluster
 
@@ -79,7 +79,7 @@ def test_its_topic_stays_fit_for_it(site, cluster):
 
 
 def test_an_operator_lists_deletes_and_restores_it(site, cluster, tmp_path):
-    amqp, cli, name = cluster.native.amqp, Program(cluster.bootstrap), "shop events"
+    amqp, cli, name = cluster.native.amqp, InProcessProgram(cluster.bootstrap), "shop events"
     api, path = Http(console_address(cluster, 1, "management_address"), "guest:guest"), "queues/%2F/shop%20events"
     api(f"PUT /api/{path}", {"durable": True, "arguments": (arguments := STREAM | {"x-max-age": "7D"})}, 201)
     amqp.bind("amq.fanout", name)
