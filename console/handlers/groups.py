@@ -171,8 +171,17 @@ async def reset(account: Account, arguments: Arguments, name: str) -> Json:
         }
         for number, offset in moved.offsets.items()
     ]
-    shown = {"group": name, "topic": topic, "dry_run": guard.dry_run, "offsets": moved.offsets, "changes": changes}
-    return shown | preview_json(guard, result) | {"new_group": moved.is_new, "warnings": result.warnings}
+    shown: Json = {
+        "group": name,
+        "topic": topic,
+        "dry_run": guard.dry_run,
+        "offsets": moved.offsets,
+        "changes": changes,
+    }
+    shown |= preview_json(guard, result) | {"new_group": moved.is_new, "warnings": result.warnings}
+    if guard.dry_run:  # a page shows only these, and the exact offsets that it then sends warn of no archive
+        shown["effects"] += [*result.warnings, *result.notes]
+    return shown
 
 
 async def delete(account: Account, arguments: Arguments, name: str) -> Json:

@@ -69,6 +69,9 @@ def test_no_reset_to_the_start_or_a_time_moves_a_group_out_of_the_archive(archiv
     assert "archive" not in caplog.text
     assert client.groups.reset("new", "logs", to="earliest") == {0: 10}
     assert "archive" in caplog.text
+    # A page shows a preview's effects, and then sends its offsets, which warn of nothing.
+    (effect,) = http("POST /api/groups/new/reset", {"topic": "logs", "to": "start", "dry_run": True})["effects"]
+    assert "--archive" in effect
 
 
 def test_a_read_that_reaches_the_clusters_start_tells_of_the_archive(archive, caplog):
