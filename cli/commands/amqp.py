@@ -168,5 +168,9 @@ def _create_vhost(arguments: argparse.Namespace) -> int:
 
 def _delete_vhost(arguments: argparse.Namespace) -> int:
     with open_client(arguments) as client:
-        preview = perform(client, arguments, delete_vhost, arguments.name).preview
-    return _report_deleted(arguments, preview, "virtual host")
+        result = perform(client, arguments, delete_vhost, arguments.name)
+    if result.value:
+        return _report_deleted(arguments, result.preview, "virtual host")
+    fields = {"deleted": arguments.name, "existed": False}
+    report_losses(arguments, result.preview, fields, f"virtual host {arguments.name} does not exist")
+    return 0

@@ -171,7 +171,7 @@ async def delete_vhost(account: Account, arguments: Arguments) -> Json:
     """Delete a virtual host that has no queues."""
     guard = guard_of(arguments)
     result = await operations.delete_vhost(account.client, guard, arguments.text("name"))
-    return {"deleted": not guard.dry_run} | preview_json(guard, result)
+    return {"deleted": result.value and not guard.dry_run} | preview_json(guard, result)
 
 
 async def publish(account: Account, arguments: Arguments) -> Json:

@@ -94,12 +94,13 @@ async def delete_policy(client: Client, guard: Guard, vhost: str, name: str) -> 
     return Result(await client.amqp.delete_policy(name, vhost=vhost, timeout=guard.timeout), preview)
 
 
-async def delete_vhost(client: Client, guard: Guard, name: str) -> Result[None]:
-    """Delete a virtual host that has no queues."""
+async def delete_vhost(client: Client, guard: Guard, name: str) -> Result[bool]:
+    """Delete a virtual host that has no queues. The value says whether it existed."""
     preview = await check_losses(client, guard, losses.delete_vhost(name))
+    existed = name in (await client.amqp.describe(timeout=guard.timeout)).vhosts
     if not guard.dry_run:
         await client.amqp.delete_vhost(name, timeout=guard.timeout)
-    return Result(None, preview)
+    return Result(existed, preview)
 
 
 async def preview_imported_policies(client: Client, guard: Guard, plan: Plan) -> Preview:

@@ -4,7 +4,7 @@ import pytest
 
 from quorumlog.aio.managing.amqp import AmqpPolicy
 from quorumlog.tools.operations.action import Guard
-from quorumlog.tools.operations.amqp import delete_policy, set_policy
+from quorumlog.tools.operations.amqp import delete_policy, delete_vhost, set_policy
 from tests.outages.scenes import play
 
 pytestmark = pytest.mark.simulated
@@ -26,5 +26,16 @@ def test_a_policy_is_warned_of_in_its_dry_run_and_when_it_reaches_a_stream():
         assert (result.value.created, result.value.queues, result.warnings[0]) == (True, ["history"], idle_key)
         assert "'history'" in result.warnings[1]
         assert (await delete_policy(client, GUARD, "/", "p")).value
+
+    play(act)
+
+
+def test_a_misspelt_virtual_host_is_not_reported_as_deleted():
+    async def act(scene):
+        await scene.client.amqp.create_vhost("staging")
+        for guard in DRY_RUN, GUARD:
+            for name, existed in ("stagign", False), ("staging", True):
+                assert (await delete_vhost(scene.client, guard, name)).value is existed
+        assert (await scene.client.amqp.describe()).vhosts == ["/"]
 
     play(act)
