@@ -2,10 +2,8 @@
 
 import asyncio
 from base64 import b64encode
-from contextlib import suppress
 from functools import partial
 
-from quorumlog.aio.admin import LEADERS_SECONDS
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.managing.people import label_owners
 from quorumlog.aio.queueing.delayed import Place, search_delayed
@@ -23,7 +21,7 @@ from quorumlog.console.monitor import MonitorSnapshot
 from quorumlog.console.search import BYTES_MAX, RECORDS_MAX, SECONDS_MAX, size_of
 from quorumlog.console.viewing import View
 from quorumlog.core.handles import Handle
-from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
+from quorumlog.errors import NotAuthorized
 from quorumlog.records import Record, Schedule
 from quorumlog.tools.diagnosis.partitions import Partition
 from quorumlog.tools.notation.descriptions import delayed_json, schedule_json
@@ -38,7 +36,9 @@ from quorumlog.tools.operations.schedules import (
     find_schedule,
     put_schedule,
     read_schedule,
+    readable_value,
     revise_schedule,
+    schedules_in,
 )
 
 SEARCH_PAGE_MAX = 250
@@ -59,20 +59,9 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
         missing = [
             f"{topic.name} partition {one.partition}" for topic in topics for one in topic.partitions if not one.leader
         ]
-    found: list[Schedule] = []
     deadline = Deadline(TIMEOUT)
-
-    async def ask() -> None:
-        while places:
-            topic, number = places.pop()
-            attempt = Deadline(deadline.remaining(LEADERS_SECONDS))
-            try:
-                with suppress(NotAuthorized):
-                    found.extend(await account.client.schedules._of_partition(topic, number, attempt))
-            except Retriable:  # the metadata names a leader for a while after it has failed
-                missing.append(f"{topic} partition {number}")
-
-    await asyncio.gather(*(ask() for _ in range(CONCURRENT_CALLS)))
+    found, silent = await schedules_in(account.client, places, deadline)
+    missing += [f"{topic} partition {number}" for topic, number in silent]
     what = f"the schedules of {first_few(sorted(missing))}"
     unknown = account.monitor.answers.unknown("schedules", missing, what, "no leader answers")
     queues = await queues_by_topic(account) if found else {}
@@ -84,9 +73,8 @@ async def list_all(account: Account, arguments: Arguments) -> Json:
     async def preview() -> None:
         while rows and not deadline.passed:
             row, schedule = rows.pop()
-            with suppress(QuorumlogError):  # the list is shown without this preview
-                if (record := await account.client.schedules._record(schedule, deadline)) is not None:
-                    row["preview"] = shortened(record.value)
+            if (value := await readable_value(account.client, schedule, deadline)) is not None:
+                row["preview"] = shortened(value)
 
     await asyncio.gather(*(preview() for _ in range(CONCURRENT_CALLS)))
     await label_owners(account.cluster, page["items"], TIMEOUT)
@@ -250,10 +238,9 @@ async def cancel(account: Account, arguments: Arguments, handle: str) -> Json:
     handles = [Handle.parse(handle)]
     if guard.dry_run:
         async with account.searching, searches:
-            if not all((await cancel_delayed(account.client, guard, handles)).value.values()):
-                raise HttpError(
-                    409, "ALREADY_RESOLVED", "this message is not pending", "it was due or cancelled already"
-                )
+            pending = (await cancel_delayed(account.client, guard, handles, bounded=True)).value
+        if not all(pending.values()):
+            raise HttpError(409, "ALREADY_RESOLVED", "this message is not pending", "it was due or cancelled already")
         return {"cancelled": False, "dry_run": True}
     if not all((await cancel_delayed(account.client, guard, handles)).value.values()):
         raise HttpError(409, "ALREADY_RESOLVED", "it is too late to cancel this message", "it was due already")

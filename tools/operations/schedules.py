@@ -1,16 +1,21 @@
 """Cron schedules and delayed messages."""
 
+import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 
+from quorumlog.aio.admin import LEADERS_SECONDS
 from quorumlog.aio.client import Client
 from quorumlog.aio.cluster import Deadline
 from quorumlog.aio.queueing.delayed import pending_among
 from quorumlog.aio.queueing.scan import Scan
+from quorumlog.aio.schedules import CONCURRENT_CALLS
 from quorumlog.core.cron import remarks_on
 from quorumlog.core.handles import Handle
 from quorumlog.core.producer.send_plan import HeadersLike
+from quorumlog.errors import NotAuthorized, QuorumlogError, Retriable
 from quorumlog.proto import client_pb2 as pb
 from quorumlog.records import Schedule
 from quorumlog.tools.operations.action import Guard, Result
@@ -50,19 +55,20 @@ class NewSchedule:
 async def put_schedule(client: Client, guard: Guard, new: NewSchedule) -> Result[Schedule | None]:
     """Create or replace a schedule, and return it. A dry run returns the one that it would replace, if any."""
     if guard.dry_run:
-        schedule = (await find_schedule(client, guard, new.name, new.topic)).value
-    else:
-        schedule = await client.schedules._put(
-            new.name,
-            new.topic,
-            new.value,
-            new.key,
-            new.headers,
-            cron=new.cron,
-            zone=new.zone,
-            skip_if_pending=new.skip_if_pending,
-            timeout=guard.timeout,
-        )
+        old = (await find_schedule(client, guard, new.name, new.topic)).value
+        unknown = {"what": "whether the rule and zone are valid", "reason": "only a real put has a node check them"}
+        return Result(old, warnings=remarks_on(new.cron), unknown=[unknown])
+    schedule = await client.schedules._put(
+        new.name,
+        new.topic,
+        new.value,
+        new.key,
+        new.headers,
+        cron=new.cron,
+        zone=new.zone,
+        skip_if_pending=new.skip_if_pending,
+        timeout=guard.timeout,
+    )
     return Result(schedule, warnings=remarks_on(new.cron))
 
 
@@ -70,6 +76,36 @@ async def find_schedule(client: Client, guard: Guard, name: str, topic: str | No
     """Look for a schedule. The topic is needed only if several have one of that name."""
     found = await client.schedules._find(name, topic, Deadline(guard.timeout), required=False)
     return Result(found[0] if found else None)
+
+
+async def schedules_in(
+    client: Client, places: Sequence[tuple[str, int]], deadline: Deadline
+) -> tuple[list[Schedule], list[tuple[str, int]]]:
+    """Return the schedules that the user may see in these partitions, and the partitions whose leaders are silent."""
+    unasked = list(places)
+    found: list[Schedule] = []
+    silent: list[tuple[str, int]] = []
+
+    async def ask() -> None:
+        while unasked:
+            place = unasked.pop()
+            attempt = Deadline(deadline.remaining(LEADERS_SECONDS))
+            try:
+                with suppress(NotAuthorized):
+                    found.extend(await client.schedules._of_partition(*place, attempt))
+            except Retriable:  # the metadata names a leader for a while after it has failed
+                silent.append(place)
+
+    await asyncio.gather(*(ask() for _ in range(CONCURRENT_CALLS)))
+    return found, silent
+
+
+async def readable_value(client: Client, schedule: Schedule, deadline: Deadline) -> bytes | None:
+    """Return the value that a schedule sends; None if the user may not read it, or its leader does not answer."""
+    with suppress(QuorumlogError):
+        if (record := await client.schedules._record(schedule, deadline)) is not None:
+            return record.value
+    return None
 
 
 async def read_schedule(client: Client, guard: Guard, name: str, topic: str | None) -> Result[StoredSchedule]:
@@ -83,6 +119,7 @@ async def revise_schedule(
     client: Client, guard: Guard, old: StoredSchedule, *, cron: str | None, zone: str | None, value: bytes | None
 ) -> Result[None]:
     """Change what is not None. Raises InvalidRequest if the schedule was put or deleted since `old` was read."""
+    assert not guard.dry_run
     record = copy(old.record)
     if value is not None:
         record.value = value
@@ -101,10 +138,15 @@ async def delete_schedule(client: Client, guard: Guard, name: str, topic: str | 
     return Result(ScheduleDeletion(existed=existed, schedule=None))
 
 
-async def cancel_delayed(client: Client, guard: Guard, handles: Sequence[Handle]) -> Result[dict[str, bool]]:
-    """Cancel delayed messages. The value says for each handle whether that was in time."""
+async def cancel_delayed(
+    client: Client, guard: Guard, handles: Sequence[Handle], *, bounded: bool = False
+) -> Result[dict[str, bool]]:
+    """Cancel delayed messages. The value says for each handle whether that was in time.
+
+    A dry run lists their partitions. With `bounded`, the timeout is for all of that, and not for each page.
+    """
     if guard.dry_run:
-        pending = await pending_among(client._cluster, list(handles), Scan({}, None, guard.timeout, long=True))
+        pending = await pending_among(client._cluster, list(handles), Scan({}, None, guard.timeout, long=not bounded))
         return Result({handle: handle in pending for handle in map(str, handles)})
     return Result(
         {handle: await client.cancel(handle, timeout=guard.timeout) for handle in dict.fromkeys(map(str, handles))}

@@ -17,7 +17,7 @@ def test_a_misleading_rule_is_warned_of_once_and_in_a_dry_run_too(caplog):
         client = scene.client
         new = NewSchedule(name="s", topic="t", cron="0 0 1 * MON", zone="UTC", value="v")
         planned = await put_schedule(client, DRY_RUN, new)
-        assert (planned.value, len(planned.warnings)) == (None, 1)
+        assert (planned.value, len(planned.warnings), len(planned.unknown)) == (None, 1, 1)
         assert (await put_schedule(client, GUARD, new)).warnings == planned.warnings
         assert planned.warnings[0] not in caplog.text
         for guard, existed in (DRY_RUN, True), (GUARD, True), (GUARD, False):
