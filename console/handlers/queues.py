@@ -25,12 +25,16 @@ from quorumlog.core.queues.setting_kinds import COUNT, QUEUE, TAGS
 from quorumlog.core.queues.settings import SETTING_NAMES, SETTINGS, QueueChanges, info_of
 from quorumlog.errors import Retriable
 from quorumlog.proto import client_pb2 as pb
-from quorumlog.tools.operations.queue_counts import CountedQueue, describe_queue, list_queues
+from quorumlog.tools.operations.queue_counts import CountedQueue, Watcher, describe_queue, list_queues
 from quorumlog.tools.operations.queues import alter_queue, create_queue, delete_queue, read_for_altering
 from quorumlog.util.clock import monotonic, wall_ms
 
 SETTING_PARAMETERS: Final = " ".join(SETTING_NAMES)
 _COUNTS: Final = ("ready", "leased", "delayed", "dead", "workers", "oldest_age")
+
+
+def _watcher(account: Account) -> Watcher:
+    return Watcher(account.letters, lambda queues: account.rates.record(queues, monotonic(), wall_ms()))
 
 
 def _rates(account: Account, queue: QueueActivity | None) -> Json:
@@ -53,9 +57,8 @@ def _features(queue: QueueActivity) -> list[str]:
 
 async def list_all(account: Account, arguments: Arguments) -> Json:
     """Return the queues. Counts are null where they cannot be had, as for a queue without a leader."""
-    listed = (await list_queues(account.client, guard_of(arguments), watching=account.letters)).value
+    listed = (await list_queues(account.client, guard_of(arguments), watching=_watcher(account))).value
     queues = {counted.fields["name"]: counted.activity for counted in listed if counted.activity}
-    account.rates.record(list(queues.values()), monotonic(), wall_ms())
     # As in `top`, a plain dead-letter queue appears as the `dead` count of its source, if it has only one.
     targets = {queue.dead_letters for queue in queues.values()} - sharers_of(queues).keys()
     lost = await _without_dead_letter_exchange(account, queues.values())
@@ -118,13 +121,12 @@ async def _without_dead_letter_exchange(account: Account, queues: Iterable[Queue
 async def describe(account: Account, arguments: Arguments, name: str) -> Json:
     """Return a queue's settings, counts and rates."""
     result = await describe_queue(
-        account.client, guard_of(arguments), name, arguments.vhost(), watching=account.letters
+        account.client, guard_of(arguments), name, arguments.vhost(), watching=_watcher(account)
     )
     counted = result.value
-    if (queue := counted.activity) is not None:
-        account.rates.record([queue], monotonic(), wall_ms())
-        if queue.complete:
-            account.monitor.answers.note_one("queue", queue.queue_id, monotonic())
+    queue = counted.activity
+    if queue is not None and queue.complete:
+        account.monitor.answers.note_one("queue", queue.queue_id, monotonic())
     return {
         **counted.fields,
         "unknown": _unknown(account, [counted]),
@@ -167,7 +169,7 @@ async def page(account: Account, arguments: Arguments, name: str) -> Json:
 
 
 def _settings(arguments: Arguments) -> QueueChanges:
-    """They are written as on the command line, or as `describe` returns them."""
+    """They are written as on the command line, or as `describe` returns them; but a `ttl` needs its unit."""
     settings: dict[str, Any] = {}
     for setting in SETTINGS:
         value = arguments.given.get(setting.name, "")
@@ -177,8 +179,10 @@ def _settings(arguments: Arguments) -> QueueChanges:
         elif value is None or (value is False and setting.kind is not COUNT):  # for a count, it could also mean 0
             settings[setting.name] = None
         elif text:
+            if setting.kind in (TAGS, QUEUE) and not isinstance(value, str):
+                raise invalid(f"{setting.name} must be a string")
             try:
-                settings[setting.name] = setting.parse(arguments.text(setting.name) if setting.kind is TAGS else text)
+                settings[setting.name] = setting.parse(text)
             except ValueError as error:
                 raise invalid(f"{setting.name}: {error}") from None
     return cast("QueueChanges", settings)

@@ -6,8 +6,9 @@ import pytest
 
 from quorumlog.aio.queueing.shared_letters import SharedLetters
 from quorumlog.tools.operations.action import Guard
-from quorumlog.tools.operations.queue_counts import describe_queue, list_queues
+from quorumlog.tools.operations.queue_counts import Watcher, describe_queue, list_queues
 from quorumlog.tools.operations.queue_messages import Choice, purge_queue
+from quorumlog.util.clock import monotonic
 from tests.outages.scenes import SOON_SECONDS, play
 
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
@@ -24,7 +25,12 @@ def test_a_dead_letter_queue_without_a_leader_hides_only_its_own_counts():
         scene.leader("letters").kill()
         await asyncio.sleep(SOON_SECONDS)
 
-        for watching in None, SharedLetters(client._cluster):
+        sampled_at = []
+        watcher = Watcher(SharedLetters(client._cluster), lambda _: sampled_at.append(monotonic()))
+        await describe_queue(client, GUARD, "jobs", watching=watcher)
+        assert monotonic() - sampled_at[0] > 1, "a sample that waits for a leader would distort the rates"
+
+        for watching in None, watcher:
             listed = await list_queues(client, GUARD, watching=watching)
             described = [
                 (await describe_queue(client, GUARD, name, watching=watching)).value for name in ("jobs", "letters")

@@ -5,7 +5,7 @@ is asked that a node would count as a refusal.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Final
@@ -35,6 +35,16 @@ POLL_SECONDS: Final = 0.5
 
 type Fields = dict[str, Any]
 type ByName = Mapping[str, QueueActivity]
+
+
+@dataclass(frozen=True, slots=True)
+class Watcher:
+    """What a caller that is `watching` keeps between its calls."""
+
+    letters: SharedLetters
+    """Has what earlier calls have counted."""
+    on_sample: Callable[[list[QueueActivity]], None]
+    """Gets the counters as they arrive. The result may come seconds later, which would distort a rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,16 +78,17 @@ class CountedQueue:
 
 
 async def list_queues(
-    client: Client, guard: Guard, vhost: str | None = None, *, watching: SharedLetters | None = None
+    client: Client, guard: Guard, vhost: str | None = None, *, watching: Watcher | None = None
 ) -> Result[list[CountedQueue]]:
     """List the queues of a virtual host, or of all.
 
-    `watching` keeps what earlier calls have counted. With it, the settings are None, and no leader is waited for.
+    With `watching`, the settings are None, and no leader is waited for.
     """
     if watching is None:
         found, active = await _with_settings(client, guard, vhost)
     else:
         active = await _activity(client, guard)
+        watching.on_sample(list(active.values()))
         found = [(description_fields(queue, active) | name_fields(queue), queue) for queue in active.values()]
     chosen = [(fields, queue) for fields, queue in found if vhost in (None, fields["vhost"])]
     queues = await _finished(client, chosen, active, watching)
@@ -85,10 +96,12 @@ async def list_queues(
 
 
 async def describe_queue(
-    client: Client, guard: Guard, name: str, vhost: str | None = None, *, watching: SharedLetters | None = None
+    client: Client, guard: Guard, name: str, vhost: str | None = None, *, watching: Watcher | None = None
 ) -> Result[CountedQueue]:
     """Describe a queue. Without `vhost`, the name may be that of the only such queue in any virtual host."""
     queue = await find_queue(client.activity, name, vhost, guard.timeout, anywhere=True)
+    if queue is not None and watching is not None:
+        watching.on_sample([queue])
     if queue is not None and not is_work_queue(queue):
         fields = description_fields(queue, {})
     elif queue is not None and watching is not None and await _hides_dead_letters(client, guard, queue):
@@ -163,11 +176,12 @@ async def _from_activity(client: Client, guard: Guard, queue: QueueActivity, act
 
 
 async def _finished(
-    client: Client, found: Sequence[tuple[Fields, QueueActivity | None]], active: ByName, watching: SharedLetters | None
+    client: Client, found: Sequence[tuple[Fields, QueueActivity | None]], active: ByName, watching: Watcher | None
 ) -> list[CountedQueue]:
     """Count only each queue's own letters in a shared dead-letter queue, and explain what is missing."""
-    # Without any queues, `watching` would forget what it has counted.
-    own_dead = await (watching or SharedLetters(client._cluster)).dead_counts(active) if active else {}
+    letters = watching.letters if watching else SharedLetters(client._cluster)
+    # Without any queues, `letters` would forget what it has counted.
+    own_dead = await letters.dead_counts(active) if active else {}
     sharers = sharers_of(active)
     queues = []
     for fields, queue in found:

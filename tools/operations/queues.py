@@ -28,7 +28,8 @@ class AlteredQueue:
 async def create_queue(
     client: Client, guard: Guard, /, name: str, settings: QueueChanges, **options: Any
 ) -> Result[QueueInfo]:
-    """Create a work queue. `options` are the other arguments of `queues.create`."""
+    """Create a work queue. `options` are the other arguments of `queues.create`. It has no dry run."""
+    assert not guard.dry_run
     options |= await _with_stored_target(client, guard, None, settings)
     return Result(await client.queues.create(name, timeout=guard.timeout, **options))
 
