@@ -25,6 +25,13 @@ CONNECT_SECONDS = 10.0
 CLIENT_ID = "quorumlog-cli"
 
 
+def not_empty(text: str) -> str:
+    """Refuse an empty argument, as from a variable that is not set, where leaving it out would mean something else."""
+    if not text:
+        raise argparse.ArgumentTypeError("it is empty")
+    return utf8(text)
+
+
 def add_bootstrap(parser: argparse.ArgumentParser) -> None:
     """Add `-b`, `--tls` and the login."""
     parser.add_argument(

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from quorumlog.aio.managing.mqtt import MqttSession, RetainedMessage
-from quorumlog.cli.arguments import add_common, argument_type, duration, period, with_client
+from quorumlog.cli.arguments import add_common, argument_type, duration, not_empty, period, with_client
 from quorumlog.cli.errors import UsageError
 from quorumlog.cli.losses import add_dry_run
 from quorumlog.cli.operating import perform
@@ -47,7 +47,7 @@ def mqtt(parser: argparse.ArgumentParser) -> None:
         retained_subcommands, "clear", "clear retained messages; subscribers get an empty message for each", _clear
     )
     for one in listing, clear:
-        one.add_argument("filter", nargs="?", type=_not_empty, help="a topic, or a filter such as 'devices/7/#'")
+        one.add_argument("filter", nargs="?", type=not_empty, help="a topic, or a filter such as 'devices/7/#'")
         _add_user(one, f"only those that this user has published; {ANONYMOUS} for those without a known user")
 
     for one in sessions, listing:
@@ -73,9 +73,9 @@ def _add_user(parser: argparse.ArgumentParser, what: str) -> None:
 
 def _add_session_conditions(parser: argparse.ArgumentParser, *, deletes: bool) -> None:
     _add_user(parser, f"only this user's; {ANONYMOUS} for clients without a login")
-    parser.add_argument("--client-id", type=_not_empty, metavar="ID", help="only those with this client id")
-    parser.add_argument("--prefix", type=_not_empty, metavar="TEXT", help="only those whose client id begins so")
-    parser.add_argument("--filter", type=_not_empty, help="only those that have subscribed to exactly this filter")
+    parser.add_argument("--client-id", type=not_empty, metavar="ID", help="only those with this client id")
+    parser.add_argument("--prefix", type=not_empty, metavar="TEXT", help="only those whose client id begins so")
+    parser.add_argument("--filter", type=not_empty, help="only those that have subscribed to exactly this filter")
     presence = parser.add_mutually_exclusive_group()
     presence.add_argument("--online", action="store_true", help="only those that are connected")
     presence.add_argument("--offline", action="store_true", help="only those that are not")
@@ -85,12 +85,6 @@ def _add_session_conditions(parser: argparse.ArgumentParser, *, deletes: bool) -
         metavar="PERIOD" if deletes else "DURATION",
         help="only those away for this long",
     )
-
-
-def _not_empty(text: str) -> str:
-    if not text:
-        raise argparse.ArgumentTypeError("it is empty")
-    return utf8(text)
 
 
 def _session_conditions(arguments: argparse.Namespace) -> dict[str, Any]:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any, cast
 
 from quorumlog.aio.queueing.scan import Match
-from quorumlog.cli.arguments import ClientCommand, positive, whole
+from quorumlog.cli.arguments import ClientCommand, not_empty, positive, whole
 from quorumlog.cli.errors import CommandFailed, UsageError
 from quorumlog.cli.filters import add_filter, filter_parts, reader_of, searching
 from quorumlog.cli.losses import add_dry_run, report_losses
@@ -42,7 +42,7 @@ def add_message_commands(add: Callable[[str, ClientCommand, str], argparse.Argum
     redrive = add("redrive", _redrive, "move the dead letters of a queue back into it")
     redrive.add_argument("-n", "--limit", type=positive, help="at most this many")
     redrive.add_argument("--rate", type=float, help="at most this many per second")
-    redrive.add_argument("--to", metavar="TOPIC", help="send copies to this topic instead")
+    redrive.add_argument("--to", type=not_empty, metavar="TOPIC", help="send copies to this topic instead")
     add_filter(peek)
     for one in (purge, redrive):
         add_filter(one)
@@ -50,7 +50,9 @@ def add_message_commands(add: Callable[[str, ClientCommand, str], argparse.Argum
         one.add_argument("-p", "--partition", type=whole, action="append", help="of --offset (default 0)")
         add_dry_run(one, "only count the messages")
     retry = add("retry-dead-letter", _retry_dead_letter, "move one dead letter back, out of the queue that holds it")
-    retry.add_argument("--to", metavar="QUEUE", help="or topic; required after an AMQP dead-letter exchange")
+    retry.add_argument(
+        "--to", type=not_empty, metavar="QUEUE", help="or topic; required after an AMQP dead-letter exchange"
+    )
     for one in (
         retry,
         add("delete-dead-letter", _delete_dead_letter, "drop one dead letter from the queue that holds it"),
@@ -196,4 +198,4 @@ def _report_dead_letter(arguments: argparse.Namespace, verb: str, taken: Taken) 
     what = f"dead letter at offset {arguments.offset} of {arguments.name}"
     if not taken.count:
         raise CommandFailed(f"there is no {what}", "name the dead-letter queue; quorumlog queue peek shows its offsets")
-    _report_change(arguments, {verb: True}, f"{verb} the {what}", taken)
+    _report_change(arguments, {verb: not arguments.dry_run}, f"{verb} the {what}", taken)

@@ -134,8 +134,9 @@ def test_a_dry_run_leaves_the_letter_and_a_whole_redrive_shows_progress(run, cli
     fill(client, name, 1)
     reject(client, name, 1)
     dead_letters(client, name, 1)
-    for verb in ("retry", "delete"):
-        assert json.loads(run(f"queue {verb}-dead-letter {name}.dead 0 --dry-run --output json"))["dry_run"]
+    for verb, done in ("retry", "retried"), ("delete", "deleted"):
+        planned = json.loads(run(f"queue {verb}-dead-letter {name}.dead 0 --dry-run --output json"))
+        assert planned == {done: False, "dry_run": True}
         run(f"queue {verb}-dead-letter {name}.dead 9 --dry-run", code=1)
     for command in (f"redrive {name}", f"retry-dead-letter {name}.dead 0"):
         assert "nowhere" in run(f"queue {command} --to nowhere --dry-run", code=1)

@@ -42,7 +42,8 @@ def queue_command(cluster, capfd):
 def test_an_unset_variable_does_not_drop_dead_letters(client, queue_command, http, name):
     client.queues.create(name)
     queue_command("alter", name, "--dead-letters", "", code=2)
-    http(f"PATCH /api/queues/{name}", {"dead_letters": ""}, 400)
+    for no_name in "", 0:
+        http(f"PATCH /api/queues/{name}", {"dead_letters": no_name}, 400)
     assert client.queues.describe(name).dead_letters == f"{name}.dead"
 
 
@@ -62,6 +63,8 @@ def test_dead_letters_go_to_a_queue_of_another_virtual_host(client, queue_comman
         for _ in range(4):
             worker.get(timeout=30).reject()
     until(lambda: len(client.queues.peek(f"{name}.dead")) == 4, "they are dead")
+    queue_command("redrive", name, "--to", "", code=2)  # an unset variable must not send them back to their workers
+    queue_command("retry-dead-letter", f"{name}.dead", "0", "--to", "", code=2)
     to = f"/{name}/again"
     queue_command("retry-dead-letter", f"{name}.dead", "0", "--to", to)
     http(f"POST /api/queues/{name}.dead/retry-dead-letter", {"offset": 1, "to": to})
