@@ -140,9 +140,10 @@ def test_the_guides_worker_fails_before_its_repair_and_passes_after_it(tmp_path,
     faults_run.save_program(tmp_path, is_repaired=is_repaired)
     options = ["--nodes", 1, "--seed", 1, "--seconds", 20, "--output", "json"]
     options += ["--worker", f"{sys.executable} worker.py"]
-    # So short a run has time for only one or two kills, which may miss.
-    tries = ["--runs", 1 if is_repaired else 3]
-    words = command(tmp_path / "run", *options, *tries, "--", sys.executable, "check.py", 20)
+    # So short a run has time for only one kill. Longer jobs keep the worker busy, so that it cannot miss.
+    worker = tmp_path / "worker.py"
+    worker.write_text(worker.read_text().replace("time.sleep(0.1)", "time.sleep(0.6)"))
+    words = command(tmp_path / "run", *options, "--", sys.executable, "check.py", 8)
     ran = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert ran.returncode == (0 if is_repaired else APPLICATION_FAILED), ran.stderr
     lost = re.findall(r"^lost invoices: (.*)", ran.stderr, re.MULTILINE)[-1]
