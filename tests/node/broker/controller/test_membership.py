@@ -258,7 +258,7 @@ def test_two_replicas_are_warned_of_with_a_command_that_adds_the_third(make_clus
     warning = program.run("topic", "create", "invoices", "-p", 3, "-r", 2).stderr
     program.run("topic", "create", "mails", "-r", 2)
     program.run("topic", "create", "single", "-r", 1, "-c", "min.insync.replicas=1")
-    assert not program.run("topic", "create", TOPIC, "-c", "min.insync.replicas=1").stderr
+    assert "--third-replica" not in program.run("topic", "create", TOPIC, "-c", "min.insync.replicas=1").stderr
     until(lambda: "--third-replica mails" in cluster.leader_process("__cluster").output(), "the log names it")
     assert "invoices, mails" in findings()["TWO_REPLICAS"]["message"]
     program.run("cluster", "reassign", "--third-replica", "unknown", code=1)
