@@ -193,6 +193,7 @@ def test_without_the_flag_a_node_changes_nothing_and_says_what_to_do(cluster):
     assert contents(node.data) == before
 
 
+@pytest.mark.sweep(quick=0)
 @needs_history
 @pytest.mark.parametrize("recording", ["0.8-from-0.7"])
 def test_old_programs_are_shut_out_first_and_no_client_is_served_until_the_level_has_risen(cluster, unpacked):
@@ -215,6 +216,7 @@ def test_old_programs_are_shut_out_first_and_no_client_is_served_until_the_level
     check_migrated(cluster, "0.8-from-0.7")
 
 
+@pytest.mark.sweep(quick=0)
 @needs_history
 @pytest.mark.parametrize("recording", ["0.8-from-0.7"])
 def test_a_node_that_joins_0_8_with_an_empty_folder_leaves_raising_the_level_to_the_operator(
@@ -233,7 +235,8 @@ def test_a_node_that_joins_0_8_with_an_empty_folder_leaves_raising_the_level_to_
     until(lambda: third.status().state == "member", "it serves")
 
 
-@pytest.mark.parametrize("version", ["0.1", PREVIOUS])
+@pytest.mark.sweep(quick=1)
+@pytest.mark.parametrize("version", [PREVIOUS, "0.1"])
 @needs_history
 def test_dev_migrates_its_folder_to_the_newest_level(unpacked, tmp_path, version):
     def run_dev(command, program):

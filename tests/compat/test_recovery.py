@@ -206,6 +206,7 @@ def test_the_queues_of_shared_subscriptions_are_not_restored_on_a_standby(start,
         assert client.topics.list() == []  # `mqtt` would come without its retained messages, and block the mirror
 
 
+@pytest.mark.sweep(quick=0)  # CI promotes a standby in tests/tools/mirror/
 def test_everything_works_on_a_promoted_standby(start, sampled):
     east = sampled.cluster
     east.start()

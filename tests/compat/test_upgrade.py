@@ -201,6 +201,7 @@ def test_the_release_reads_the_entries_and_snapshots_of_this_version_until_the_l
     old_client(release, "check", "by-new", node)
 
 
+@pytest.mark.sweep(quick=0)  # in CI, its workloads go on after the upgrade
 @pytest.mark.timeout(400)
 def test_the_released_client_works_at_the_newest_level(release, make_cluster):
     cluster = make_cluster(nodes=1)
@@ -245,6 +246,7 @@ def test_a_cluster_of_mixed_versions_starts_at_the_level_of_the_release(release,
     assert {node.status().feature_level for node in cluster.processes} == {release.facts.level}
 
 
+@pytest.mark.sweep(quick=0)
 def test_either_version_changes_metadata_through_a_leader_of_the_other(release, make_cluster):
     cluster = make_cluster(nodes=3)
     for node in cluster.processes:

@@ -155,6 +155,7 @@ def test_dev_starts_again_from_its_data(make_dev: MakeDev, tmp_path: Path) -> No
     assert second.interrupt() == 0
 
 
+@pytest.mark.sweep(quick=0)
 def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: MakeDev, tmp_path: Path) -> None:
     def remove() -> bool:
         with contextlib.suppress(quorumlog.InvalidRequest):  # until it is empty
@@ -184,6 +185,7 @@ def test_dev_starts_again_without_a_node_that_was_removed_or_deleted(make_dev: M
     assert f"node 3 is a member, but {tmp_path / 'node-3' / 'node.toml'} is missing" in advice
 
 
+@pytest.mark.sweep(quick=0)
 def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, tmp_path: Path) -> None:
     def problem() -> pb.Finding | None:
         told = status(first.nodes[1][1]) or pb.StatusResponse()
@@ -211,6 +213,7 @@ def test_dev_that_does_not_get_ready_says_what_is_in_the_way(make_dev: MakeDev, 
     assert f"see {tmp_path}/node-*/node.log" in said
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda one: one.name)
 def test_dev_without_data_leaves_nothing_behind(make_dev: MakeDev, ending: signal.Signals) -> None:
     dev = make_dev("--port", 0, "--nodes", 1)
@@ -243,6 +246,7 @@ def test_dev_starts_and_stops_a_rocketmq_bridge(make_dev):
             heartbeat(b"", timeout=30)
 
 
+@pytest.mark.sweep(quick=0)
 def test_dev_under_nohup_outlives_its_terminal(make_dev: MakeDev) -> None:
     dev = make_dev("--port", 0, "--nodes", 1, prefix=["nohup"])
     dev.until_ready(1)
@@ -252,6 +256,7 @@ def test_dev_under_nohup_outlives_its_terminal(make_dev: MakeDev) -> None:
     assert dev.interrupt() == 0
 
 
+@pytest.mark.sweep(quick=0)
 def test_dev_whose_first_start_was_cut_short_starts_the_second_time(make_dev: MakeDev, tmp_path: Path) -> None:
     in_the_way = tmp_path / "node-2"
     in_the_way.write_text("in the way")
@@ -345,6 +350,7 @@ def test_dev_with_numbers_that_cannot_be(make_dev: MakeDev, option: str, value: 
     assert f"{option} {value}" in errors
 
 
+@pytest.mark.sweep(quick=0)
 def test_kafka_ports_move_when_they_are_taken_unless_they_were_asked_for(make_dev: MakeDev, tmp_path: Path) -> None:
     (port,) = free_ports(1)
     first = make_dev("--port", 0, "--nodes", 1, "--kafka-port", port, "--data", tmp_path)
@@ -360,6 +366,7 @@ def test_kafka_ports_move_when_they_are_taken_unless_they_were_asked_for(make_de
         assert [f"{one['host']}:{one['port']}" for one in wire.call("Metadata", 1)["brokers"]] == [second.kafka]
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_console_moves_off_a_taken_port_and_is_left_out_without_its_extra(make_dev, tmp_path):
     def run(*arguments, console=True):
         prelude = "" if console else "import sys; sys.modules['starlette'] = None"

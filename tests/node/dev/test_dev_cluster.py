@@ -51,6 +51,7 @@ def test_a_node_is_killed_and_gone_where_python_has_no_pidfd(tmp_path: Path, mon
     assert processes_of(tmp_path) == []
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_kill_of_which_dev_does_not_tell_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     with DevCluster(1) as cluster, monkeypatch.context() as deaf:
         deaf.setattr(cluster, "_hear", lambda line: None)
@@ -70,6 +71,7 @@ def test_a_cluster_serves_and_is_gone_afterwards(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_cluster_stops_when_a_node_was_killed(tmp_path: Path) -> None:
     with DevCluster(1) as cluster:
         cluster.keep_folder = True
@@ -88,8 +90,8 @@ def test_a_cluster_that_does_not_come_up_says_why(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda number: number.name)
-@pytest.mark.sweep(quick=1)
 def test_a_bench_that_is_ended_leaves_no_nodes(number: signal.Signals, tmp_path: Path) -> None:
     bench = subprocess.Popen(
         [sys.executable, "-m", "quorumlog", "bench", "latency", "--seconds", "600", "-p", "1"],

@@ -125,6 +125,7 @@ def set_up_with_previous_release(setup, host, wheel):
     write_record(replicas=1)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.skipif(not in_history(), reason="needs the git history")
 def test_upgrading_and_going_back(setup, machine, wheel, capsys):
     host = machine("host")
@@ -163,6 +164,7 @@ def test_upgrading_and_going_back(setup, machine, wheel, capsys):
     assert_record_is_kept()
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.skipif(not in_history(), reason="needs the git history")
 def test_a_host_below_level_14_is_upgraded_only_with_migrate(setup, machine, wheel, capsys):
     host = machine("host")

@@ -37,6 +37,7 @@ def replace_folder(source, part=""):
     shutil.copytree(Path(source, part), Path("prod", part))
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_cluster_overrules_an_old_folder_and_replaces_a_lost_one(setup, machine, wheel, capsys):
     first, second, third = (machine(f"host{n}") for n in (1, 2, 3))
     assert setup("create", "127.0.0.1,log.example.org@zone-a", "--from", wheel) == 0
@@ -106,6 +107,7 @@ def test_the_cluster_overrules_an_old_folder_and_replaces_a_lost_one(setup, mach
     assert_record_is_kept()
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_folder_that_is_rebuilt_while_no_node_answers_gets_no_false_password(setup, machine, wheel, capsys):
     def finish_warns_of_password():
         capsys.readouterr()
@@ -279,6 +281,7 @@ def test_a_cluster_with_passwords_and_backups(setup, machine, wheel, tmp_path, c
         assert len(client.cluster.status().nodes) == 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_renewal_needs_no_login(setup, machine, wheel, capsys):
     host = machine("host")
     assert (
