@@ -301,6 +301,7 @@ def test_a_cluster_is_founded_once_and_examined_when_a_node_is_dead(make_cluster
     assert [node["state"] for node in status["nodes"]] == ["member", "member", "unreachable"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_founding_with_a_wrong_peer_address_says_which_and_what_is_wrong(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=2)
     first, second = cluster.processes
@@ -320,6 +321,7 @@ def test_founding_with_a_wrong_peer_address_says_which_and_what_is_wrong(make_cl
         ]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.timeout(300)
 def test_commands_that_wait_say_for_what(make_cluster: MakeCluster) -> None:
     cluster = make_cluster()

@@ -27,6 +27,7 @@ def run(*command: str, redirected: str = "") -> subprocess.CompletedProcess[str]
     )
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("redirected", "reason"), [(">&-", "it is closed"), (">/dev/full", "No space left on device")])
 @pytest.mark.parametrize("command", [HELP, ["-m", "quorumlog"], ["-m", "quorumlog", "doctor", "-b", "127.0.0.1:1"]])
 def test_an_output_that_cannot_be_written_is_named(command: list[str], redirected: str, reason: str) -> None:
@@ -38,6 +39,7 @@ def test_an_output_that_cannot_be_written_is_named(command: list[str], redirecte
     assert done.returncode == 1
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("redirected", [">&-", "<&-", "<&- >&-", "2>&-", ">/dev/full"])
 def test_a_stream_that_is_not_needed_may_be_closed(redirected: str) -> None:
     done = run("-m", "quorumlog", "topic", "list", "-b", "127.0.0.1:1", redirected=redirected)
@@ -59,6 +61,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("module", ["quorumlog.cli.program", "quorumlog.errors", "google.protobuf", "grpc"])
 def test_ctrl_c_while_the_program_is_loaded_ends_it_like_any_other(module: str) -> None:
     done = run("-c", CTRL_C_WHILE_IT_LOADS.replace("MODULE", repr(module)), "topic", "list", "-b", "127.0.0.1:1")

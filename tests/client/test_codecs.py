@@ -183,6 +183,7 @@ assert_type(client.request("q", Order(1), value_codec=Order, reply_codec=str).va
 """
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_type_checker_knows_the_type_of_a_value():
     done = subprocess.run([sys.executable, "-m", "mypy", "--strict", "-c", TYPED], capture_output=True, check=False)

@@ -235,17 +235,18 @@ def test_a_closed_client_says_so(fake: FakeCluster) -> None:
 WAITS = {
     "connect": "quorumlog.connect(nobody, timeout=None)",
     "send": "producer.send('full', b'x' * 90_000); producer.send('full', b'x' * 90_000)",
-    "send_many": "producer.send_many('full', [b'x' * 90_000] * 9)",
     "result": "producer.send('full', b'x').result()",
+    "next in a group": "next(client.consumer('empty', group='g'))",
+    "send_many": "producer.send_many('full', [b'x' * 90_000] * 9)",
     "flush": "producer.send('full', b'x'); producer.flush()",
     "next": "next(client.consumer('empty'))",
-    "next in a group": "next(client.consumer('empty', group='g'))",
     "values": "next(client.consumer('empty').values())",
     "poll": "client.consumer('empty').poll(timeout=None)",
     "commit": "c = client.consumer('empty', group='stuck'); c.poll(timeout=0.1); c.commit(timeout=None); next(c)",
 }
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("wait", WAITS)
 def test_ctrl_c_ends_every_wait(fake: FakeCluster, wait: str) -> None:

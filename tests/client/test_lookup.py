@@ -151,6 +151,7 @@ def test_a_deleted_record_leaves_the_files_of_the_index_too():
         until(lambda: not on_disk(key) and not on_disk(value), "the record is erased")
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_index_gives_its_disk_space_back():
     def table_megabytes():
         with suppress(FileNotFoundError):

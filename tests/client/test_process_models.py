@@ -102,6 +102,7 @@ def test_the_first_send_imports_nothing_in_the_background(app):
     assert errors == ""
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_pool_workers_deliver_without_close(app, method):
     errors = app.run(f"""
@@ -121,6 +122,7 @@ def test_pool_workers_deliver_without_close(app, method):
     assert (errors, len(app.values())) == ("", 200)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("task", ["asleep", "used_in_a_thread", "in_a_send", "after_uvloop"])
 def test_a_pool_ends_a_busy_worker_and_loses_nothing(app, task):
     errors = app.run(f"""
@@ -264,6 +266,7 @@ def test_greenlets_wait_side_by_side_and_see_no_event_loop(app):
     assert app.run(code, GEVENT) == ""
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("worker", ["sync", "gevent"])
 def test_gunicorn_with_preload(app, worker):
     app.write("""
@@ -284,6 +287,7 @@ def test_gunicorn_with_preload(app, worker):
     assert app.values() == ["/0", "/1", "/2", "/3", "/4", "master"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_celery_prefork_pool(app):
     (app.folder / "queue").mkdir()
     app.write("""
@@ -306,6 +310,7 @@ def test_a_celery_prefork_pool(app):
     assert app.values() == ["a", "b", "c", "main"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("commit", ["after", "manual"])
 def test_a_handler_that_holds_the_gil_past_the_session_timeout_keeps_its_progress(app, commit):
     errors = app.run(f"""

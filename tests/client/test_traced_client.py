@@ -198,6 +198,7 @@ def test_two_consumers_in_one_thread_leave_no_span_current(program: Program) -> 
     assert trace.get_current_span() is trace.INVALID_SPAN
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "more", [{}, {"OTEL_EXPORTER_OTLP_COMPRESSION": "none"}], ids=["dead collector", "refused value"]
 )

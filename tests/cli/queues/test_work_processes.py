@@ -111,6 +111,7 @@ def test_children_end_with_their_parent(client, name, work, signals, code):
         assert next(other).attempt == 1 + (code < 0)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("handler", ["serve", "serve_async"])
 def test_a_child_replies_sends_and_is_replaced(client, name, work, handler):
@@ -135,6 +136,7 @@ def test_a_child_replies_sends_and_is_replaced(client, name, work, handler):
     assert client.queues.describe(name).totals == {"acked": 4, "retried": 1, "rejected": 2}
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_jobs_have_a_span_in_their_senders_trace_even_after_a_crash(client, name, work, tmp_path):
     (tmp_path / "traced.py").write_text(TRACED)
@@ -160,6 +162,7 @@ def test_queues_share_the_children_and_the_caller_learns_of_a_death(client, name
     assert client.queues.describe(f"{name}-b").totals == {"acked": 1}
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_worker_that_cannot_run_its_handler_ends_and_costs_no_attempt(cluster, client, name, tmp_path, monkeypatch):
     def run(words):
@@ -194,6 +197,7 @@ def test_work_waits_for_its_cluster_until_a_signal(cluster, client, name, work):
     assert finish(patient)[0] == "hello"
 
 
+@pytest.mark.slow
 def test_a_job_that_kills_its_worker_costs_the_prefetched_ones_no_attempt(client, name, work, tmp_path):
     client.queues.create(name, max_attempts=2)
     send(client, name, *map(str, range(300)))

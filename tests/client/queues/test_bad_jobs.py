@@ -105,6 +105,7 @@ def test_an_idle_worker_gets_the_jobs_that_a_busy_one_has_not_started(client, na
         assert stopped or next(busy).value == b"d"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_command_that_kills_its_worker_takes_no_other_job_along(cluster, client, name):
     client.queues.create(name, partitions=2, max_attempts=2)
     send(client, name, b"bad", b"1", b"2", partition=0)

@@ -103,6 +103,7 @@ def test_requests_are_answered_while_the_node_of_their_inbox_and_queue_is_frozen
             cluster.resume(node)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_requester_keeps_its_inbox_on_a_node_that_answers_late(monkeypatch):
     for setting in ("PROBE_SECONDS", "PROBE_ANSWER_SECONDS", "METADATA_SECONDS"):
         monkeypatch.setattr(replies, setting, 0.2)

@@ -161,6 +161,7 @@ def test_a_failover_doubles_no_running_job(cluster, client, name, fault, repair)
     assert client.queues.describe(name).totals == {"acked": 2}
 
 
+@pytest.mark.sweep(quick=0)
 def test_idle_streams_share_their_renewals_and_still_leave_a_frozen_leader(cluster, client, name, monkeypatch):
     renewals, next_request = [], WorkSession.next_request
 

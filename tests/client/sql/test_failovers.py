@@ -131,6 +131,7 @@ def test_a_relay_that_is_cut_off_in_a_transaction_loses_its_lock(db, connect, cl
         run_blocking(transaction.__aexit__(None, None, None))
 
 
+@pytest.mark.sweep(quick=0)
 @on_servers
 def test_a_relay_never_waits_for_an_open_transaction(url, db, connect, client, topic, caplog):
     with closing(connect()) as slow:
@@ -162,6 +163,7 @@ def test_a_relay_that_cannot_work_yields_to_a_standby(url, db, connect, client, 
     assert caplog.text.count("permission denied") == 1
 
 
+@pytest.mark.sweep(quick=0)
 @on_postgresql
 def test_a_locked_out_relay_exports_no_gauges(url, db, client, topic, monkeypatch):
     meters = MeterProvider([reader := InMemoryMetricReader()])
@@ -188,6 +190,7 @@ def test_connect_may_return_a_connection_of_the_calling_thread(kind, client, top
         assert relay(client, lambda: db if kind == "shared" else local.db, name=topic, until_idle=True) == 2
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("pool", [sqlalchemy.SingletonThreadPool, sqlalchemy.StaticPool])
 def test_relays_leave_an_engine_in_memory_intact(pool, client, topic, caplog):
     engine = sqlalchemy.create_engine("sqlite://", poolclass=pool)

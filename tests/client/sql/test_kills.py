@@ -48,9 +48,9 @@ class Services:
             self.processes.pop(key).wait()
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("url", "seed"), [(kind, seed) for seed in range(3) for kind in ("postgresql", "mysql")], indirect=["url"]
 )

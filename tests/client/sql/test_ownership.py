@@ -54,6 +54,7 @@ def test_another_database_is_refused_until_it_adopts_the_name(
     assert run(connect_other) == 2
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.slow
 def test_a_copy_takes_over_only_once_the_original_is_silent(url, db, connect, client, topic, request, monkeypatch):
     monkeypatch.setattr(ownership, "HEARTBEAT_SECONDS", 0.2)
@@ -71,6 +72,7 @@ def test_a_copy_takes_over_only_once_the_original_is_silent(url, db, connect, cl
     assert relay(client, connect_copy, name=topic, until_idle=True) == 2
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @on_servers
 def test_another_server_with_the_same_host_name_and_port_is_told_apart(db, connect, server):

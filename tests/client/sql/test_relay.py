@@ -158,6 +158,7 @@ def test_deleting_a_damaged_row_frees_its_key(damage, db, connect, client, topic
     assert values(client, topic) == ["0", "behind"]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 @on_sqlite
 def test_a_backlog_moves_under_a_quota_that_no_full_batch_fits(db, connect, client, topic, monkeypatch, request):

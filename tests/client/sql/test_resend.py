@@ -11,6 +11,7 @@ from tests.client.sql.helpers import records, send, send_all, values
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.sweep(quick=1)
 def test_kept_rows_are_sent_again_unchanged_and_before_waiting_ones(db, connect, client, topic):
     def run(**options):
         db.commit()
@@ -50,6 +51,7 @@ def test_a_resend_during_a_batch_leaves_each_key_on_its_latest_message(db, conne
     assert values(client, topic) == ["0", "1", "0", "1"]
 
 
+@pytest.mark.sweep(quick=1)
 def test_only_keep_sent_needs_the_table_and_adds_it(db, connect, client, topic):
     db.execute("drop table quorumlog_sent")
     for keep_sent in (None, "1h"):

@@ -28,6 +28,7 @@ def fetch(url, form=None):
         return response.read().decode()
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_the_shop_takes_orders_while_its_cluster_is_down():
@@ -48,6 +49,7 @@ def test_the_shop_takes_orders_while_its_cluster_is_down():
         assert shop.wait() == 0
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_the_guide_builds_the_shop(cluster, tmp_path):
     code = "\n\n".join(blocks("python"))

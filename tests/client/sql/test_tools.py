@@ -23,6 +23,7 @@ on_postgresql = pytest.mark.parametrize("url", ["postgresql"], indirect=True)
 RECORD = Record("orders", 0, 7, 1.5, None, b"", (), 1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("template", ["generic", "async"])
 def test_alembic_creates_the_tables_and_then_leaves_them_alone(template, url, connect, tmp_path):
     def edit(path, old, new):
@@ -109,6 +110,7 @@ def test_default_drivers_work_through_a_transaction_pooler(library, url, db, pos
     assert (values(client, topic), sql.status(db).ready) == (wanted, 0)
 
 
+@pytest.mark.sweep(quick=0)
 @on_postgresql
 def test_sqlalchemy_on_asyncpg_outlasts_the_statements_that_others_left_in_a_pooler(
     url, db, postgres, cluster, topic, monkeypatch, caplog
@@ -144,6 +146,7 @@ def test_create_tables_commits_nothing_of_the_caller(connect):
         assert not db.execute("select * from orders").fetchall()
 
 
+@pytest.mark.sweep(quick=0)
 @on_mysql
 def test_retrying_one_key_takes_linear_work_and_leaves_the_session_as_it_was(db):
     def rows_read():
@@ -163,6 +166,7 @@ def test_retrying_one_key_takes_linear_work_and_leaves_the_session_as_it_was(db)
     assert settings() == before[1]
 
 
+@pytest.mark.sweep(quick=0)
 @on_postgresql
 def test_polls_and_batches_read_neither_held_nor_delayed_rows(db):
     def add(count, due_ms, key_hash):

@@ -148,6 +148,7 @@ def test_a_worker_and_get_wait_through_an_outage(new_app, cluster, monkeypatch, 
         assert waiting.result() == 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_guides_role_is_enough(new_app, db, start, monkeypatch):
     with Cluster(1) as secured, secured.connect() as admin:
         admin.amqp.create_vhost("shop")

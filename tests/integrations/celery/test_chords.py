@@ -59,7 +59,6 @@ def app(new_app):
     return new_app()
 
 
-@pytest.mark.main_path
 def test_chords_end_with_ignored_added_nested_failed_and_large_results(app, new_app, start):
     tasks = app.tasks
     polling = new_app(result_backend_transport_options={"poll_chords": True})
@@ -153,6 +152,7 @@ def test_a_lost_pool_process_does_not_pass_for_a_member_that_has_ended(app):
     assert app.AsyncResult(task_id).successful()
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_large_chord_reads_few_keys_for_each_member(app, monkeypatch):
     size = 400
     finish = new_chord(app, size)

@@ -89,6 +89,7 @@ print(app.conf.task_acks_late, "quorumlog" in sys.modules)
 """
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(("backend", "expected"), [("quorumlog://", b"True True"), ("rpc://", b"False False")])
 def test_the_command_line_loads_quorumlog_only_for_its_own_backend(backend, expected):

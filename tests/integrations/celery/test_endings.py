@@ -29,6 +29,7 @@ QUICK_LOSS = {"worker_lost_wait": 0.1}
 """Makes a worker report the death of a pool process without Celery's usual delay."""
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_task_that_crashes_its_process_fails_with_its_chord_after_a_few_runs_on_any_workers(new_app, start, tmp_path):
     app = new_app()
     tasks = app.tasks
@@ -87,6 +88,7 @@ def test_a_chord_that_outlasts_result_expires_runs_its_body(new_app):
     assert take_bodies(app) == [[0, 1, 2]]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_slow_chord_outlives_the_pool_processes_that_ran_its_members(new_app, start, tmp_path):
     app = new_app(result_expires=9)
     start(app, f"{WORKER} --max-tasks-per-child 1", result_expires=9)
@@ -100,6 +102,7 @@ def test_a_slow_chord_outlives_the_pool_processes_that_ran_its_members(new_app, 
     assert result.get(patience) == [1, None]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_chord_runs_its_body_when_workers_return_after_its_results_have_expired(new_app, start):
     app = new_app(result_expires=3)
     echo = app.tasks["echo"]

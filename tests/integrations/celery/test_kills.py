@@ -20,9 +20,9 @@ def cluster():
         yield started
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_each_committed_order_is_booked_once_and_has_its_result(seed, cluster, name, new_app, db, start, tmp_path):
     def ids(table):

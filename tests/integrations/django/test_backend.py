@@ -107,6 +107,7 @@ def outcome(result):
     return result.status, result.attempts, [error.exception_class for error in result.errors]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("alias", ALIASES[:2])
 def test_tasks_follow_their_transaction_priority_and_time(alias, tasks, client):
     echo, awkward = tasks.echo.using(backend=alias), {"z": "\0\ud800%s'", "a": float("inf")}
@@ -154,6 +155,7 @@ def test_failures_are_retried_recorded_and_redriven(tasks, client, folder):
     assert not (folder / "made").exists()
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_result_that_mysql_refuses_fails_only_its_task(tasks):
     act = tasks.act.using(backend="mariadb")
     large, loud = act.enqueue("return too much", "done"), act.enqueue("raise too much", "list connections")
@@ -163,12 +165,14 @@ def test_a_result_that_mysql_refuses_fails_only_its_task(tasks):
     assert loud.return_value == []
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_crash_or_time_limit_costs_one_attempt(tasks):
     result = tasks.act.enqueue("crash", "hang")
     with working("--backend default --processes 1 --time-limit 4s"):
         assert outcome(result) == ("FAILED", 2, [TaskAborted, TaskAborted])
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_task_fails_when_its_last_attempt_kills_the_whole_worker(tasks):
     result = tasks.act.enqueue("crash", "crash")
     for _ in range(2):
@@ -201,6 +205,7 @@ def test_a_database_restart_costs_no_attempt(tasks, postgres, client):
         assert outcome(waiting) == outcome(echo.enqueue()) == ("SUCCESSFUL", 1, [])
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("alias", ["postgres", "pooled"])
 def test_a_read_only_moment_costs_no_attempt(alias, tasks, postgres, client, tmp_path):
     name, queue, gate = connections[alias].settings_dict["NAME"], f"{alias}.default", tmp_path / "gate"
@@ -285,6 +290,7 @@ def test_a_started_task_without_a_job_fails_only_once_it_has_stopped(tasks, clie
     until(lambda: watcher.check() or row.get().status == "FAILED")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_worker_shows_what_either_side_has_lost(tasks, client, tmp_path):
     backend, echo = task_backends["mariadb"], tasks.echo.using(backend="mariadb")
     backend.create_queue(client, "default")
@@ -331,6 +337,7 @@ def test_a_worker_prunes_only_old_finished_results(tasks, folder):
     assert set(results.in_bulk(ids)) == {recent, waiting}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("alias", ["default", "postgres", "mariadb"])
 def test_a_failed_tasks_result_stays_while_it_can_be_redriven_or_sent_again(tasks, client, alias):
     def kept():

@@ -124,6 +124,7 @@ def test_mistakes_are_named_at_the_call(faulty):
             mistake()
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_guides_test_fails_before_its_repair_and_passes_after_it(tmp_path):
     pytest_part, _ = (ROOT / "docs/applications/faults.md").read_text().split("## Run any command under faults")
     fences = list(FENCE.finditer(pytest_part))

@@ -15,6 +15,7 @@ from tests.harness.waiting import until
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
+@pytest.mark.sweep(quick=0)
 def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quorumlog_client):
     cluster, client = quorumlog_cluster, quorumlog_client
     client.topics.create("orders")
@@ -37,6 +38,7 @@ def test_records_survive_a_kill_a_restart_and_a_pause(quorumlog_cluster, quoruml
         cluster.kill_leader("odrers")
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.quorumlog(nodes=1)
 def test_leaders_are_found_with_permissions_on(quorumlog_cluster, quorumlog_client):
     cluster = quorumlog_cluster
@@ -180,6 +182,7 @@ def test_last(quorumlog_client):
 """
 
 
+@pytest.mark.sweep(quick=0)
 def test_lazy_clients_follow_a_fixture_that_the_suite_has_replaced(tmp_path, monkeypatch):
     (tmp_path / "test_app.py").write_text(SHARED_CLUSTER_TESTS)
     with FakeCluster() as real:
