@@ -149,6 +149,7 @@ def test_data_folder_in_use(member: NodeProcess, tmp_path: Path) -> None:
         member.clean_up()
 
 
+@pytest.mark.sweep(quick=0)
 def test_wiped_folder_of_a_known_node_that_no_majority_admits(own_cluster: Cluster) -> None:
     own_cluster.create_topic("wiped")
     wiped, down = own_cluster.node(3), own_cluster.node(2)

@@ -49,6 +49,7 @@ def metric(cluster, name):
     return sum(float(line.split()[-1]) for line in lines if line.startswith(name))
 
 
+@pytest.mark.sweep(quick=0)
 def test_each_bug_costs_only_its_owner(make_cluster, tmp_path):
     armed = tmp_path / "armed"
     sites = '(cronsim.CronSim, "__next__"), (zlib, "decompressobj"), (KafkaCoordinator, "describe_group")'

@@ -45,6 +45,7 @@ def test_a_former_member_cannot_be_added_with_the_data_that_it_had(
     assert "empty data folder" in response.error.hint
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 3.0], ids=["takes itself for the leader", "knows of none"])
 def test_a_node_that_may_have_missed_an_admission_calls_nobody_a_former_member(

@@ -16,6 +16,7 @@ runpy.run_module("quorumlog.node", run_name="__main__")
 """
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_clock_that_is_minutes_ahead_and_a_second_node_of_one_id(make_cluster: MakeCluster) -> None:
     cluster, twin = make_cluster(nodes=2), make_cluster(nodes=2).node(2)
     cluster.processes[1] = make_cluster(nodes=2, program=("-c", AHEAD)).node(2)

@@ -72,6 +72,7 @@ def test_a_wide_topic_is_created_in_many_short_iterations():
     assert max(iterations) < sum(iterations) / 5
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("work", [idle, queues_come_and_go, topics_come_and_go])
 def test_a_hundred_times_the_queues_add_little_work(nodes, work):
     few, many = nodes

@@ -58,6 +58,7 @@ def test_the_loss_of_any_one_node_costs_only_what_it_said(victim: int) -> None:
     assert all(network.everyone_sees(survivor) for survivor in network.planes)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 2, 3])
 @pytest.mark.parametrize("away_seconds", [0.0, 600.0])  # within the log, and behind a snapshot
@@ -119,7 +120,7 @@ def test_two_voters_that_restart_empty_while_the_third_is_cut_off_agree_with_it_
 
 
 @pytest.mark.slow
-@pytest.mark.sweep(quick=5)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(10))
 def test_nodes_that_hear_of_a_removal_one_after_the_other_know_everything_again_within_seconds(seed: int) -> None:
     network = settled(5, seed)
@@ -205,7 +206,7 @@ def test_with_a_fifth_of_all_messages_lost_everyone_hears_everyone(seed: int) ->
 
 
 @pytest.mark.slow
-@pytest.mark.sweep(quick=4)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("members", "seed"), [(members, seed) for seed in range(6) for members in (3, 6)])
 def test_after_any_mixture_of_kills_cuts_and_losses_everyone_hears_everyone(members: int, seed: int) -> None:
     print(f"seed {seed}")
@@ -255,6 +256,7 @@ def test_a_large_announcement_travels_in_small_messages() -> None:
     network.run_until(lambda: all(plane.leader_hint(0) is None for plane in network.planes.values()))
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_the_log_stays_short_for_ever() -> None:
     settings = PlaneSettings()

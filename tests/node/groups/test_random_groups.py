@@ -214,7 +214,7 @@ class Trouble:
             world.pass_time(0.2)
 
 
-@pytest.mark.sweep(quick=4)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(25))
 def test_whatever_happens_to_a_group_it_reads_everything_under_one_owner_at_a_time(seed: int) -> None:
     print(f"seed {seed}")

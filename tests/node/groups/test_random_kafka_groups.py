@@ -71,7 +71,7 @@ def test_a_classic_generation_has_one_assignment_and_fences_the_earlier_ones(see
     assert all(result.error for (result,) in late)
 
 
-@pytest.mark.sweep(quick=10)
+@pytest.mark.sweep(quick=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_members_of_the_consumer_protocol_work_only_on_what_they_own(seed):
@@ -87,7 +87,7 @@ def test_members_of_the_consumer_protocol_work_only_on_what_they_own(seed):
     disturb(seed, ConsumerClient, check)
 
 
-@pytest.mark.sweep(quick=10)
+@pytest.mark.sweep(quick=4)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_members_of_both_protocols_never_work_on_the_same_partition(seed):

@@ -149,6 +149,7 @@ def test_certificates_passwords_and_one_rule_over_tls(make_cluster, tmp_path):
             assert third.connack_reason == answer
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_backup_holds_messages_and_retained_state_but_no_sessions(cluster, tmp_path):
     with Device("saved", clean_session=False).open(cluster.mqtt_addresses[0]) as device:
         device.listen("saved/#")

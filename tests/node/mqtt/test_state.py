@@ -71,6 +71,7 @@ def owed(state):
     return sorted(one.key for owners in state.index.of_filters(b"a/b") for one in owners)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_a_replica_restored_at_any_step_stays_equal_and_nothing_overdue_is_forgotten(seed):
     rng = Random(seed)

@@ -14,6 +14,7 @@ LEFT_BYTES_MAX = 12_000
 """For each connection. OpenSSL's state takes about 30 kB."""
 
 
+@pytest.mark.sweep(quick=0)
 def test_closed_tls_connections_free_their_state():
     def used_bytes():
         """What the node has allocated, without RocksDB's memtables."""

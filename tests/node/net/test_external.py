@@ -46,6 +46,7 @@ def test_topics_groups_transactions_and_queues_work_from_outside(cluster):
         assert [one.address for one in client.cluster.status().nodes] == [one.outer for one in cluster.processes]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.skipif(not in_history(), reason="needs the history: git fetch --unshallow")
 def test_the_released_client_works_from_outside(cluster, tmp_path):
     assert Release(tmp_path, PREVIOUS).run("tests.compat.outside", cluster.node(3).outer, "released") == "0 1 2\n"

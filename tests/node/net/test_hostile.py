@@ -80,6 +80,7 @@ def all_nodes_hold(cluster, acks):
     return True
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("nodes", [1, 3] if LONG else [1])
 def test_a_node_stays_within_its_memory_and_loses_nothing(make_cluster: MakeCluster, nodes: int) -> None:
     cluster = make_cluster(nodes=nodes, settings={"tick_seconds": 0.1}, program=COMMAND)

@@ -156,6 +156,7 @@ def test_grpc_clients_wait_for_a_free_stream(node: NodeProcess) -> None:
     assert {call.code() for call in calls} == {grpc.StatusCode.OK}
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.needs_free_core
 def test_a_burst_of_calls_that_fits_the_memory_is_served(make_cluster: MakeCluster) -> None:
     node = make_cluster(nodes=1, settings={"memory_bytes": 4 << 30, "connection_streams_max": 3000}).up().node(1)
@@ -260,6 +261,7 @@ def test_one_that_fills_the_memory_for_clients_and_never_reads_is_hung_up_on(nod
     until(lambda: node.status() and len(node.log.Fetch(fetch).partitions[0].batches) == 3, "the memory is free")
 
 
+@pytest.mark.sweep(quick=0)
 def test_what_another_node_has_taken_is_replicated_to_a_tight_one_and_read_there(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=2, settings={"tick_seconds": 0.2})
     generous, tight = cluster.processes

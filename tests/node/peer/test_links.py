@@ -69,6 +69,7 @@ def test_a_sign_of_life_does_not_wait_behind_entries_that_are_stuck_in_the_netwo
     asyncio.run(scene())
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_stream_that_breaks_while_it_is_written_is_opened_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorumlog.node.peer.links.RECONNECT_SECONDS_MIN", 0.01)

@@ -136,6 +136,7 @@ def test_a_release_that_overtakes_its_claim_frees_the_message(monkeypatch):
     assert queue.receive() == [b"4"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_new_message_passes_more_than_a_hundred_thousand_held_ones():
     queue = Queue(capacity.NodeUsage(open_bytes_max=128 << 20))
     queue.send(*[b""] * 110_000, b"now")

@@ -59,7 +59,7 @@ def test_a_job_does_not_wait_behind_what_was_prefetched_from_another_partition()
     assert program.get().value == b"order"
 
 
-@pytest.mark.sweep(quick=10)
+@pytest.mark.sweep(quick=5)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_only_the_jobs_that_crash_their_workers_become_dead_letters(seed):

@@ -116,7 +116,7 @@ def random_work(seed, policy):
     return seen
 
 
-@pytest.mark.sweep(quick=len(POLICIES))
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(("seed", "policy"), list(product(range(4), POLICIES)))
 def test_runs_have_the_same_outcome_as_single_messages(policy, seed, monkeypatch):
     for module in backlog, state:

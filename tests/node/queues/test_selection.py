@@ -173,6 +173,7 @@ def test_states_and_the_start_of_the_last_error_outlast_the_leader():
     assert [one.status for one in others[:3]] == ["blocked", "blocked", "running"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_many_failing_jobs_stay_within_their_memory_and_store_few_errors(monkeypatch):
     monkeypatch.setattr(table, "STORED_ERRORS_MAX", 20)
     queue, count = Attached(), 500

@@ -41,6 +41,7 @@ def test_leader_killed_in_the_middle_of_a_stream(shared: Cluster) -> None:
     check_everywhere(shared, "leader-killed", PARTITIONS, stream.acks)
 
 
+@pytest.mark.sweep(quick=0)
 def test_follower_killed_in_the_middle_of_a_stream(shared: Cluster) -> None:
     shared.create_topic("follower-killed", 1)
     with Stream(shared, "follower-killed", 1) as stream:
@@ -72,6 +73,7 @@ def test_all_nodes_killed_at_once_and_started_again(shared: Cluster) -> None:
         assert status.state == "member", "a killed process alone never leads to REPAIR"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_producer_that_cannot_begin_without_a_majority_says_so(own_cluster: Cluster) -> None:
     own_cluster.create_topic("t")
     for node in own_cluster.processes:
@@ -87,6 +89,7 @@ def test_a_producer_that_cannot_begin_without_a_majority_says_so(own_cluster: Cl
         producer.send("t", b"x", timeout=8.0)
 
 
+@pytest.mark.sweep(quick=0)
 def test_frozen_leader_is_replaced_and_follows_when_it_thaws(shared: Cluster) -> None:
     shared.create_topic("leader-frozen", 1)
     with Stream(shared, "leader-frozen", 1) as stream:

@@ -74,5 +74,6 @@ def test_the_journal_gets_a_priority_for_each_line(tmp_path):
     assert {line[:3] for line in logged("backup", "verify", tmp_path / "missing")} == {"<3>"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_lines_get_no_priority_if_journal_stream_names_another_stream(tmp_path):
     assert logged("node", "--config", tmp_path / "missing.toml", stream_id="1:1")[0].startswith("quorumlog node: ")

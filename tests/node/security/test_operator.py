@@ -136,6 +136,7 @@ def test_files_are_private_and_doctor_warns_of_others(lone, capsys):
         assert capsys.readouterr().out.count("chmod") == warnings
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_administrator_with_only_a_certificate(lone, capsys):
     for command in "topic create orders", "acl enable --admin boss --certificate", "backup create saved":
         assert run_at(lone, command) == 0
@@ -169,6 +170,7 @@ def test_a_mistyped_first_password_locks_nobody_out(quorumlog_client, monkeypatc
     assert "cluster" in capsys.readouterr().out
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_manual_works_and_dev_starts_again(tmp_path):
     """The page is not marked for tests/docs, whose shared cluster must stay open."""
     text = (

@@ -115,6 +115,7 @@ def pika(site, load):
             connection.process_data_events(0.01)
 
 
+@pytest.mark.sweep(quick=0)
 def test_no_message_is_lost_across_renewals_and_a_change_of_keys():
     with (
         running_provider() as provider,

@@ -19,6 +19,7 @@ def blob_bytes(node):
             return sum(file.stat().st_size for file in node.data.glob("db/*.blob"))
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_space_comes_back_and_a_damaged_blob_is_repaired(make_cluster):
     cluster = make_cluster(settings={"retention_check_seconds": 0.2}).up()

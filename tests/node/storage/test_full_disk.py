@@ -71,6 +71,7 @@ def test_records_are_refused_before_the_disk_is_full(make_cluster: MakeCluster) 
     assert [record.value for record in node.read("nearly-full", 0, 2)] == [b"x", b"x"], "what was refused is not there"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_large_quarantine_is_reported_until_it_is_deleted(make_cluster):
     cluster = make_cluster(1).up()
     node = cluster.node(1)
@@ -90,6 +91,7 @@ def test_a_large_quarantine_is_reported_until_it_is_deleted(make_cluster):
     until(lambda: not is_reported(), "the finding ends")
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("small_disk", [1200 << 20], indirect=True)
 def test_a_database_has_room_to_go_on_and_to_be_trimmed_once_records_are_refused(small_disk: Path) -> None:
     storage = RocksStorage(small_disk / "db")
@@ -120,6 +122,7 @@ def test_a_database_has_room_to_go_on_and_to_be_trimmed_once_records_are_refused
     assert shutil.disk_usage(small_disk).free > DISK_FREE_BYTES_MIN
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("small_disk", [256 << 20], indirect=True)
 def test_blob_files_are_rewritten_in_steps_that_fit_on_the_disk(small_disk: Path) -> None:
     with closing(RocksStorage(small_disk / "db", memory=MemoryBudget(log_memtable_bytes=4 << 20))) as storage:
@@ -167,7 +170,7 @@ def test_full_disk_ends_one_node_and_loses_nothing(cramped: Cluster, small_disk:
 
 
 @either_role
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 def test_writes_that_fail_end_one_node_and_lose_nothing(own_cluster: Cluster, leads: bool) -> None:
     """As above wherever it runs: files of node 1 may grow no further, which its database meets like a full disk."""
     node = own_cluster.node(1)

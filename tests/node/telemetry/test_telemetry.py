@@ -193,6 +193,7 @@ def test_a_consume_stream_is_traced_and_counted_once_and_its_group_has_a_lag(wat
     until(lambda: watched.collector.spans("fetch consumed", trace_id), "its span comes")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_stops_although_its_collector_never_answers(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

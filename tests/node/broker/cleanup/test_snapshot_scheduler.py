@@ -99,6 +99,7 @@ def test_a_start_after_a_power_cut_reads_no_more_entries_than_one_after_a_clean_
     assert 0 < reads["crash"] == reads["stop"] < 100
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_simulator_seed_survives_crashes_around_snapshots():
     run = Run(Swarm(3, nodes=3, seconds=8.0))

@@ -33,6 +33,7 @@ def start_unmeasured_move(cluster, cli, topic):
     cluster.node(1).start()
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("small_disk", [256 * MIB], indirect=True)
 def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small_disk, capsys):
@@ -94,6 +95,7 @@ def test_a_copy_is_refused_or_paused_before_the_disk_is_full(make_cluster, small
         until(lambda: sample_free_bytes() > 170 * MIB, "the partial replica's space is back", seconds=MOVE_SECONDS)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_cancelled_move_off_a_draining_node_goes_elsewhere(make_cluster, tmp_path, capsys):
     cluster = make_cluster()
     cli = partial(run_cli, cluster, capsys)

@@ -59,6 +59,7 @@ def wipe(node: NodeProcess) -> None:
     shutil.rmtree(node.data)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_wiped_node_comes_back_whole_by_itself_as_often_as_it_is_wiped(own_cluster: Cluster) -> None:
     own_cluster.create_topic(TOPIC, PARTITIONS)
     until_settled(own_cluster)
@@ -95,6 +96,7 @@ def votes(cluster: Cluster, node_id: int) -> list[int] | None:
     )
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(own_cluster: Cluster) -> None:
     victim = own_cluster.node(2)
     victim.kill()
@@ -116,6 +118,7 @@ def test_the_former_folder_of_a_node_that_was_admitted_anew_is_turned_away(own_c
     assert "ignores the old incarnation" in message
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.timeout(300)
 def test_a_node_comes_back_whole_from_a_copy_that_was_made_before_it_was_admitted(own_cluster: Cluster) -> None:
     own_cluster.create_topic(TOPIC, PARTITIONS)
@@ -184,6 +187,7 @@ def test_a_node_is_added_takes_its_share_and_another_one_goes(own_cluster: Clust
     assert sorted(node.node_id for node in status.nodes) == [2, 3, 4]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_cluster_whose_nodes_all_have_new_addresses_comes_together_when_told_where_they_are(
     own_cluster: Cluster,
 ) -> None:
@@ -228,6 +232,7 @@ def test_everything_is_evened_out_over_an_added_node(make_cluster: MakeCluster, 
     assert sorted(replicas) == [[1], [1], [2], [2]]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_is_no_node_or_another_clusters_is_not_added(
     own_cluster: Cluster, make_cluster: MakeCluster
 ) -> None:
@@ -243,6 +248,7 @@ def test_a_node_that_is_no_node_or_another_clusters_is_not_added(
             )  # type: ignore[misc]
 
 
+@pytest.mark.sweep(quick=0)
 def test_two_replicas_are_warned_of_with_a_command_that_adds_the_third(make_cluster: MakeCluster) -> None:
     def findings() -> dict[str, dict[str, str]]:
         return {one["code"]: one for one in program.json("doctor")["findings"]}
@@ -324,6 +330,7 @@ def test_the_command_line_adds_moves_drains_and_removes(make_cluster: MakeCluste
     assert "not a member" in program.run("cluster", "drain", 3, code=1).stderr
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_replicas_come(
     own_cluster: Cluster,
 ) -> None:
@@ -342,6 +349,7 @@ def test_a_drain_that_has_no_room_says_what_to_do_and_one_that_is_ended_lets_rep
     assert "has no replica" in program.run("cluster", "transfer", TOPIC, 0, "--to", 9, "--dry-run", code=1).stderr
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
     own_cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -36,6 +36,7 @@ def until_spread(cluster, client, *, without=0):
     until(spread, "every Raft group has one voter on each host", seconds=MOVE_SECONDS)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_cluster_that_was_grown_balanced_and_drained_survives_the_loss_of_a_machine(machines):
     with quorumlog.connect(machines.node(1).client_address) as client:

@@ -155,7 +155,7 @@ def test_a_delayed_exchange_takes_each_form_of_delay(site, amqp, cluster):
     assert holder not in [one.name for one in cluster.native.queues.list()]
 
 
-@pytest.mark.sweep(quick=1)  # on a busy machine, copying it makes three nodes miss each other's heartbeats
+@pytest.mark.sweep(quick=0)  # on a busy machine, copying it makes three nodes miss each other's heartbeats
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_body_of_16_mib_is_delayed_delivered_and_dead_lettered(make_cluster, request, nodes):
     site = Site.of(make_cluster(nodes, bare=False).up())

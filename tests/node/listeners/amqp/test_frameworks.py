@@ -142,6 +142,7 @@ def test_celery(site, tmp_path, capfd):
     assert "Traceback" not in "".join(capfd.readouterr())
 
 
+@pytest.mark.sweep(quick=0)
 def test_queued_celery_tasks_finish_when_the_node_of_queue_and_worker_is_killed(tmp_path):
     (tmp_path / "tasks.py").write_text(CELERY_APP)
     (done := tmp_path / "done").touch()
@@ -164,9 +165,11 @@ def test_dramatiq(site, tmp_path):
         counts(site.channel(), queue, ready)
 
 
+@pytest.mark.sweep(quick=0)
 def test_faststream(site, tmp_path):
     run(tmp_path, site.url(), FASTSTREAM)
 
 
+@pytest.mark.sweep(quick=0)
 def test_taskiq_with_the_delayed_message_plugin(site, tmp_path):
     run(tmp_path, site.url(), TASKIQ)

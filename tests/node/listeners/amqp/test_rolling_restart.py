@@ -10,6 +10,7 @@ from tests.node.listeners.amqp.site import counts, exactly, listen, numbers, pum
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
+@pytest.mark.sweep(quick=0)
 def test_only_jobs_that_a_consumer_held_are_marked_and_none_loses_its_only_attempt(site, cluster):
     def work_until(count):
         pump(worker, lambda: len(got) >= count, "more jobs")

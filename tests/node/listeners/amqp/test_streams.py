@@ -78,6 +78,7 @@ def test_its_topic_stays_fit_for_it(site, cluster):
     client.queues.delete(advised)
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_operator_lists_deletes_and_restores_it(site, cluster, tmp_path):
     amqp, cli, name = cluster.native.amqp, InProcessProgram(cluster.bootstrap), "shop events"
     api, path = Http(console_address(cluster, 1, "management_address"), "guest:guest"), "queues/%2F/shop%20events"

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.processes
 HERE = Path(__file__).parent
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # the first run downloads and compiles gRPC for Go
 @pytest.mark.skipif(shutil.which("go") is None, reason="go is not installed")

@@ -251,6 +251,7 @@ def test_groups_survive_their_coordinator_without_a_rebalance():
         assert "Traceback" not in cluster.logs()
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("protocol", ["eager", "consumer"])
 def test_a_service_that_starts_at_the_end_gets_what_came_during_its_restart(cluster, group, protocol):
     for partition in 0, 1:

@@ -160,6 +160,7 @@ def test_the_second_listener_and_the_limits(make_nodes):
         assert node.stop() == 0
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.needs_free_core  # the node has only a second to answer
 def test_a_stopping_node_answers_requests_in_flight_but_does_not_wait_for_a_long_poll(make_nodes):
     nodes = make_nodes(1).up()
@@ -175,6 +176,7 @@ def test_a_stopping_node_answers_requests_in_flight_but_does_not_wait_for_a_long
         assert endless.is_closed()
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.needs_free_core
 def test_producers_that_fill_the_memory_pool_with_half_sent_requests_all_finish(make_nodes):
     nodes = make_nodes(1, memory_bytes=512 << 20).up()
@@ -212,6 +214,7 @@ def test_a_move_that_does_not_fit_is_refused_with_the_figures(make_nodes):
         assert "KiB on node 2" in refusal()["error_message"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_with_nodes_down_a_move_can_be_cancelled_and_groups_are_listed_completely_or_not_at_all(make_nodes):
     def reassign(replicas):
         response = wire.call(

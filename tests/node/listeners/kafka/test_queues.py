@@ -5,6 +5,7 @@ import pytest
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_worker_gets_kafka_records_by_priority(cluster):
     topic = cluster.topic()
     cluster.send(topic, [b"low", {"value": b"high", "headers": {"ql-priority": "1"}}])

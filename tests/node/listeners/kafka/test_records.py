@@ -153,6 +153,7 @@ def test_log_append_time_replaces_the_producers(cluster):
     assert stamp[1] > 5
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("settings", [{"enable_idempotence": True}, {"acks": 1}, {"acks": 0}], ids=str)
 def test_pipelined_batches_keep_their_order(cluster, settings):
     topic = cluster.topic()

@@ -75,6 +75,7 @@ def test_one_of_seven_topics_is_freed_without_copying_the_others(storage, how):
     assert_intact(node)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [0, 1, 4, 9])
 def test_a_kill_during_collection_loses_nothing_and_the_work_goes_on(large_files, storage, tmp_path, steps):
@@ -173,6 +174,7 @@ def test_copying_rests_beyond_the_base_rate_unless_the_disk_is_nearly_full(large
     assert storage.collect_garbage(nearly_full(100 * MB), soon) is NextStep.AT_ONCE
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_regular_trims_wait_for_whole_files_until_the_disk_fills(large_files, storage):
     node = Logs(storage, partitions=7, entry_bytes=8 << 10)
@@ -194,6 +196,7 @@ def test_regular_trims_wait_for_whole_files_until_the_disk_fills(large_files, st
     assert_intact(node)
 
 
+@pytest.mark.sweep(quick=0)
 @linux
 @pytest.mark.slow
 def test_a_trim_on_a_nearly_full_disk_compacts_few_of_the_keys(storage):

@@ -225,6 +225,7 @@ def test_a_log_cut_in_half_enters_repair(node: Node, runner: Runner) -> None:
     assert 0 < count(opened) < SYNCED
 
 
+@pytest.mark.sweep(quick=0)
 def test_damage_anywhere_in_the_synced_log_is_never_silent(synced_node: Node, tmp_path: Path, runner: Runner) -> None:
     """Flip, zero and cut at a block of each region of the log: what is not all there is in REPAIR."""
     size = synced_node.wal.stat().st_size
@@ -333,6 +334,7 @@ def zero_one_page(path: Path, start: int) -> None:
     overwrite(path, start, bytes(4096))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("tear", [zero_to_the_end, zero_one_page, os.truncate])
 def test_a_power_cut_of_all_three_nodes_at_once_brings_none_into_repair(
     tear: Callable[[Path, int], None],
@@ -470,6 +472,7 @@ def spoil(node: Node, pattern: str) -> None:
         path.write_bytes(bytes(path.stat().st_size))
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("harm", [remove, spoil])
 @pytest.mark.parametrize("pattern", ["CURRENT", "MANIFEST-*", "*.sst"])
 def test_a_database_that_cannot_be_opened_goes_to_quarantine_and_the_node_enters_repair(

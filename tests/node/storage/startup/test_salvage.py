@@ -523,6 +523,7 @@ def manifest(folder: Path) -> Path:
     return next((folder / DATABASE_NAME).glob("MANIFEST-*"))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "harm",
     [
@@ -566,6 +567,7 @@ def blob_folder(tmp_path: Path) -> Path:
     return tmp_path / "blobs"
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("harm", ["manifest gone", "table gone", "table flipped", "blob cut", "blob gone"])
 def test_entries_in_blob_files_are_salvaged(blob_folder: Path, harm: str) -> None:
     blobs = sorted((blob_folder / DATABASE_NAME).glob("*.blob"))
@@ -598,6 +600,7 @@ def write_one_more(opened: Opened) -> None:
     opened.watermark.publish(opened.storage.sequence_number())
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("end", [-1, -900, 200])
 def test_a_manifest_that_has_lost_its_end_costs_no_table(folder: Path, end: int) -> None:
     before = {table.name for table in tables(folder)}
@@ -770,6 +773,7 @@ def test_a_database_is_salvaged_where_hard_links_are_refused(folder: Path, monke
     assert {table.name: table.read_bytes() for table in tables(kept)} == before
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_missing_table_loses_what_was_in_it_and_brings_nothing_false_back(folder: Path) -> None:
     for number in range(len(tables(folder))):
         harmed = folder.with_name(f"without-{number}")
@@ -824,6 +828,7 @@ def write_damaged_table(folder: Path, family: Family, keys: Sequence[bytes]) -> 
     flip(table, table.read_bytes().index(value[40:60]))
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("copied", [False, True])
 @pytest.mark.parametrize("damaged", [[SMALL], [CUT], [SMALL, CUT]], ids=["before", "behind", "around"])
 def test_a_damaged_fold_costs_no_other_fold(folder: Path, damaged: list[int], copied: bool) -> None:
