@@ -55,6 +55,7 @@ def with_acked_messages(on_leader=False):
     return world, client, consumer
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     "options",
     [{"linger": 0}, {"ordered_by_key": True}, {"max_running": 1}, {"max_length": 2}, {"max_bytes": 10}],
@@ -112,6 +113,7 @@ ENDINGS = {
 }
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_credit_returns_without_a_commit_and_the_ack_lingers_until(ending):
     world, worker, future = with_acked_job(max_running=10, max_length=10, max_bytes=100)
@@ -130,6 +132,7 @@ def test_a_description_counts_lingering_acks_if_they_can_be_committed(disks_hang
     assert (described.leased, described.totals["acked"]) == (1, 0 if disks_hang else 1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("ending", ["close", "cancel", "count"])
 def test_an_amqp_call_does_not_wait_for_the_linger(ending):
     world, client, consumer = with_acked_messages()

@@ -62,7 +62,7 @@ def test_a_ttl_of_zero_drops_only_what_no_consumer_waits_for():
     assert (reader.bodies(0), writer.declare(passive=True).message_count) == (NUMBERS[:2], 0)
 
 
-@pytest.mark.sweep(quick=len(FAULTS))
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("seed", "fault"), list(enumerate([*FAULTS] * 5)))
 def test_clients_on_other_nodes_notice_nothing(seed, fault):
     """Stricter than the simulator's seeds can be: after one fault elsewhere, nothing is redelivered."""
@@ -105,6 +105,7 @@ def test_a_dead_node_gives_up_its_messages_and_transient_queues():
     assert not topology.describe().bindings
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("fault", ["restart", "restart and reconnect", "silence"])
 def test_a_client_gets_its_exclusive_queue_back_while_its_node_seems_alive(fault):
     """Celery's workers exit on a 405."""
@@ -135,6 +136,7 @@ def test_a_node_that_is_cut_off_tells_its_clients(monkeypatch):
     assert not careful.confirmed
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consumer_is_told_of_an_exclusive_one_and_of_a_lost_leader():
     world, client, _ = with_queue()
     call(world, client.node, "change_queue", pb.CreateQueueRequest(name="lone", replicas=1))
@@ -270,6 +272,7 @@ def test_refused_connections(shared, monkeypatch):
     world.run_until(lambda: mute.closed and early.closed, 5, "connections stay open")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_burst_passes_a_bounded_queue_and_a_closing_consumer_returns_it_in_parts(monkeypatch):
     monkeypatch.setattr("quorumlog.node.broker.consuming.subscription.SETTLEMENTS_MAX", 7)
     world, writer, reader = with_queue(arguments={"x-max-length": 5, "x-overflow": "reject-publish"})

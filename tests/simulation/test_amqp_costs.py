@@ -94,6 +94,7 @@ def test_gets_share_the_commits_of_their_acks(cost):
     assert state.totals["acked"] == len(NUMBERS), "get-empty comes after the commit of all acks"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("prefetch", [0, 1])
 def test_a_call_by_direct_reply_to_takes_one_entry(cost, prefetch):
     _, caller, server = two_clients()
@@ -103,6 +104,7 @@ def test_a_call_by_direct_reply_to_takes_one_entry(cost, prefetch):
     assert cost(lambda: call(caller, server, address), 30) <= Counter(entries=1.15, syncs=3.45, raft=5, relayed=4.6)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_call_with_a_durable_queue_of_its_own(cost):
     def operation():
         caller.declare("replies")
@@ -117,6 +119,7 @@ def test_a_call_with_a_durable_queue_of_its_own(cost):
     assert cost(operation, 10) <= Counter(entries=7.8, syncs=30, raft=55, relayed=10)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_gets_keep_their_order_through_requeues_and_the_loss_of_uncommitted_acks(seed):
     world, client, _ = two_clients(seed)
@@ -144,6 +147,7 @@ def test_a_get_finds_the_message_that_the_previous_ack_has_released():
     assert (client.get()[2], client.get()) == (NUMBERS[2], None)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_new_queue_is_elected_by_its_first_campaign(monkeypatch, seed):
     world, client, _ = two_clients(seed)

@@ -30,7 +30,7 @@ def delay(client, ms, *bodies):
     client.publish(*bodies, exchange=b"x", properties=encode_properties({"headers": encode_table({"x-delay": ms})}))
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(8))
 def test_after_any_changes_each_queue_has_its_best_policy(seed):
     world, rng, policies, declared = founded(seed), random.Random(seed), {}, {}
@@ -105,6 +105,7 @@ def test_a_consumer_sets_its_own_time_out_unless_a_policy_does():
     assert "after 3000 ms" in client.next().reply_text
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.main_path
 @pytest.mark.parametrize("crash_after", [0.5, 2.1])
 def test_delayed_messages_survive_their_leader_and_take_the_bindings_of_their_time(crash_after):
@@ -164,6 +165,7 @@ def test_a_blocked_delayed_exchange_is_not_reported_as_dead_letters_or_an_unused
     assert sample.numbers[Metric.QUEUE_OUTCOMES] == {(name, "due"): 1}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("by_get", [False, True])
 def test_a_quorum_queue_delivers_two_urgent_messages_for_each_normal_one(by_get):
     world, writer, reader = with_queue(arguments=QUORUM)

@@ -33,6 +33,7 @@ def with_transient(**arguments):
     return world, writer, reader, transient
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_busy_consumers_take_at_most_half_of_the_pool_and_other_queues_go_on(on_leader):
     world, writer, other = with_small_pools()
@@ -92,6 +93,7 @@ def test_native_workers_wait_for_memory_that_others_free():
     assert len(served()) == 9
 
 
+@pytest.mark.sweep(quick=0)
 def test_basic_get_waits_for_memory_and_is_never_told_that_the_queue_is_empty():
     world, *_ = with_small_pools()
     getters = [BusyClient(world, leader(world)).open() for _ in range(32)]
@@ -125,6 +127,7 @@ def test_receive_calls_take_memory_until_they_end():
     assert (node.broker.parts.queues.memory.share, node.api.pool.undelivered_bytes) == (0, 0)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("name", ["mine", "shared"])
 def test_a_consumer_can_publish_to_its_full_transient_queue_before_each_ack(name):
     world, writer, reader, _ = with_transient()
@@ -195,6 +198,7 @@ def test_settled_and_purged_messages_are_freed_behind_held_and_waiting_ones():
     assert 0 < transient.size_bytes < 2000
 
 
+@pytest.mark.sweep(quick=0)
 def test_full_transient_queues_that_dead_letter_to_each_other_keep_moving():
     _, writer, reader, _ = with_transient(**{"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "retry"})
     back = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "mine", "x-message-ttl": 50}
@@ -226,6 +230,7 @@ def test_a_job_does_not_wait_behind_a_channel_wide_limit_while_another_consumer_
     assert not any(redelivered for _, redelivered, _ in idle.deliveries)
 
 
+@pytest.mark.sweep(quick=0)
 def test_slow_jobs_of_queues_that_share_a_limit_take_turns_in_order():
     world, _, busy = with_shared_limit()
     for count in range(1, 7):
@@ -235,6 +240,7 @@ def test_slow_jobs_of_queues_that_share_a_limit_take_turns_in_order():
     assert busy.bodies(6)[1::2] == NUMBERS[:3]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("overflow", ["reject-publish", "drop-head"])
 def test_a_burst_of_several_batches_does_not_overflow_while_a_consumer_has_room(overflow, monkeypatch):
     monkeypatch.setattr(subscription, "CREDIT_MAX", 100)

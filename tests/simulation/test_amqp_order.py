@@ -37,7 +37,7 @@ def test_a_quorum_queue_delivers_requeued_messages_first_in_the_order_of_their_r
     assert other.bodies(9) == [*client.bodies(8), b"008"]
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(6))
 def test_without_a_delivery_limit_a_requeue_goes_to_the_back_but_a_closed_channel_returns_to_the_front(seed):
     (world, client, _), rng = with_queue(seed, arguments=UNLIMITED), random.Random(seed)
@@ -68,6 +68,7 @@ def test_messages_at_the_back_are_delivered_when_no_more_can_be_opened(monkeypat
     assert list(map(int, client.bodies(5))) == [0, 1, 0, 1, 2]
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("arguments", "kept"),
     [

@@ -226,6 +226,7 @@ def publish_under_limits(case):
     return confirmed_soon, values, closes, ann.outcomes[1]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("case", "stored_count", "closes"),
     [
@@ -284,7 +285,7 @@ def settle_at_random(seed):
     return sorted(reader.bodies(left)), client.received
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(2))
 def test_runs_of_acks_change_no_result(seed, monkeypatch):
     in_runs = settle_at_random(seed)

@@ -49,7 +49,7 @@ def set_policy(world, definition, apply_to="queues"):
     return answer(world, results).error.code
 
 
-@pytest.mark.sweep(quick=len(FAULTS))
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(("seed", "fault"), list(enumerate([*FAULTS] * 2)))
 def test_a_fault_of_the_leader_causes_no_gap_and_no_repeat(seed, fault):
     (world, writer, other), rng = with_queue(seed, arguments=STREAM), random.Random(seed)
@@ -92,6 +92,7 @@ def test_each_consumer_gets_what_its_arguments_say():
     assert (only.bodies(0), also.bodies(0)) == (NUMBERS[7:9], NUMBERS[:7])
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_log_tells_once_of_archived_messages_that_consumers_have_asked_for(caplog):
     world, _, other = with_queue(arguments=STREAM)
     acked(world, produce(leader(world), batch(NUMBERS[:6])))
@@ -119,7 +120,7 @@ def test_small_batches_are_merged_and_opened_once_however_many_acks_they_take(mo
     assert (drain(world, [reading(other, FIRST, 1)], 60), opened) == (NUMBERS, [1])
 
 
-@pytest.mark.sweep(quick=len(FAULTS))
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("seed", "fault"), list(enumerate([*FAULTS] * 3)))
 def test_readers_that_share_fetches_each_get_every_message_once(seed, fault):
     (world, writer, other), rng = with_queue(seed, arguments=STREAM), random.Random(seed)
@@ -195,6 +196,7 @@ def test_policies_set_the_retention_and_an_overtaken_consumer_goes_on_and_is_rep
     assert (list(copy.amqp.streams), copy.topic("second"), copy.counts()["queues"]) == (["t"], None, 2)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("on_leader", [True, False])
 def test_consumers_that_stall_on_a_backlog_hold_bounded_memory_and_starve_nobody(on_leader):
     world, writer, other = with_small_pools(arguments=STREAM)
@@ -217,6 +219,7 @@ def test_consumers_that_stall_on_a_backlog_hold_bounded_memory_and_starve_nobody
     assert pool.undelivered_bytes == 0
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_is_cut_off_sends_its_consumers_away():
     world, writer, other = with_queue(arguments=STREAM)
     reader = reading(other, {})

@@ -20,6 +20,7 @@ def change(world, node_id, **fields):
     return answer(world, replies)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_after_each_change_every_node_and_its_snapshot_have_what_was_written(seed):
     world, rng, descriptions, tags = founded(seed), random.Random(seed), {}, {}

@@ -98,6 +98,7 @@ def test_an_archiver_that_has_finished_may_return_the_next_day():
     assert stalled(world) == (["WARNING"], 1)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(2))
 def test_a_dead_archiver_is_reported_after_other_groups_have_expired_and_until_its_group_is_deleted(seed, monkeypatch):
     monkeypatch.setattr(

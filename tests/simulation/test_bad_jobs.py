@@ -41,12 +41,14 @@ def test_messages_that_an_amqp_worker_had_only_prefetched_outlive_the_one_that_c
         client.send(Method.BASIC_ACK, tag, False)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consumer_that_acks_in_batches_still_gets_all_suspects():
     _, client = after_two_crashes()
     client.consume()
     assert client.bodies(4) == JOBS
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_new_leader_grants_no_second_free_interruption():
     world = native.with_queue(founded())
     native.send(world, b"job")

@@ -66,6 +66,7 @@ def test_a_backlog_that_nobody_reads_is_scanned_in_lumps_and_counted_at_once():
     assert reader.listen().bodies(50) == bodies
 
 
+@pytest.mark.sweep(quick=0)
 def test_copies_for_durable_queues_share_their_batch_requests_and_syncs(monkeypatch):
     world = founded()
     readers = [Subscriber(world, 1, f"q{at}", DURABLE) for at in range(18)]
@@ -257,6 +258,7 @@ def test_each_topic_applies_its_own_settings_to_a_shared_batch():
     assert sender.next().name in ("Basic.Nack", "Channel.Close")
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("flags", [EXCLUSIVE, DURABLE])
 def test_a_delivered_broadcast_is_freed_without_the_garbage_collector(flags):
     """It runs only once in about a thousand publishes, however large they are."""

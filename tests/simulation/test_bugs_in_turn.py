@@ -113,7 +113,7 @@ class Bugs:
         world.after(0.3, self.provoke)
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("shard", range(SHARDS))
 def test_another_topic_takes_writes_and_the_checkers_pass_once_the_bug_is_gone(monkeypatch, shard):
     bugs, swarm = Bugs(monkeypatch, shard), Swarm(shard, nodes=3, seconds=15)

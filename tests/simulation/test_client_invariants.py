@@ -78,6 +78,7 @@ def test_an_amqp_connection_that_reads_past_its_buffer_is_caught():
     expect_violation(world, "AMQP connection")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("is_deleted", [False, True])
 @pytest.mark.parametrize("broken", ["dispatcher's counts", "queue's moves"])
 def test_a_transient_queue_that_miscounts_is_caught(broken, is_deleted):
@@ -189,6 +190,7 @@ def raise_the_error_first(consumer, _):
     consumer.member.core.take = Mock(side_effect=consumer.cursor.error)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
     ("bug", "symptom"),
     [

@@ -44,6 +44,7 @@ from tests.simulation.scenes import (
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("seed", "keys_max"), [(1, 1), (2, 7), (3, 1000)])
 def test_exactly_the_latest_records_stay_whatever_the_size_of_the_key_map(seed, keys_max):
     stamped = {"message.timestamp.type": "LogAppendTime"} if seed == 2 else {}
@@ -98,6 +99,7 @@ def test_a_tombstone_goes_after_its_delay_also_on_a_replica_that_never_saw_it():
     assert compaction_state(world).passes == passes
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_with_a_snapshot_but_no_segments_refuses_readers_and_warns_a_recovery():
     world, _ = with_topic(configs=EAGER)
     put(world, "abcd")
@@ -175,6 +177,7 @@ def test_with_delete_old_keys_expire_although_they_are_copied_again_and_again():
     assert offsets_on_all_replicas(world, 1) == [3, 5]
 
 
+@pytest.mark.sweep(quick=0)
 def test_retention_bytes_counts_neither_replaced_records_nor_old_copies():
     limits = {"cleanup.policy": "compact,delete", "retention.bytes": "1000", "max.message.bytes": "900"}
     world, _ = with_topic(configs=EAGER | limits)
@@ -202,6 +205,7 @@ def test_a_queue_holds_compaction_back_and_a_new_one_skips_the_gaps():
     assert offsets_on_all_replicas(world) == [4, 6, 7, 8, 9]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("holder", ["lag", "queue"])
 def test_old_copies_do_not_pile_up_among_records_that_cannot_be_compacted_yet(holder):
     world, _ = with_topic(configs=EAGER | {"min.compaction.lag.ms": "5s" if holder == "lag" else "0"})

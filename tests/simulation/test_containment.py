@@ -63,6 +63,7 @@ def stays_contained(world, caplog, seconds=20):
     acked(world, produce(leader(world, topic="other"), batch([b"x"]), topic="other"))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.main_path
 @pytest.mark.parametrize("remedy", ["fix", "delete"])
 def test_a_bug_in_dead_lettering_costs_one_queue_of_the_topic(caplog, remedy):
@@ -122,6 +123,7 @@ def test_a_queue_is_not_rebuilt_before_its_last_update_is_applied():
     assert (len(worker.jobs), stats(world).ready, stats(world).totals["acked"]) == (1, 0, 1)
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_amqp_client_deletes_a_failed_queue():
     world = founded()
     (client := AmqpClient(world, world.nodes[1])).open()
@@ -134,6 +136,7 @@ def test_an_amqp_client_deletes_a_failed_queue():
         assert not world.nodes[1].broker.catalogue.queues
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consumer_that_cannot_be_told_of_the_failure_strands_no_other():
     world = founded(pace=PACE)
     (client := AmqpClient(world, world.nodes[1])).open()
@@ -150,6 +153,7 @@ def test_a_consumer_that_cannot_be_told_of_the_failure_strands_no_other():
     assert len(worker.jobs) > before
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_failed_transient_queue_keeps_taking_messages_and_its_consumer_resumes():
     world = founded(pace=PACE)
     (client := AmqpClient(world, world.nodes[1])).open()
@@ -177,6 +181,7 @@ def test_failed_timers_can_be_cancelled_and_the_others_fire_once(caplog):
     assert values_on(world, leader(world)) == [b"b"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_retention_of_other_topics_goes_on(caplog):
     world, _ = with_topic(pace=PACE, configs=(brief := {"retention.ms": "1000"}))
     create_topic(world, "u", 1, brief)
@@ -190,6 +195,7 @@ def test_retention_of_other_topics_goes_on(caplog):
     assert replica_of(world.nodes[1]).log_start_offset == 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_compaction_resumes_after_a_bug_in_its_thread(caplog):
     world, _ = with_topic(pace=PACE, configs=EAGER)
     with bug(Cleaner, "steps"):
@@ -202,6 +208,7 @@ def test_compaction_resumes_after_a_bug_in_its_thread(caplog):
     assert replica_of(leader(world)).partition.compaction.offset == 2
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("remedy", ["fix", "delete"])
 def test_a_bug_in_apply_stops_the_partition_also_at_start_and_skips_nothing(caplog, monkeypatch, remedy):
     def restart_all():
@@ -231,6 +238,7 @@ def test_a_bug_in_apply_stops_the_partition_also_at_start_and_skips_nothing(capl
     assert [values_on(world, node) for node in world.nodes.values()] == [[b"a", b"poison", b"b"]] * 3
 
 
+@pytest.mark.sweep(quick=0)
 def test_quiesced_followers_replace_a_leader_that_fails_alone():
     world, _ = with_topic()
     send(world, b"a")
@@ -254,6 +262,7 @@ def test_a_bug_in_raft_storage_or_the_metadata_ends_the_node_even_in_a_request(p
     assert not node.broker.context.containment.count
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_bug_in_decoding_a_stored_batch_costs_only_its_queue(caplog):
     world, _ = with_topic(pace=PACE)
     send(world, b"a")

@@ -95,7 +95,7 @@ def test_producing_and_consuming_go_on_when_the_coordination_plane_is_stopped() 
     assert all(one.acked for one in producer.sent)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_producing_and_consuming_go_on_while_the_coordination_plane_lies(seed: int) -> None:
     world = founded(seed, make=LyingWorld)

@@ -41,6 +41,7 @@ def has_all(node, partitions=range(PARTITIONS)):
     return all(replica_of(node, one).log_end_offset >= BATCHES for one in partitions)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_partition_that_needs_the_replica_goes_first_and_then_stays_quick():
     world, source, node = returning(2e6)
     deadline = world.clock.now() + 1.2 * TOTAL_BYTES / 2e6
@@ -51,6 +52,7 @@ def test_a_partition_that_needs_the_replica_goes_first_and_then_stays_quick():
         assert world.clock.now() < deadline
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_long_link_fills_in_a_few_round_trips():
     world, _, node = returning(125e6, 0.3)
     world.run_until(lambda: has_all(node), 12 * 0.3, "the copy is slow")
@@ -80,7 +82,7 @@ def test_lost_messages_and_restarts_leave_nothing_in_the_window(seed):
     assert not any(one.multi.copies.window(3).in_flight_bytes for one in world.brokers().values())
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_a_replica_with_uneven_syncs_catches_up_under_steady_writes(seed):
     world, source, node = returning(50e6, seed=seed)
@@ -111,6 +113,7 @@ def test_snapshots_share_the_link_with_logs_and_live_traffic(monkeypatch):
     assert sum(snapshots.progress(replica_of(source, one).group_id, 3)[0] for one in range(4)) > 4e6
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_deleted_topic_or_a_new_leader_leaves_nothing_in_the_window():
     world, source, node = returning(2e6)
     world.run(1.0)

@@ -49,6 +49,7 @@ def wait_for_route_to_leader(world, node):
     world.run_until(lambda: router.live_leader(group_of(world).group_id)[0] == leader(world).node_id, 2.0, "no route")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.main_path
 @pytest.mark.parametrize("way_out", ["space", "cancel"])
 def test_a_move_pauses_below_the_floor_while_writes_go_on(way_out):
@@ -115,6 +116,7 @@ def test_a_voter_catches_up_below_the_floor():
     world.run_until(lambda: replica_of(behind).high_watermark == 11, 10.0, "it stays behind")
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_time_left_follows_the_rate_of_copying():
     world = filled(nodes=4, batches=50)
     (spare,) = (node for node in world.nodes.values() if find_replica(node) is None)
@@ -128,6 +130,7 @@ def test_the_time_left_follows_the_rate_of_copying():
     assert estimate == pytest.approx(world.clock.now() - began, rel=0.4)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_paused_move_keeps_no_node_unready():
     world = filled(nodes=5)
     before = list(group_of(world).replicas)
@@ -144,6 +147,7 @@ def test_a_paused_move_keeps_no_node_unready():
     assert reported(world, "", Metric.LEADERLESS).total == 0
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_paused_replica_blocks_no_election_and_no_drain_and_names_no_former_leader():
     world = filled(nodes=4)
     before = list(group_of(world).replicas)

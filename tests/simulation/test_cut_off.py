@@ -48,6 +48,7 @@ def lets_in(world, node):
     return client.call(Method.CONNECTION_OPEN, "/", b"", False).name == "Connection.OpenOk"
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("ways", WAYS)
 def test_clients_are_sent_to_the_other_nodes_until_the_cut_heals(ways):
     world = cluster()
@@ -145,6 +146,7 @@ def test_a_client_that_waits_for_leaders_does_not_keep_a_starting_node_busy():
     assert 1 < lookups.call_count < 40
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("nodes", "replicas"), [(3, 1), (5, 3)])
 def test_a_partition_with_its_majority_stays_usable_when_most_nodes_are_down(nodes, replicas):
     world, made = cluster(nodes), []

@@ -88,6 +88,7 @@ def test_dead_letters_arrive_however_their_queue_ends():
     )
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(3))
 def test_a_crash_during_a_deletion_loses_no_dead_letter(seed):
     world, rng = founded(seed), random.Random(seed)
@@ -104,6 +105,7 @@ def test_a_crash_during_a_deletion_loses_no_dead_letter(seed):
     assert sorted(set(values_on(world, leader(world, topic="parked"), topic="parked"))) == BODIES
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("exclusive", [False, True])
 def test_at_least_once_waits_for_a_route_and_for_room_without_copying(exclusive):
     world = founded()
@@ -206,6 +208,7 @@ def test_deleting_a_queue_moves_its_dead_letters_into_a_full_target():
     assert (delete_queue(world).HasField("error"), dead(world), drops(world)) == (False, 3, {})
 
 
+@pytest.mark.sweep(quick=0)
 def test_dead_letters_use_a_bounded_part_of_a_full_disk_and_purge_frees_the_rest(monkeypatch):
     monkeypatch.setattr(exemptions, "ENTRY_OVERHEAD_BYTES", 1 << 30)
     world = with_queue(founded())
@@ -227,6 +230,7 @@ def test_dead_letters_use_a_bounded_part_of_a_full_disk_and_purge_frees_the_rest
     assert (replica_of(leader(world)).log_start_offset, stats(world).problem) == (4, "")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_target_without_a_leader_holds_up_no_other_and_can_be_deleted():
     world = founded()
     call(world, world.nodes[1], "change_queue", pb.CreateQueueRequest(name="lone", replicas=1))
@@ -261,6 +265,7 @@ def test_retention_counts_as_a_drop_once():
     assert drops(world) == {"retention": 2}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("unit_bytes", "size_bytes", "codec", "limit"),
     [

@@ -33,6 +33,7 @@ def test_limits_and_a_delay_outlast_a_failover_and_a_restart():
     assert (len(busy.jobs + idle.jobs), found.leased, found.delayed, found.limited_by) == (3, 2, 1, "max_running")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("rebuilt", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_packed_messages_outlast_a_compaction_and_a_failover(monkeypatch, rebuilt):
     monkeypatch.setattr(packing, "PACKED_MAX", 3)

@@ -109,6 +109,7 @@ def test_a_follower_has_its_damaged_entries_back_without_losing_its_vote() -> No
     assert damaged(replica_of(one)) == [], "what was mended is on the disk"
 
 
+@pytest.mark.sweep(quick=0)
 def test_what_has_waited_behind_a_damaged_entry_is_applied_by_and_by(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may be the work of hours, and the node has to be heard meanwhile."""
     monkeypatch.setattr("quorumlog.node.replica.replica.APPLY_ENTRIES_MAX", 1)
@@ -160,6 +161,7 @@ def test_who_reads_a_damaged_entry_is_told_to_come_again() -> None:
     assert values_on(world, one) == RECORDS
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_only_voter_goes_on_leading_while_a_learner_waits_for_what_is_damaged() -> None:
     world = founded()
     create_topic(world, "t", 1, replicas=1)
@@ -182,6 +184,7 @@ def test_the_only_voter_goes_on_leading_while_a_learner_waits_for_what_is_damage
     acked(world, produce(node, batch([b"more"])))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_the_only_voter_that_has_met_damage_serves_again_after_a_power_cut(seed: int) -> None:
     world = founded()
@@ -200,6 +203,7 @@ def test_the_only_voter_that_has_met_damage_serves_again_after_a_power_cut(seed:
     assert acked(world, produce(leader(world), batch([b"more"]))).base_offset == len(RECORDS)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_partition_moves_once_its_damage_has_expired(monkeypatch: pytest.MonkeyPatch) -> None:
     world, node = short_log_of_one(monkeypatch, 6)
     world.run(0.5)
@@ -301,6 +305,7 @@ def test_a_node_that_cannot_read_which_topics_it_holds_leaves_them_to_the_others
     acked(world, produce(leader(world), batch([b"its partition does without this node"])))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("place", ["last", "not read by the opening", "in a database that does not open"])
 def test_an_entry_of_a_later_release_stops_its_replica_while_the_node_serves(
     place: str, monkeypatch: pytest.MonkeyPatch
@@ -436,6 +441,7 @@ def cut_everywhere_else() -> tuple[World, SimNode, SimNode]:
     return world, node, one
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("group", ["partition", "__cluster"])
 def test_entries_of_a_replica_that_is_forgotten_otherwise_keep_no_node_from_starting(
     group: str, monkeypatch: pytest.MonkeyPatch
@@ -515,6 +521,7 @@ def damaged_before_the_logs_of_the_others() -> tuple[World, SimNode, int]:
     return world, one, applied
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("piece_bytes", [4 << 20, 100])
 def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_others_kept(
     monkeypatch: pytest.MonkeyPatch, piece_bytes: int
@@ -538,6 +545,7 @@ def test_a_replica_that_cannot_go_on_from_damage_is_given_the_state_that_the_oth
     assert one.broker.catalogue.topic("t4") is not None
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_pieces_of_that_state_are_let_go_when_the_replica_stops(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorumlog.chaos.sim.cluster.node.PIECE_SIZE_BYTES", 100)
     world, one, _ = damaged_before_the_logs_of_the_others()
@@ -629,6 +637,7 @@ def test_a_reader_is_not_told_that_a_record_is_lost_by_a_replica_that_does_not_k
     assert fetched(world, fetch(node, 4, any_replica=True)).error.code == pb.NOT_YET_AVAILABLE
 
 
+@pytest.mark.sweep(quick=0)
 def test_what_many_groups_lack_is_read_for_them_by_and_by(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entry_repair, "TICK_COST_BYTES_MAX", 4 * entry_repair.ENTRY_COST_BYTES)
     world, _ = with_topic(partitions=6)
@@ -672,6 +681,7 @@ def test_an_entry_that_the_other_replica_lacks_too_holds_up_none_behind_it() -> 
     world.run_until(lambda: not damaged(replica_of(one)), 20.0, "the third replica does not help")
 
 
+@pytest.mark.sweep(quick=0)
 def test_more_holes_in_common_than_a_question_names_hold_up_none_behind_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entry_repair, "RANGES_AT_ONCE_MAX", 2)
     world, node = filled()
@@ -690,6 +700,7 @@ def test_more_holes_in_common_than_a_question_names_hold_up_none_behind_them(mon
     world.run_until(lambda: damaged(replica_of(one)) == common, 60.0, "what the other one has is not asked for")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_is_about_to_begin_anew_sends_readers_on_and_tells_of_no_loss() -> None:
     world, node = filled()
     follower = others(world, node)[0]

@@ -185,7 +185,7 @@ def test_a_dead_letter_exchange_comes_first_unless_no_queue_takes_the_letter():
     assert dropped(world, Drop.DEAD_LETTER_UNROUTABLE) == dropped(world, Drop.DEAD_LETTER_REFUSED) == 0
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_each_letter_is_kept_once_whenever_a_node_crashes(seed):
     rng = random.Random(seed)

@@ -48,7 +48,7 @@ def heals(world: World, node: SimNode) -> None:
 
 @pytest.mark.parametrize("call", Call)
 @pytest.mark.parametrize("loss", ["nothing", "a table", "the database"])
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 def test_a_start_may_fail_at_any_call(call: Call, loss: str) -> None:
     world, node = watched()
     for count in range(1000):

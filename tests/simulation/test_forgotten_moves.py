@@ -50,6 +50,7 @@ def remove(world: World, node_id: int) -> pb.RemoveNodeResponse:
     return response
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_second_recovery_that_remembers_the_move_does_not_delete_what_has_moved_back() -> None:
     world = world_of(6)
     go_on_from(world, moved_back(world))
@@ -58,6 +59,7 @@ def test_a_second_recovery_that_remembers_the_move_does_not_delete_what_has_move
     assert values_on(world, leader(world)) == [b"a", b"b"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_of_a_forgotten_wish_from_which_its_group_was_recovered_outlives_a_restart() -> None:
     world, stray = with_a_stray()
     recovered(world, stray, "t")
@@ -85,6 +87,7 @@ def test_a_late_report_of_the_first_commit_spares_the_replica_that_is_being_reco
     assert values_on(world, leader(world)) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_voters_that_the_catalogue_does_not_know_are_repaired_like_any() -> None:
     world, _, now = moved_soon_after_birth()
     for node in now:
@@ -102,6 +105,7 @@ def test_voters_that_the_catalogue_does_not_know_are_repaired_like_any() -> None
     assert values_on(world, leader(world)) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_three_sound_copies_are_not_given_up_for_the_one_node_that_is_left_of_the_wish() -> None:
     world, born_on, _ = moved_soon_after_birth()
     for node in born_on[:2]:
@@ -141,6 +145,7 @@ def test_a_node_is_neither_called_empty_nor_removed_while_it_may_have_the_only_c
     assert values_on(world, leader(world)) == [b"a"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_new_node_is_enough_to_replace_a_dead_one_although_another_was_wiped() -> None:
     world, survivor = left_alone()
     Admission(world)

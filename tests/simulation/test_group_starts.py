@@ -216,6 +216,7 @@ def joins_and_begins_at_the_end(twin):
     begins(LATEST, LATEST)(twin)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
     ("member_does", "twin_does", "expected"),
     [

@@ -107,6 +107,7 @@ def test_a_member_that_leaves_hands_over_without_repetition() -> None:
     assert set(delivered(deliveries).values()) == {1}
 
 
+@pytest.mark.sweep(quick=0)
 def test_partitions_that_stay_with_their_member_never_pause_when_another_one_joins() -> None:
     world = scene()
     members, deliveries = group(world, 2)
@@ -150,6 +151,7 @@ def _longest_gap(times: list[float]) -> float:
     return max(later - sooner for sooner, later in pairwise(times))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_member_whose_handler_sleeps_ten_minutes_keeps_its_partitions() -> None:
     # Slow ticks and long polls: only so that ten minutes are not made of a million events.
     world = scene(pace=Pace(tick_seconds=0.5))
@@ -266,6 +268,7 @@ def test_a_member_whose_topic_was_deleted_goes_on_with_the_other_one() -> None:
     assert not member.errors
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_coordinator_that_is_deposed_while_its_database_pushes_back_lets_its_members_go() -> None:
     world = scene()
     (first,), deliveries = group(world, 1)

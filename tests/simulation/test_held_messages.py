@@ -127,6 +127,7 @@ def test_a_backlog_at_the_end_is_not_copied(copies):  # noqa: F811
     assert sum(copies) < 3 * len(BULK)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("low", [record(BULK), record(b"", {"large": BULK})], ids=["value", "header"])
 def test_copies_of_a_low_priority_backlog_add_at_most_a_third(low, copies):  # noqa: F811
     put(world := queue(max_priority=1), *[low] * 5)
@@ -205,6 +206,7 @@ def test_what_becomes_unsettled_next_to_the_last_entry_of_a_pass_is_not_lost(eve
         assert answer(world, replies).refused == [2]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_that_is_copied_gets_held_messages_and_until_then_warns_a_recovery():
     world = holding()
     (away := others(world, leader(world))[0]).crash()
@@ -235,7 +237,7 @@ def test_a_backup_has_the_copies():
     assert backup.content(world)[0][2] == b"held"
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_two_queues_keep_exactly_their_unsettled_messages(seed):
     world, rng = queue(seed, max_priority=2), random.Random(seed)

@@ -76,6 +76,7 @@ class Scene(World):
         acked(self, produce(leader(self), batch([b"x"])))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.main_path), 2, 3])
 def test_a_restarted_replica_is_listed_nowhere_until_it_has_caught_up(seed):
     world = Scene(seed=seed)
@@ -106,6 +107,7 @@ def test_a_follower_that_falls_behind_stays_out_under_the_next_leader_and_for_a_
     world.until_complete()
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize(("delay", "rejoins"), [(1, True), (3, False)])
 def test_under_endless_writes_a_restarted_follower_rejoins_if_it_stays_near(delay, rejoins):
     world = Scene(3)
@@ -119,6 +121,7 @@ def test_under_endless_writes_a_restarted_follower_rejoins_if_it_stays_near(dela
         assert world.complete() == world.listed(world.follower) == rejoins
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_restarted_follower_rejoins_although_each_read_for_it_is_outdated_by_new_writes():
     world = Scene(3)
     world.follower.crash()
@@ -181,6 +184,7 @@ def test_a_partition_is_under_replicated_until_its_wiped_replica_is_back():
     assert replica_of(world.follower).log_end_offset == 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_a_restarted_node_that_reaches_only_the_leader_is_neither_ready_nor_in_sync(nodes):
     world = Scene(nodes)

@@ -18,6 +18,7 @@ def test_a_dead_node_stays_listed_for_librdkafka_but_not_for_java():
     assert listed(world, world.nodes[1], "librdkafka") == [1, 2, 3]
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("software", ["librdkafka", "apache-kafka-java"])
 def test_a_starting_node_lists_its_peers_until_they_have_had_time_to_connect(software):
     world, _ = with_topic(make=with_kafka)

@@ -46,6 +46,7 @@ def let_it_go_on_deciding(world: World) -> None:
     broker.context.services.tick.remove(broker.parts.balance.tick)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("one_way", [False, True])
 def test_a_node_that_hears_no_news_of_the_catalogue_hands_its_groups_to_those_that_do(one_way: bool) -> None:
     world, deciding, (cut_off, *_) = led_by_another_than_the_decider()
@@ -57,6 +58,7 @@ def test_a_node_that_hears_no_news_of_the_catalogue_hands_its_groups_to_those_th
     settled(world, 4 * BALANCE_SECONDS)
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_offers_them_to_the_next_one_where_the_first_does_not_hear_it() -> None:
     world, deciding, (cut_off, second, *_) = led_by_another_than_the_decider()
     let_it_go_on_deciding(world)
@@ -70,6 +72,7 @@ def test_it_offers_them_to_the_next_one_where_the_first_does_not_hear_it() -> No
     settled(world, 6 * BALANCE_SECONDS)
 
 
+@pytest.mark.sweep(quick=0)
 def test_such_a_node_is_preferred_again_only_once_it_has_heard_them() -> None:
     world, deciding, (cut_off, second, _, spare) = led_by_another_than_the_decider()
     let_it_go_on_deciding(world)
@@ -84,6 +87,7 @@ def test_such_a_node_is_preferred_again_only_once_it_has_heard_them() -> None:
     world.run_until(lambda: leaders(world) == [world.nodes[cut_off]], 3 * BALANCE_SECONDS, "it does not lead again")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("ways", WAYS)
 def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another_fill_it(ways: str) -> None:
     world, _, (leaving, second, third, new) = led_by_another_than_the_decider()
@@ -92,6 +96,7 @@ def test_a_leader_that_is_to_leave_and_cannot_reach_the_new_replica_lets_another
     settled(world, 3 * BALANCE_SECONDS)
 
 
+@pytest.mark.sweep(quick=0)
 def test_so_does_one_whose_entries_alone_do_not_get_there(monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a link that swallows large packets: the lanes are connections of their own."""
     world, _, (leaving, second, third, new) = led_by_another_than_the_decider()
@@ -106,6 +111,7 @@ def test_so_does_one_whose_entries_alone_do_not_get_there(monkeypatch: pytest.Mo
     settled(world, 3 * BALANCE_SECONDS + UNANSWERED_SECONDS)
 
 
+@pytest.mark.sweep(quick=0)
 def test_and_one_that_misses_no_more_replicas_than_the_others() -> None:
     world, _, (leaving, second, third, new) = led_by_another_than_the_decider()
     cut(world, leaving, new, "both")
@@ -114,6 +120,7 @@ def test_and_one_that_misses_no_more_replicas_than_the_others() -> None:
     settled(world, 3 * BALANCE_SECONDS + UNANSWERED_SECONDS)
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_that_can_reach_it_fills_it_first() -> None:
     world, _, (_, second, third, new) = led_by_another_than_the_decider()
     world.cut |= {(second, new), (new, second)}
@@ -124,6 +131,7 @@ def test_one_that_can_reach_it_fills_it_first() -> None:
     settled(world)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("ways", WAYS)
 def test_a_leader_that_is_to_stay_and_cannot_reach_the_new_replica_lets_another_fill_it(ways: str) -> None:
     world, _, (staying, second, _, new) = led_by_another_than_the_decider()
@@ -132,6 +140,7 @@ def test_a_leader_that_is_to_stay_and_cannot_reach_the_new_replica_lets_another_
     settled(world, 4 * BALANCE_SECONDS)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("ways", WAYS)
 def test_a_partition_is_led_from_where_all_its_replicas_are_reached_until_the_preferred_one_reaches_them(
     ways: str,
@@ -149,6 +158,7 @@ def test_a_partition_is_led_from_where_all_its_replicas_are_reached_until_the_pr
     world.run_until(lambda: leaders(world) == [world.nodes[preferred]], 2 * BALANCE_SECONDS, "it does not lead again")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_lags_keeps_a_partition_whose_other_replicas_do_not_reach_each_other() -> None:
     world, _, (preferred, second, third, _) = led_by_another_than_the_decider()
     cut(world, second, third, "both")
@@ -169,6 +179,7 @@ def stutter(world: World, node: SimNode, seconds: float) -> None:
         world.run(0.05)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("ways", WAYS)
 def test_the_metadata_is_led_from_where_all_nodes_are_reached(ways: str) -> None:
     world, deciding, rest = led_by_another_than_the_decider()
@@ -181,6 +192,7 @@ def test_the_metadata_is_led_from_where_all_nodes_are_reached(ways: str) -> None
     assert all(broker.catalogue.topic("new") for broker in world.brokers().values())
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seconds", [0.5, BALANCE_SECONDS / 2, 3 * BALANCE_SECONDS])
 def test_a_node_that_all_lose_and_find_again_one_after_the_other_moves_no_leader(seconds: float) -> None:
     world, deciding, (preferred, second, third, spare) = led_by_another_than_the_decider()
@@ -216,6 +228,7 @@ def test_a_leader_of_the_metadata_whose_database_takes_nothing_sends_on_whoever_
     assert len(answers) == 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_answers_do_not_pile_up_while_a_database_pushes_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """They would leave all at once, and keep the sound nodes busy for longer than these may be silent."""
     world = world_of(3)

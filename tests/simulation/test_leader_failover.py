@@ -35,6 +35,7 @@ def led_by(world: World, node: SimNode) -> list[int]:
     return [partition for partition in range(PARTITIONS) if leader(world, partition) is node]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("number", [1, 2, 3])
 def test_the_partitions_of_a_killed_node_have_new_leaders_within_a_few_round_trips(world: World, number: int) -> None:
     node = world.nodes[number]
@@ -109,6 +110,7 @@ def _wanted(world: World) -> tuple[int, ...]:
     return group.replicas
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seconds", [0.2, 0.5])
 def test_a_leader_that_pauses_for_a_moment_leads_on(world: World, seconds: float) -> None:
     before = terms(world)
@@ -131,6 +133,7 @@ def test_a_leader_whose_disk_hangs_leads_on(world: World) -> None:
     assert terms(world) == before
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_connection_that_breaks_again_and_again_costs_no_leadership(world: World) -> None:
     before = terms(world)
     one, two = leader(world), others(world, leader(world))[0]

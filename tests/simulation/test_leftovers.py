@@ -52,6 +52,7 @@ def test_power_cuts_around_each_cut_lose_no_record_and_no_producer(seed):
         assert (again.duplicate, again.base_offset) == (True, offset)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("erase_seconds", "size_bytes", "seconds"), [(172_800, 100_000, 50), (30, 10, 15)])
 def test_settled_messages_leave_the_logs_in_time_although_their_trim_waits(erase_seconds, size_bytes, seconds):
     world = with_queue(founded(pace=Pace(erase_seconds=erase_seconds)))

@@ -200,6 +200,7 @@ def test_a_wait_ends_with_its_own_key_its_time_its_permission_or_its_topic():
     assert not watchers
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_bug_costs_only_the_index_which_then_notices_the_tombstone_that_it_missed():
     world, _ = with_topic(configs=EAGER | {"delete.retention.ms": "1"})
     put(world, "ab")
@@ -245,6 +246,7 @@ def test_a_value_that_an_unsafe_recovery_dropped_is_not_found():
     assert look_up(world) == {"a": b"kept", "c": b"new"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_leadership_stays_with_a_replica_that_has_the_index(monkeypatch):
     world, _ = with_topic(configs=LAZY, pace=Pace())
     Admission(world)
@@ -275,6 +277,7 @@ def test_leadership_stays_with_a_replica_that_has_the_index(monkeypatch):
     assert not answer(world, call(leader(world), "transfer_leadership", transfer)).error.code
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("finishes", [True, False])
 def test_a_move_of_the_only_replica_waits_for_the_new_index_but_not_forever(monkeypatch, finishes):
     world, _ = with_topic(configs=LAZY, pace=Pace())
@@ -301,7 +304,7 @@ def test_a_move_of_the_only_replica_waits_for_the_new_index_but_not_forever(monk
     assert (leader(world), look_up(world)) == (new, expected)
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(6))
 def test_the_newest_record_of_any_partition_counts(seed):
     """The index begins with one partition, so it must be replaced. Compaction and its sweeps run meanwhile."""

@@ -79,6 +79,7 @@ def test_resetting_a_mirrored_topics_own_retention_deletes_what_the_source_has_d
     assert log_start(world) == 2
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
     ("before", "configs", "reset"),
     [
@@ -116,6 +117,7 @@ def test_a_queues_backlog_hides_nothing_that_a_retention_deletes_once_it_is_sett
     assert rows == {("records", "t"): 6, ("unread", "billing"): 4}
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize(
     ("before", "configs", "loses"),
     [
@@ -145,6 +147,7 @@ def test_a_shorter_period_of_compaction_has_a_preview_only_if_records_go(before,
     assert lost <= rows.get(("records", "t"), 0) == rows.get(("unread", "cache"), 0)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "changes", [{"ttl": "15d"}, {"ttl": "40d"}, {"max_length": 3, "overflow": "drop-head"}, {"max_length": 3}]
 )
@@ -160,7 +163,7 @@ def test_a_limit_removes_as_many_jobs_as_its_preview_said(changes):
     assert rows.get(("jobs", "t"), 0) == 10 - queues.stats(world).ready
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_a_purge_spares_retrying_jobs_also_for_the_next_leader(seed):
     rng = random.Random(seed)

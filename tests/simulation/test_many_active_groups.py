@@ -64,6 +64,7 @@ def terms(node: SimNode) -> list[int]:
     return [replica_of(node, partition).raft.term for partition in range(PARTITIONS)]
 
 
+@pytest.mark.sweep(quick=0)
 def test_all_partitions_get_leaders_and_keep_them_beside_a_dead_node(world: BusyWorld) -> None:
     world.message_seconds = SCALE * 100e-6
     before = terms(world.nodes[1])
@@ -86,6 +87,7 @@ def test_all_partitions_get_leaders_and_fall_asleep_after_all_nodes_have_restart
     fall_asleep(world)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_with_few_groups_waits_for_the_heartbeats_of_one_with_many(world: BusyWorld) -> None:
     Admission(world)
     added = world.add_node()
@@ -102,6 +104,7 @@ def test_a_node_with_few_groups_waits_for_the_heartbeats_of_one_with_many(world:
         world.run(0.1)
 
 
+@pytest.mark.sweep(quick=0)
 def test_unwritten_partitions_are_seldom_checked_beside_a_dead_node(world, monkeypatch):
     monkeypatch.setattr(reassignment, "ACTIVE_PER_ROUND", reassignment.ACTIVE_PER_ROUND // SCALE)
     world.nodes[3].crash()
@@ -115,6 +118,7 @@ def test_unwritten_partitions_are_seldom_checked_beside_a_dead_node(world, monke
     assert 1 <= looked_at.count(replica) <= 3
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_new_topic_does_not_wait_for_the_long_timeouts(world: BusyWorld) -> None:
     world.nodes[3].crash()
     world.run(15.0)

@@ -140,7 +140,7 @@ class Scene:
 
 
 # Each case sends all kinds through the queue. The first three keep it busy, each from another API.
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "busy",
     [
@@ -190,6 +190,7 @@ def test_a_change_is_answered_once_the_live_nodes_have_it_or_after_a_second():
     scene.succeeds(scene.send("topic"), seconds=0.2)  # it no longer counts as live
 
 
+@pytest.mark.sweep(quick=0)
 def test_healing_and_producer_ids_pass_a_long_queue_and_a_resent_change_takes_one_place():
     scene = Scene(nodes=4)
     world, broker, ids = scene.world, scene.leader.broker, []
@@ -281,6 +282,7 @@ def bug():
     raise SeededBug
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("deletes", [tuple, bug], ids=["decide", "deletes"])
 def test_the_queue_is_bounded_and_outlives_a_bug_in_a_decision(monkeypatch, deletes):
     scene, outcomes = Scene(), []

@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.main_path
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(1, 9))
 def test_records_keep_offsets_and_timestamps_through_failovers_and_compaction(seed):
     world, rng, batches, expected, end = mirrored(seed), random.Random(seed), [], [], 0
@@ -300,6 +300,7 @@ def test_a_mirror_of_release_0_3_is_refused_where_it_would_pass_for_the_operator
     assert not node.broker.catalogue.topics["t"].mirror.own_configs
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_code_of_a_problem_is_stored():
     world = mirrored()
     node = leader(world)

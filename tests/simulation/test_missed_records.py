@@ -62,7 +62,7 @@ def test_the_count_outlasts_the_lag_and_leaves_out_what_was_processed_after_all(
     assert gauge(world) == {("skipper",): 9, ("done",): 2}
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", range(4))
 def test_no_offset_is_counted_twice_or_forgotten_when_nodes_restart(seed):
     rng = random.Random(seed)

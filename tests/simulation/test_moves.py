@@ -128,6 +128,7 @@ def test_amqp_messages_arrive_once_after_expiry_and_a_delayed_exchange_also_in_a
     assert client.declare("transient", passive=True).message_count == len(BODIES)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("selected", [False, True])
 def test_a_redrive_that_is_repeated_after_each_failure_sends_each_letter_once(selected):
     world = expiring()
@@ -157,6 +158,7 @@ def test_a_redrive_that_is_repeated_after_each_failure_sends_each_letter_once(se
     assert not source.moves_begun[0].offsets
 
 
+@pytest.mark.sweep(quick=0)
 def test_later_steps_of_a_redrive_take_one_commit_and_letters_that_it_never_sent_can_still_die():
     world = expiring()
     call(world, leader(world), "change_queue", pb.CreateQueueRequest(name="again"))
@@ -201,6 +203,7 @@ def test_a_repeated_redrive_does_not_reopen_a_message_that_was_processed_meanwhi
     assert (len(worker.jobs), dead(world), stats(world).ready) == (1, 0, 0)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_source_that_goes_back_in_time_loses_no_new_letter():
     world = with_queue(founded(), ttl_ms=50)
     acked(world, produce(leader(world), batch([b"first"])))
@@ -222,6 +225,7 @@ def test_a_source_that_goes_back_in_time_loses_no_new_letter():
     assert stored(world, "t.dead") == [b"first", b"forgotten", b"new"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_source_that_is_restored_beside_its_target_loses_no_new_letter():
     world = founded()
     call(world, world.nodes[1], "change_queue", pb.CreateQueueRequest(name="parked"))
@@ -246,6 +250,7 @@ def test_a_source_that_is_restored_beside_its_target_loses_no_new_letter():
     assert stored(world, "parked") == [b"first", b"forgotten", b"new"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_target_forgets_a_deleted_source(monkeypatch):
     monkeypatch.setattr(receipt_expiry, "MISSING_QUEUE_SECONDS", 2)
     monkeypatch.setattr(receipt_expiry, "SAMPLE_SECONDS", 1)
@@ -277,6 +282,7 @@ def test_a_transient_target_forgets_a_deleted_source(monkeypatch):
     assert (receipts.by_source, client.declare("parked", passive=True).message_count) == ({}, 1)
 
 
+@pytest.mark.sweep(quick=0)
 def test_dead_letters_go_on_after_an_exception_while_they_are_sent(monkeypatch):
     def fail(*_):
         raise SeededBug("send")

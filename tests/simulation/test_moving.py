@@ -58,6 +58,7 @@ def test_a_replica_moves_to_a_node_that_had_none() -> None:
     written(world, 10)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_learner_that_alone_has_the_last_entry_of_a_dead_leader_leads_until_it_is_committed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -202,6 +203,7 @@ def test_a_node_is_not_emptied_onto_one_that_is_down() -> None:
     assert len(led) == len(groups), "two of three were there all the time"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_whoever_leads_next(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -241,6 +243,7 @@ def test_a_wish_that_was_taken_back_before_anything_moved_is_not_followed_by_who
     assert replica_of(late).voters == tuple(sorted((first, second, third)))
 
 
+@pytest.mark.sweep(quick=0)
 def test_partitions_that_wait_for_an_operator_do_not_keep_others_from_healing() -> None:
     world = World(1, nodes=5, pace=FAST, groups_partitions=1)
     Admission(world)
@@ -262,6 +265,7 @@ def test_partitions_that_wait_for_an_operator_do_not_keep_others_from_healing() 
     assert {one.replicas for one in topics["t"].partitions[:-1]} == {(3,)}
 
 
+@pytest.mark.sweep(quick=0)
 def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch: pytest.MonkeyPatch) -> None:
     world, broker = with_more_partitions_than_move_at_once()
     drained = next(node_id for node_id in world.nodes if node_id != broker.node_id)
@@ -273,6 +277,7 @@ def test_moves_that_are_led_keep_their_places_however_long_they_take(monkeypatch
     assert broker.catalogue.topics["t"].partitions[-1].settled
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_dies_before_it_votes_on_the_metadata_can_be_removed() -> None:
     world = World(1, nodes=4, pace=FAST, groups_partitions=1)
     world.found()
@@ -331,6 +336,7 @@ def test_a_node_is_removed_only_once_the_metadata_group_goes_on_without_its_vote
     assert not remove().HasField("error")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("to_a_holder", [False, True])
 def test_a_partition_whose_only_destination_is_wiped_stays_with_a_node_that_has_it(to_a_holder: bool) -> None:
     world = world_of(4)
@@ -376,6 +382,7 @@ def lose_rows(node: SimNode, group_id: int, families: Iterable[Family]) -> None:
             node.storage.damage(family, key, None)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_replica_of_which_only_the_entries_are_left_reads_in_them_who_votes() -> None:
     world = world_of(4)
     settled(world)
@@ -391,6 +398,7 @@ def test_a_replica_of_which_only_the_entries_are_left_reads_in_them_who_votes() 
     assert replica_of(node).configuration == replica_of(leader(world)).configuration
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_is_taken_back_before_it_has_left_gets_a_replica_where_it_has_none() -> None:
     world = world_of(4)
     settled(world)
@@ -410,6 +418,7 @@ def test_a_node_that_is_taken_back_before_it_has_left_gets_a_replica_where_it_ha
     assert values_on(world, node) == values
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("full", [False, True])
 @pytest.mark.parametrize("drained", [False, True])
 def test_a_node_keeps_its_copy_when_the_one_that_was_to_take_it_is_wiped_on_the_way(drained: bool, full: bool) -> None:
@@ -446,6 +455,7 @@ def test_a_node_keeps_its_copy_when_the_one_that_was_to_take_it_is_wiped_on_the_
     assert [values_on(world, world.nodes[node_id]) for node_id in hosts(world)] == [values] * len(before)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_drained_voter_that_is_wiped_does_not_wait_for_one_that_has_died_before_it_could_take_its_place() -> None:
     world = World(1, nodes=4, pace=FAST, groups_partitions=1)
     Admission(world)
@@ -468,6 +478,7 @@ def test_a_drained_voter_that_is_wiped_does_not_wait_for_one_that_has_died_befor
     world.run_until(lambda: leaving.running, 20.0, "it is not taken in")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("wiped", [False, True])
 def test_another_is_chosen_when_the_node_dies_that_was_to_vote_alone(wiped: bool) -> None:
     world = World(1, nodes=3, pace=FAST, groups_partitions=1)
@@ -511,6 +522,7 @@ def test_the_metadata_is_not_left_to_three_voters_of_which_two_have_just_fallen_
     world.run_until(lambda: drained.node_id not in cluster.voters, 20.0, "the drained node keeps its vote")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("idle_seconds", [0.0, 10.0])
 def test_a_partition_is_not_left_to_three_replicas_of_which_two_have_just_fallen_silent(idle_seconds: float) -> None:
     world = World(1, nodes=5, groups_partitions=1)
@@ -539,6 +551,7 @@ def test_a_partition_is_not_left_to_three_replicas_of_which_two_have_just_fallen
     assert all(values_on(world, world.nodes[node_id]) == values for node_id in wanted)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("deciding", [False, True])
 def test_moves_to_a_node_whose_syncs_hang_do_not_keep_others_from_moving(deciding: bool) -> None:
     world = World(1, nodes=5, groups_partitions=1)
