@@ -36,6 +36,7 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MultiRaft, "_after_write", send_at_once)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_green_seed_is_told_in_few_lines(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--seed", "1", "--nodes", "3", "--seconds", "1"]) == Verdict.GREEN
     lines = capsys.readouterr().out.splitlines()

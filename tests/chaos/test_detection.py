@@ -120,6 +120,7 @@ def test_votes_that_are_in_the_database_alone(monkeypatch: pytest.MonkeyPatch) -
     assert "by its votes file" in outcome.message
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_fold_that_forgets_its_producers(monkeypatch: pytest.MonkeyPatch) -> None:
     restore = PartitionMachine.restore
 
@@ -153,6 +154,7 @@ def test_an_endless_loop_is_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "no end after" in outcome.story
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_quorum_that_does_nothing_does_not_converge(monkeypatch: pytest.MonkeyPatch) -> None:
     seconds = 3.0
     monkeypatch.setattr("quorumlog.chaos.sim.run.SETTLING_SECONDS", seconds)

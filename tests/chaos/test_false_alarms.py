@@ -33,7 +33,7 @@ from tests.simulation.helpers.disks import lose_identity
 from tests.simulation.helpers.moving import decider, drain, hosts, reassign
 from tests.simulation.scenes import FAST, acked, batch, find_replica, leader, others, produce, replica_of, values_on
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.sweep(quick=0)]
 
 TERM_BYTE = 26
 """Of a stored entry."""

@@ -151,6 +151,7 @@ def on_stage(folder: Path, play: Any, library: Path | None = None) -> None:
     asyncio.run(run())
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("kind", sorted(without_workers()))
 def test_a_fault_can_be_ended_before_it_began_and_twice(tmp_path: Path, library: Path, kind: str) -> None:
     async def play(scene: Scene) -> None:
@@ -676,6 +677,7 @@ def test_a_class_of_files_that_is_not_there_gives_way_to_the_next(tmp_path: Path
     on_stage(tmp_path, play)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("aim", [{"node": 2, "all_nodes": False}, {"all_nodes": True}])
 @pytest.mark.parametrize("kind", KERNEL)
 def test_what_the_kernel_answers_shows_and_is_as_before_when_it_is_over(

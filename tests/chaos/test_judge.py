@@ -28,7 +28,7 @@ HISTORIES = int(os.environ.get("QUORUMLOG_HISTORIES", "100"))
 PARTS = max(10, HISTORIES // 200)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_legal_history_raises_no_alarm(part: int) -> None:
     for seed in range(part, HISTORIES, PARTS):
@@ -36,6 +36,7 @@ def test_a_legal_history_raises_no_alarm(part: int) -> None:
         assert not verdict.anomalies, f"seed {seed}: {verdict.to_text()}"
 
 
+@pytest.mark.sweep(quick=0)
 def test_legal_histories_have_what_is_hard_to_judge() -> None:
     hard: Counter[str] = Counter()
     for seed in range(10):
@@ -98,6 +99,7 @@ def test_a_legal_run_passes(world: World, tmp_path: Path, capsys: pytest.Capture
     assert told == {"directory": str(tmp_path / "run")} | json.loads((tmp_path / "run" / "verdict.json").read_text())
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_same_history_has_the_same_verdict(world: World, tmp_path: Path) -> None:
     world.save(tmp_path / "run")
     judge(tmp_path / "run")
@@ -158,6 +160,7 @@ def test_what_is_wrong_in_a_folder_is_named(
     assert said in capsys.readouterr().err
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_folder_that_takes_no_report_is_judged(
     world: World, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -8,7 +8,7 @@ from quorumlog.chaos.sim.run import Run
 from quorumlog.raft import LogIndex, Term
 from quorumlog.raft.log import RaftLog
 
-pytestmark = [pytest.mark.slow, pytest.mark.simulated]
+pytestmark = [pytest.mark.slow, pytest.mark.simulated, pytest.mark.sweep(quick=0)]
 
 
 def test_a_leader_that_is_outrun_gets_a_snapshot_of_entries_of_which_it_has_others(

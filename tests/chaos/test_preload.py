@@ -192,6 +192,7 @@ def drawn(rng: random.Random, folder: ModelFolder) -> list[Any]:
     return rng.choice([*often * 3, *[["sync", name]] * 3, *seldom, ["rename", name, other], ["sync_folder", "."]])
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.parametrize("seed", range(25))
 def test_after_the_worst_power_cut_everything_is_as_it_was_synced(preload: Preload, data: Path, seed: int) -> None:
     rng = random.Random(seed)
@@ -231,6 +232,7 @@ for number in range(10**6):
 """
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(8))
 def test_killed_at_any_moment_a_program_keeps_what_it_had_promised(preload: Preload, data: Path, seed: int) -> None:
     rng = random.Random(seed)

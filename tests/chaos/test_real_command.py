@@ -104,6 +104,7 @@ def test_a_failing_command_ends_the_faults_and_has_its_own_verdict(tmp_path):
     assert main(["chaos", "judge", str(folder)]) == APPLICATION_FAILED
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_command_that_does_not_end_gets_sigterm(tmp_path, monkeypatch, capfd):
     monkeypatch.setattr(application, "FINISH_SECONDS", 0.1)
     script = "trap 'echo stopping; exit 0' TERM; while :; do sleep 1; done"
@@ -115,6 +116,7 @@ def test_a_command_that_does_not_end_gets_sigterm(tmp_path, monkeypatch, capfd):
     assert json.loads((folder / "verdict.json").read_text())["application"]["overdue"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_runs_stop_at_the_first_failure_and_a_fault_that_met_nothing_is_not_counted(tmp_path, capfd):
     schedule = schedule_of_a_delay(tmp_path, at_seconds=0, seconds=0.1)
     script = 'sleep 1; case "$QUORUMLOG_SCRATCH" in */seed-8/*) exit 1; esac'
@@ -135,6 +137,7 @@ def test_runs_stop_at_the_first_failure_and_a_fault_that_met_nothing_is_not_coun
     assert (again.command, again.workers) == (("sh", "-c", script), (("sh", "-c", "exit 3; "),))
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("is_repaired", [False, True], ids=["buggy", "repaired"])
 def test_the_guides_worker_fails_before_its_repair_and_passes_after_it(tmp_path, is_repaired):
     faults_run.save_program(tmp_path, is_repaired=is_repaired)
@@ -151,6 +154,7 @@ def test_the_guides_worker_fails_before_its_repair_and_passes_after_it(tmp_path,
     assert {"worker_kill", "lost_replies"} <= set(json.loads(ran.stdout)["application"]["faults_met"])
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGKILL], ids=lambda one: one.name)
 def test_no_process_outlives_the_run(tmp_path, ending):
     pid_file = tmp_path / "scratch/pid"
@@ -188,6 +192,7 @@ def test_a_killed_worker_has_lost_no_line_and_its_lines_are_plain_text(tmp_path,
     assert "".join(printed) == "worker 1: red \\x1b[2J\ufffd\n"
 
 
+@pytest.mark.sweep(quick=0)
 def test_in_a_terminal_the_command_prints_to_one_and_reads_what_is_typed(tmp_path):
     script = 'read answer; test -t 1 && test "$answer" = yes'
     keyboard, terminal = os.openpty()

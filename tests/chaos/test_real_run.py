@@ -12,7 +12,8 @@ import pytest
 
 from quorumlog.chaos.history.reading import read
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+# On every commit, `make chaos` makes two such runs.
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.sweep(quick=0)]
 
 RUN_SECONDS = 110.0
 SECONDS = 16
@@ -94,7 +95,6 @@ def test_nothing_is_left_running(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
-@pytest.mark.sweep(quick=1)
 def test_an_interrupted_run_leaves_nothing_running(tmp_path: Path, number: signal.Signals) -> None:
     directory = tmp_path / "run"
     with subprocess.Popen(command(directory), stderr=subprocess.PIPE, text=True) as process:

@@ -40,6 +40,7 @@ def test_a_judged_run_has_a_report_that_is_one_file(world: World, tmp_path: Path
     assert all(target.startswith("#") for target in re.findall(r'href="([^"]*)"', text))
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_verdict_comes_first(world: World) -> None:
     body = report(world, seconds=1000).split("<body>")[1]
     assert body.startswith('\n<h1 class="invalid">invalid</h1>')
@@ -148,6 +149,7 @@ def test_only_a_bug_of_the_cluster_ranks_above_a_failed_application(exit_code: i
     assert judge_history(history).exit_code == expected
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_applications_rates_are_drawn_and_its_names_stay_text() -> None:
     history = struck(application={"command": ["<b>"], "exit_code": 1, "overdue": False})
     assert timeline(history).application.rates == {"_t": [5.0]}

@@ -37,6 +37,7 @@ def fill(client, topic, queues):
         assert client.queues.describe(queue).ready == 2
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_attached_queue_is_sampled_only_if_its_topic_is_the_users_and_all_partitions_report(tmp_path):
     async def sample(client, address):
         nodes = [SimpleNamespace(number=1, client_address=address)]

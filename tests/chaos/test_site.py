@@ -12,6 +12,7 @@ from quorumlog.chaos.run import setup
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
+@pytest.mark.sweep(quick=0)
 def test_nodes_that_end_at_once_are_named_with_their_last_words(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ from tests.simulation.helpers.moving import decider, drain, group_of, settled
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("seed", [11, 23, 30, 33])
 def test_a_cluster_gets_out_of_it(seed: int) -> None:
     story, error = play(seed)

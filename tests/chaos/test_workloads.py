@@ -91,6 +91,7 @@ def test_workloads_that_there_are_not_are_answered_with_those_there_are(names: t
     assert ", ".join(sorted(WORKLOADS)) in refused.value.hint
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("module", sorted({one.module for one in WORKLOADS.values()}))
 def test_every_workload_is_a_program(module, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", [module])

@@ -17,6 +17,7 @@ from tests.simulation.helpers.compaction import EAGER
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("first_count", [1, 2])
 def test_a_table_agrees_with_a_lookup(first_count, monkeypatch):
     monkeypatch.setattr(tables, "DELETION_SECONDS", 1.0)
@@ -40,6 +41,7 @@ def test_a_table_agrees_with_a_lookup(first_count, monkeypatch):
     play(act, nodes=1)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(2))
 def test_the_newest_value_wins_after_compaction_whatever_its_timestamp(seed):
     async def act(scene):
@@ -96,6 +98,7 @@ def test_a_tombstone_stays_only_while_it_hides_a_value_in_another_partition(seed
     play(act, **LONE_AND_IDLE)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("written_by", "deleted_by", "nodes"), [(1, 0, 3), (0, 1, 1), (1, 2, 1), (0, 0, 1)])
 def test_a_key_that_another_partitioner_has_written_stays_deleted(written_by, deleted_by, nodes, monkeypatch):
     """Each partitioner puts a key so many partitions after its own."""

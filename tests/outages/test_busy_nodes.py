@@ -40,7 +40,7 @@ async def keep_sending(scene: Scene, seconds: float) -> None:
 
 
 @pytest.mark.parametrize(("turn_seconds", "late_ms_max"), [(0.03, 1000), (0.06, 2000)])
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 def test_it_does_not_fall_behind_peers_that_say_more_than_it_can_read(turn_seconds: float, late_ms_max: int) -> None:
     async def act(scene: Scene) -> None:
         busy = scene.leader()
@@ -80,6 +80,7 @@ def test_others_lead_in_its_place_and_records_are_acknowledged_as_soon_as_ever(t
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -105,7 +106,7 @@ def test_the_doctor_names_it_and_it_leads_again_once_it_has_been_quick_for_long(
 
 
 @pytest.mark.parametrize("turn_seconds", [0.11, 0.15])
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 def test_where_all_are_busy_leaders_wait_for_their_followers_and_lead_on(turn_seconds: float) -> None:
     async def act(scene: Scene) -> None:
         before = terms(scene.site.machines[0])
@@ -117,6 +118,7 @@ def test_where_all_are_busy_leaders_wait_for_their_followers_and_lead_on(turn_se
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_hands_over_a_partition_whose_last_records_it_always_hears_acknowledged_late() -> None:
     async def act(scene: Scene) -> None:
         busy = scene.leader()
@@ -140,6 +142,7 @@ async def comes_to_lead_all_and_leads_on(scene: Scene, quick: Machine) -> None:
     assert terms(quick) == before
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_majority_that_is_busy_comes_to_be_led_by_the_quick_node_for_good() -> None:
     async def act(scene: Scene) -> None:
         for machine, seconds in zip(scene.site.machines, (0.0, 0.1, 0.11), strict=True):
@@ -149,6 +152,7 @@ def test_a_majority_that_is_busy_comes_to_be_led_by_the_quick_node_for_good() ->
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_leader_waits_for_a_busy_follower_once_the_other_one_is_dead() -> None:
     async def act(scene: Scene) -> None:
         quick = scene.leader()
@@ -161,6 +165,7 @@ def test_a_leader_waits_for_a_busy_follower_once_the_other_one_is_dead() -> None
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_that_is_not_slow_enough_to_hand_over_is_heard_in_time_by_its_followers() -> None:
     async def act(scene: Scene) -> None:
         busy = scene.leader()
@@ -172,6 +177,7 @@ def test_one_that_is_not_slow_enough_to_hand_over_is_heard_in_time_by_its_follow
     play(act, heartbeat_ticks=5)
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_soon_leads_again_after_a_restart_that_has_cured_it() -> None:
     async def act(scene: Scene) -> None:
         busy = scene.leader()
@@ -185,6 +191,7 @@ def test_it_soon_leads_again_after_a_restart_that_has_cured_it() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_partition_that_makes_whoever_leads_it_slow_is_offered_to_no_other_node_twice() -> None:
     async def act(scene: Scene) -> None:
         preferred = scene.leader()

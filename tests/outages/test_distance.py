@@ -75,6 +75,7 @@ def test_a_first_send_sees_a_deletion_that_its_first_node_has_not_heard_of_yet()
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_partition_moves_megabytes_per_round_trip():
     values = [number.to_bytes(10_000) for number in range(5000)]
 
@@ -110,6 +111,7 @@ def test_a_transaction_adds_its_partitions_together_and_commits_in_five_steps():
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("fault", ["alone", "stopped"])
 def test_a_first_send_soon_gives_up_a_first_node_that_has_just_failed(fault):
     async def act(scene):
@@ -121,6 +123,7 @@ def test_a_first_send_soon_gives_up_a_first_node_that_has_just_failed(fault):
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_first_send_needs_only_an_election_when_the_metadata_leader_has_just_stopped():
     async def act(scene):
         stopped = scene.leader("__cluster")

@@ -132,6 +132,7 @@ def entries(scene):
     return sum(one.raft.last_index for one in replicas if one.descriptor.topic == "q")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("kind", "concurrency", "partitions"),
     [(Program, 1, 1), (Program, 8, 1), (Program, 1, 6), (Loop, 1, 1), (Loop, 1, 6)],
@@ -159,6 +160,7 @@ def test_jobs_of_a_few_milliseconds_share_requests_and_do_not_each_wake_the_stre
         assert len(wakings) < 1000 * 0.7
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("hands_over_from", [0, 150])
 def test_a_loop_that_hands_jobs_to_tasks_gets_one_for_each_partition(partitions, hands_over_from):
@@ -181,6 +183,7 @@ def test_a_loop_with_a_given_prefetch_keeps_it():
         assert loop.held_max == 1
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize(("prefetch", "count"), [(1, 200), (None, 2000)])
 def test_keys_that_never_repeat_take_as_few_commits_as_no_order(prefetch, count):
     counts = []
@@ -259,6 +262,7 @@ def test_an_urgent_job_overtakes_those_that_wait_in_the_worker():
         assert [number for number in program.numbers if number >= 0] == list(range(1000))
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("kind", "concurrency"), [(Program, 1), (Program, 4), (Loop, 1)])
 def test_waiting_jobs_go_to_an_idle_worker_when_jobs_turn_slow(kind, concurrency):
     async def slow_from_100(_, number):
@@ -286,7 +290,7 @@ def test_one_worker_keeps_the_order_while_its_prefetch_grows_and_shrinks():
         assert not any(job.redelivered for job in program.jobs)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("kind", "partitions", "runs_seconds"), [(Program, 3, 0), (Loop, 1, 0.3), (Program, 1, 0.3), (Loop, 3, 0)]
 )
@@ -326,6 +330,7 @@ def test_with_slow_jobs_from_several_partitions_a_crash_costs_only_the_running_o
         assert {job.value for job in program.jobs if job.attempt == 2} == {crashed.jobs[0].value}
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("waits_seconds", [0, 0.2])
 def test_a_job_that_kills_its_worker_at_once_is_charged_while_the_prefetch_has_not_grown(waits_seconds):
     async def killed_by_second(program, number):
@@ -362,6 +367,7 @@ def test_a_job_that_kills_its_worker_at_once_is_charged_after_the_prefetch_has_s
         assert [job.value for job in program.jobs if job.attempt == 2] == [b"103"]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("lease", [None, 2])
 def test_a_blocked_worker_starts_no_job_whose_lease_has_run_out(lease):
     async def blocks_at_100(program, number):
@@ -385,6 +391,7 @@ def test_a_blocked_worker_starts_no_job_whose_lease_has_run_out(lease):
         assert {job.attempt for job in other.jobs} == {1}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("worker_dies_too", [False, True])
 def test_a_change_of_leader_costs_no_attempt(worker_dies_too):
     @with_jobs(300, nodes=3)

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
 @pytest.mark.parametrize("threads", [{"sync"}, {"votes"}, set()], ids=["a sync", "a vote", "closing"])
-@pytest.mark.sweep(quick=1)
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_is_told_to_stop_gives_up_on_its_disk_and_says_so(
     threads: set[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -34,6 +34,7 @@ def test_a_node_that_is_told_to_stop_gives_up_on_its_disk_and_says_so(
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_is_given_no_time_to_hand_over_does_not_blame_its_disk() -> None:
     async def act(scene: Scene) -> None:
         machine = scene.leader()

@@ -19,6 +19,7 @@ def has_new_target(partition: Partition) -> bool:
     return partition.placement_version > 1 and len(partition.replicas) == 3
 
 
+@pytest.mark.sweep(quick=0)
 def test_groups_that_are_soon_moved_do_not_make_the_next_ones_wait_for_a_round() -> None:
     """Only eight Raft groups move at a time, so waiting for a round after each eight would make healing slow."""
 

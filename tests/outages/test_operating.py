@@ -45,6 +45,7 @@ def test_two_wiped_nodes_found_no_cluster_beside_the_one_that_has_the_data() -> 
     play(act)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("late", [0, 2])
 def test_init_waits_for_a_node_that_starts_late(late: int) -> None:
     async def act(scene: Scene) -> None:
@@ -96,6 +97,7 @@ def test_wiped_nodes_found_a_new_cluster_once_the_former_is_stopped_and_they_are
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_doctor_warns_of_a_lost_partition_from_its_move_until_it_is_recovered() -> None:
     async def act(scene: Scene) -> None:
         await scene.client.topics.create("single", partitions=1, replicas=1)
@@ -124,7 +126,7 @@ def test_the_metadata_group_is_not_said_to_be_missing_when_its_leader_is_to_be_c
     play(act)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("timeout", [1.0, None, 5.0])
 def test_a_wrong_address_is_blamed_and_not_the_leader_that_waits_for_it(timeout: float | None) -> None:
     async def act(scene: Scene) -> None:
@@ -135,6 +137,7 @@ def test_a_wrong_address_is_blamed_and_not_the_leader_that_waits_for_it(timeout:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_partition_that_is_not_there_is_not_to_be_reassigned_for_its_recovery() -> None:
     async def act(scene: Scene) -> None:
         with pytest.raises(InvalidRequest, match=r"there is no t\[99\]: topic 't' has partitions 0 to 1"):

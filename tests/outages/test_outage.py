@@ -62,6 +62,7 @@ def test_what_a_node_only_logs_of_a_bug_is_a_crash(monkeypatch: pytest.MonkeyPat
     assert "create_topic" in outcome.story[-1]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_starts_beside_a_wrong_clock_may_stamp_by_it_until_it_hears_a_third() -> None:
     outcome = play("wrong_clock", 1727)
     assert outcome.verdict is Verdict.GREEN

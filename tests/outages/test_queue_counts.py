@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 GUARD = Guard(timeout=10.0)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_dead_letter_queue_without_a_leader_hides_only_its_own_counts():
     async def act(scene):
         client = scene.client

@@ -99,6 +99,7 @@ def test_calls_grow_with_messages_and_not_with_partitions_or_consumers(served):
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_backlog_does_not_hold_up_other_partitions():
     async def act(scene):
         async with group_in(scene) as group:
@@ -111,6 +112,7 @@ def test_a_backlog_does_not_hold_up_other_partitions():
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_slow_answers_do_not_cause_leases_that_are_given_back(served):
     async def act(scene):
         async with group_in(scene) as group:
@@ -125,6 +127,7 @@ def test_slow_answers_do_not_cause_leases_that_are_given_back(served):
     play(act)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("fault", ["blocked", "powerless"])
 def test_a_silent_node_costs_no_message(fault):
     async def act(scene):
@@ -137,6 +140,7 @@ def test_a_silent_node_costs_no_message(fault):
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_stuck_partition_is_skipped_without_a_busy_loop(served, monkeypatch):
     async def act(scene):
         async with group_in(scene) as group:
@@ -156,6 +160,7 @@ def test_a_stuck_partition_is_skipped_without_a_busy_loop(served, monkeypatch):
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_large_messages_make_small_batches(served, monkeypatch):
     async def act(scene):
         async with group_in(scene) as group:
@@ -173,6 +178,7 @@ def test_large_messages_make_small_batches(served, monkeypatch):
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_busy_native_worker_gives_up_the_jobs_that_it_has_not_started():
     async def act(scene):
         async with group_in(scene) as group, scene.client.worker(group.queue.name, prefetch=10) as worker:
@@ -184,6 +190,7 @@ def test_a_busy_native_worker_gives_up_the_jobs_that_it_has_not_started():
     play(act)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("slow_tags", [["old"], []])
 def test_a_tag_stays_until_the_consumers_of_all_bridges_have_dropped_it(monkeypatch, slow_tags):
     async def take(bridge, tags, count, seconds):
@@ -219,6 +226,7 @@ def test_a_tag_stays_until_the_consumers_of_all_bridges_have_dropped_it(monkeypa
     play(act, nodes=1)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize("known_by", ["a receive call", "its settings"])
 def test_a_busy_consumer_keeps_its_tag_until_it_leaves(monkeypatch, known_by):
     async def receive(caller, tag, seconds):

@@ -63,6 +63,7 @@ def test_no_partition_is_away_for_long(rounds: int) -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_client_does_not_stay_with_a_node_that_has_met_nobody_because_the_others_once_had_not() -> None:
     async def act(scene: Scene) -> None:
         lonely = scene.site.machines[-1]
@@ -80,6 +81,7 @@ def test_a_client_does_not_stay_with_a_node_that_has_met_nobody_because_the_othe
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_answers_fetches_is_no_longer_taken_for_silent() -> None:
     async def act(scene: Scene) -> None:
         await scene.send()
@@ -95,6 +97,7 @@ def test_a_node_that_answers_fetches_is_no_longer_taken_for_silent() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consumer_is_not_left_with_a_long_poll_for_each_partition_that_has_moved() -> None:
     async def act(scene: Scene) -> None:
         await scene.client.topics.create("wide", partitions=36)

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 silences = pytest.mark.parametrize("fault", ["blocked", "powerless"])
 
 
+@pytest.mark.sweep(quick=1)
 @silences
 def test_a_topic_is_created_by_the_next_leader_of_the_metadata(fault: str) -> None:
     async def act(scene: Scene) -> None:
@@ -42,7 +43,7 @@ def test_a_topic_is_created_by_the_next_leader_of_the_metadata(fault: str) -> No
     ],
     ids=str,
 )
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 def test_a_topic_that_was_there_before_is_not_taken_for_the_one_asked_for(asked: dict[str, Any]) -> None:
     async def act(scene: Scene) -> None:
         there: dict[str, Any] = {"partitions": 2, "configs": {"retention.ms": 1000}}
@@ -76,6 +77,7 @@ def test_but_not_an_equal_one_where_the_silent_leader_was_never_asked() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_the_silent_leader_has_removed_is_removed() -> None:
     async def act(scene: Scene) -> None:
         leader, cluster = scene.leader("__cluster"), scene.client.cluster
@@ -94,6 +96,7 @@ def test_a_node_that_the_silent_leader_has_removed_is_removed() -> None:
     play(act, nodes=4)
 
 
+@pytest.mark.sweep(quick=0)
 def test_one_that_never_was_a_member_is_not() -> None:
     async def act(scene: Scene) -> None:
         with scene.fault("blocked", scene.leader("__cluster")), pytest.raises(InvalidRequest, match="not a member"):
@@ -102,6 +105,7 @@ def test_one_that_never_was_a_member_is_not() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_questions_about_many_partitions_ask_together_who_leads() -> None:
     async def act(scene: Scene) -> None:
         await scene.client.topics.create("wide", partitions=40)
@@ -119,6 +123,7 @@ def test_questions_about_many_partitions_ask_together_who_leads() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_whoever_has_founded_the_cluster_finds_the_next_leader_too() -> None:
     async def act(scene: Scene) -> None:
         leader = scene.leader("__cluster")
@@ -140,6 +145,7 @@ def test_the_end_of_a_log_is_told_by_its_next_leader() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_leader_that_only_takes_its_time_is_asked_once_whatever_a_node_that_is_behind_says() -> None:
     async def act(scene: Scene) -> None:
         leader = scene.leader("__cluster")
@@ -156,6 +162,7 @@ def test_a_leader_that_only_takes_its_time_is_asked_once_whatever_a_node_that_is
     play(act)
 
 
+@pytest.mark.sweep(quick=1)
 @silences
 def test_a_member_commits_at_the_next_coordinator(fault: str) -> None:
     async def act(scene: Scene) -> None:
@@ -180,7 +187,7 @@ def test_a_member_that_has_nothing_to_say_finds_the_next_coordinator_when_a_ping
 
 
 @pytest.mark.parametrize("fault", ["blocked", "powerless", "alone", "resetting", "dead"])
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_are_read_on(fault: str) -> None:
     async def act(scene: Scene) -> None:
         leaving, staying = (scene.client.consumer("t", group="g") for _ in range(2))
@@ -194,6 +201,7 @@ def test_a_member_whose_farewell_is_lost_says_it_again_so_that_its_partitions_ar
     play(act)
 
 
+@pytest.mark.sweep(quick=1)
 @silences
 def test_a_client_that_begins_at_a_silent_node_soon_asks_the_next_one(fault: str) -> None:
     async def act(scene: Scene) -> None:
@@ -205,6 +213,7 @@ def test_a_client_that_begins_at_a_silent_node_soon_asks_the_next_one(fault: str
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 @silences
 def test_a_group_is_described_by_its_next_coordinator(fault: str) -> None:
     async def act(scene: Scene) -> None:
@@ -215,6 +224,7 @@ def test_a_group_is_described_by_its_next_coordinator(fault: str) -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("what", ["topics", "groups"])
 def test_a_deletion_that_nobody_answers_may_have_been_made(what: str) -> None:
     async def act(scene: Scene) -> None:
@@ -242,6 +252,7 @@ def test_who_has_waited_for_a_silent_leader_is_told_what_to_look_at() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_silent_node_that_is_asked_for_the_coordinator_does_not_use_up_all_the_time() -> None:
     async def act(scene: Scene) -> None:
         asked_first = scene.leader("__cluster")
@@ -285,6 +296,7 @@ def test_such_a_member_leaves_as_well() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_member_that_has_long_been_without_a_coordinator_still_waits_for_an_election_to_leave() -> None:
     async def act(scene: Scene) -> None:
         member = scene.client.consumer("t", group="g")
@@ -300,6 +312,7 @@ def test_a_member_that_has_long_been_without_a_coordinator_still_waits_for_an_el
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.parametrize(("dead", "seconds"), [(2, SOON_SECONDS), (3, 1.0)], ids=["no majority", "no node"])
 def test_members_do_not_wait_one_after_the_other_to_say_farewell_to_nobody(dead: int, seconds: float) -> None:
     async def act(scene: Scene) -> None:
@@ -315,6 +328,7 @@ def test_members_do_not_wait_one_after_the_other_to_say_farewell_to_nobody(dead:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_is_cut_off_does_not_blame_the_one_that_is_to_be_added_for_good() -> None:
     async def act(scene: Scene) -> None:
         leader = scene.leader("__cluster")

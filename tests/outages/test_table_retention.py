@@ -11,6 +11,7 @@ from tests.simulation.helpers.compaction import EAGER
 pytestmark = [pytest.mark.slow, pytest.mark.simulated]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("first_count", "total"), [(1, 1), (2, 5)])
 def test_an_open_table_agrees_with_a_lookup_after_records_are_deleted(first_count, total):
     async def act(scene):

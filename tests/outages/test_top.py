@@ -35,6 +35,7 @@ def test_throughput_latency_and_lag_are_those_of_the_load() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_it_goes_on_when_the_node_that_was_named_freezes_and_then_the_majority_is_gone() -> None:
     async def act(scene: Scene) -> None:
         first, second, _ = scene.site.machines

@@ -63,6 +63,7 @@ def test_a_node_that_waits_for_a_cluster() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_the_others_do_not_reach() -> None:
     async def act(scene: Scene) -> None:
         first, _, third = scene.site.machines
@@ -132,6 +133,7 @@ def test_a_group_whose_member_hangs_and_then_is_gone() -> None:
     play(act)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_that_is_behind_and_goes_on_is_no_trouble() -> None:
     async def act(scene: Scene) -> None:
         async def work() -> None:

@@ -51,7 +51,7 @@ def run_and_recover(seed: int) -> Counter[str]:
     return reached
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     "seeds", [pytest.param(one, marks=pytest.mark.main_path) if 0 in one else one for one in ranges(SEEDS, 20)], ids=str
 )
@@ -108,6 +108,7 @@ def test_a_seed_replays_exactly() -> None:
     assert first.checks.written == second.checks.written
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_seeds_reach_what_they_are_for() -> None:
     reached = sum(map(run_and_recover, range(60)), Counter())
     assert reached["leaders"] > 120

@@ -357,6 +357,7 @@ def test_a_group_is_reset_into_the_files(node, new_topic, read, tmp_path):
     assert reset("10") != 0  # that offset has expired
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_partition_that_retention_emptied_before_archiving_began_lacks_no_file(node, client, new_topic, read):
     topic = new_topic(partitions=2)
     topic.send(5)

@@ -32,6 +32,7 @@ def run_printed_command(stderr):
     InProcessProgram("").run(*shlex.split(command)[1:])
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_group_on_a_standby_waits_for_its_archived_backlog(make_cluster, tmp_path):
     settings = {"archive": str(tmp_path / "the lake")}
     source = make_cluster(1, settings=settings).up()

@@ -46,6 +46,7 @@ def test_lag_is_no_finding_but_a_stopped_partition_is(make_cluster, tmp_path, ca
         assert archive("status") == 0
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("deleted", [0, 1, 2])
 def test_a_group_is_sent_to_the_archive_only_if_that_has_its_next_record(make_cluster, tmp_path, deleted):
     cluster = make_cluster(nodes=1).up()
@@ -78,6 +79,7 @@ def test_a_group_is_not_sent_to_a_served_archive_for_deleted_records(make_cluste
     assert codes & {"GROUP_IN_ARCHIVE", "GROUP_OUT_OF_RANGE"} == {"GROUP_OUT_OF_RANGE"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_doctor_reports_no_refused_requests_after_normal_use_of_an_archive(make_cluster, tmp_path):
     cluster = make_cluster(nodes=1).up()
     archive = Archive(cluster, tmp_path / "lake")

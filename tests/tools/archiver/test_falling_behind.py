@@ -44,6 +44,7 @@ def test_it_is_behind_while_files_do_not_lower_the_lag(lags, verdicts):
     assert found == verdicts
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_doctor_warns_only_while_records_arrive_faster_than_they_are_stored(make_cluster, tmp_path, monkeypatch):
     monkeypatch.setattr(pace, "BEHIND_SECONDS", 0)

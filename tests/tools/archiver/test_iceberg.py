@@ -214,6 +214,7 @@ def test_a_fault_at_any_write_leaves_a_true_table(fault, seed, store, tmp_path, 
     assert faults == {"put_if_absent", "replace", "delete"}
 
 
+@pytest.mark.sweep(quick=0)
 def test_metadata_and_the_cost_of_a_commit_do_not_grow_with_the_commits(store):
     calls = Counter()
     updater = Table(Watched(store, lambda method, _: calls.update([method])), "logs")

@@ -100,6 +100,7 @@ def test_files_are_found_and_only_old_ones_expire(long_chain, monkeypatch):
     assert (chain.expire(appended_before_ms=10**6), len(bucket.files)) == (0, 2)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 @pytest.mark.parametrize("expires", [False, True])
 def test_the_work_for_a_new_file_does_not_grow_with_the_chain(long_chain, expires):

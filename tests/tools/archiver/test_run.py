@@ -112,6 +112,7 @@ def test_a_trim_spares_what_queues_timers_and_groups_need(client, archive):
     until(lambda: client.offsets("needed") == {0: 11}, "the timer has fired")
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_new_leader_learns_of_a_hold_without_waiting_for_the_next_trim(tmp_path):
     rare_trims = "from quorumlog.tools.archiver import upkeep; upkeep.CHECK_SECONDS_MIN = upkeep.TRIM_SECONDS_MAX"
     (tmp_path / "sitecustomize.py").write_text(rare_trims)
@@ -302,6 +303,7 @@ def test_status_writes_nothing(client, archive):
     assert len(archive.files("emptied")) == 1
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_service_that_starts_during_an_outage_waits(make_cluster, tmp_path):
     cluster = make_cluster(1).up()
     archive = Archive(cluster, tmp_path / "lake")

@@ -236,6 +236,7 @@ def test_no_reader_gets_deleted_records_from_the_files(cluster, archive):
     assert read(client, f"{topic}-again") == list(range(6, 10))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_consumer_waits_at_a_damaged_file_and_through_the_death_of_the_reading_process(cluster, archive, caplog):
     topic = cluster.topic()
     for first in (0, 5):
@@ -266,6 +267,7 @@ def test_a_consumer_waits_at_a_damaged_file_and_through_the_death_of_the_reading
     consumer.close()
 
 
+@pytest.mark.sweep(quick=0)
 def test_the_newest_records_and_a_way_past_the_archive_need_no_store(cluster, archive, tmp_path):
     client = cluster.native
     topic = cluster.topic()

@@ -51,6 +51,7 @@ def test_topics_that_were_deleted_or_compacted_stop_no_other_and_deleted_ones_ex
     assert archive.values("stays") == [7]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_service_that_cannot_trim_goes_on_after_a_redo_although_no_record_arrives(client, archive):
     client.topics.create("redone", partitions=1)
     for number in range(3):
@@ -84,6 +85,7 @@ def test_a_mirrors_copy_is_trimmed_only_after_its_promotion(node, client, make_c
         assert copy.topics.describe("copied").configs["retention.ms"] == "-1"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_service_outlasts_a_renewal_of_its_keys_but_exits_if_they_stay_refused(node, client, archive, monkeypatch):
     put_if_absent = DiskStore.put_if_absent
     attempts = []

@@ -34,6 +34,7 @@ def archive(tmp_path_factory):
         yield cluster, client, archive.program
 
 
+@pytest.mark.sweep(quick=0)
 def test_lag_counts_archived_records_but_not_deleted_ones(archive):
     cluster, client, program = archive
     assert [client.topics.archived_offsets(topic) for topic in ("logs", "plain")] == [{0: range(10)}, {}]

@@ -439,6 +439,7 @@ def test_create_repairs_the_files_that_it_reuses_and_doctor_learns_of_it(cluster
     assert [one["severity"] for one in doctor()["findings"] if one["subject"] == "backup"] == ["WARNING"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_verify_all_repairs_what_the_rotation_has_not_reached(cluster, client, tmp_path, monkeypatch):
     assert backup("create", tmp_path, cluster) == 0
     for path in tmp_path.glob(f"*/{client.topics.describe('right').topic_id.hex()}*/*"):

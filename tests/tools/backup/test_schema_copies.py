@@ -163,6 +163,7 @@ def test_a_mirror_of_one_topic_takes_the_registry_along_and_promotes_it(site, mi
     assert not mirror.status(SCHEMAS_TOPIC)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_mirror_that_may_not_read_the_registry_works_and_is_never_refused(site, mirror_into, tmp_path):
     west, password = site(), tmp_path / "password"
     password.write_text(secured.PASSWORD)

@@ -119,6 +119,7 @@ def test_definitions_move_in_and_on(tmp_path, monkeypatch, capsys):
         check_single_changes(site, http)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.quorumlog(nodes=1)
 def test_no_lower_policy_takes_the_place_of_one_that_the_node_refuses(quorumlog_client, tmp_path):
     policies = [

@@ -86,6 +86,7 @@ def test_healthy_then_a_dead_node_then_a_dead_majority(own_cluster: Cluster) -> 
     assert overview[-2:] == [problem, fix]
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(own_cluster: Cluster) -> None:
     survivor, down, wiped = own_cluster.processes
     wiped.kill()
@@ -110,6 +111,7 @@ def test_a_wiped_node_that_no_majority_admits_is_one_problem_whoever_is_asked(ow
     assert doctor(wiped, 1)[:2] == [problem, fix]
 
 
+@pytest.mark.sweep(quick=0)
 def test_what_moves_and_what_is_drained_is_told_and_is_no_problem(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(nodes=4).up()
     cluster.create_topic("events", PARTITIONS, replicas=3)

@@ -76,6 +76,7 @@ def watched():
         yield cluster, addresses
 
 
+@pytest.mark.sweep(quick=0)
 def test_describing_a_group_is_no_refusal_but_a_diverged_reader_is(watched):
     cluster, addresses = watched
     with cluster.connect() as client, client.producer() as producer:
@@ -117,6 +118,7 @@ def test_deliveries_of_queues_count_as_fetched(watched, kind):
     assert scrape.sum("quorumlog_fetch_records_total", messaging_destination_name=kind) == 3
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_removed_node_has_no_leaderless_replicas(watched):
     cluster, addresses = watched
     cluster.kill(1)  # so that it keeps its replicas

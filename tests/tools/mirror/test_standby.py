@@ -145,6 +145,7 @@ def test_the_drill_twice_and_a_failback(east, west, mirror_into, tmp_path, capsy
     assert [len(content(west, orders, partition)) for partition in (0, 1)] == [9, 4]
 
 
+@pytest.mark.sweep(quick=0)
 def test_an_interrupted_promote_is_reported_and_can_be_finished_or_undone(east, west, mirror_into, monkeypatch):
     async def only_the_first_partitions(partitions, promote_partition):
         for one in partitions[::2]:
@@ -199,6 +200,7 @@ def test_a_config_that_deletes_copied_records_needs_confirming(east, west, mirro
         until(lambda topic=topic: west.native.topics.describe(topic).configs.get("retention.ms") == "30")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("at_source", "own", "first", "second"),
     [
@@ -448,6 +450,7 @@ def test_kafka_readers_pass_gaps_without_markers(east, west, mirror_into):
         assert west.read(topic, offset=end - 1) == []
 
 
+@pytest.mark.sweep(quick=0)
 def test_commits_of_many_groups_take_few_round_trips(east, west, mirror_into, monkeypatch):
     east.send(topic := east.topic(), [b"v"] * 60)
     with ThreadPoolExecutor(8) as pool:
@@ -511,6 +514,7 @@ def test_a_failed_batch_of_commits_counts_all_its_groups(east, west, mirror_into
     assert " 37 " in "".join(problems)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_restore_makes_a_mirrored_topic_a_stream_again_but_no_other_topic(east, west, mirror_into, tmp_path):
     for cluster in east, west:
         for topic in cluster.native.topics.list():
@@ -529,6 +533,7 @@ def test_a_restore_makes_a_mirrored_topic_a_stream_again_but_no_other_topic(east
     assert [(one.name, one.ready) for one in west.native.activity.queues()] == [(copied, 2)]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("onto_mirror", [False, True])
 def test_a_restore_leaves_temporary_groups_out(mirror_into, tmp_path, onto_mirror):
     with KafkaCluster(1) as source, KafkaCluster(1) as target:

@@ -116,7 +116,7 @@ class RandomFile:
         return f"{label} {kind} a_field_{number} = {number} {'[' + ', '.join(options) + ']' if options else ''};"
 
 
-@pytest.mark.sweep(quick=24)
+@pytest.mark.sweep(quick=6)
 @pytest.mark.parametrize("seed", range(300))
 def test_a_printed_descriptor_compiles_to_itself(seed):
     written = parse(source(RandomFile(seed).text(), o=OPTIONS))
