@@ -15,6 +15,7 @@ def state_of(node: SimNode) -> NodeState | None:
     return None if node.opened is None else node.opened.state
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("damage", [None, "a table"])
 def test_an_older_copy_elects_nobody_without_an_acknowledged_record(damage: str | None) -> None:
     world, _ = with_topic()

@@ -294,11 +294,12 @@ def test_a_request_that_has_ended_frees_what_it_has_not_sent():
 
 
 # The methods that a write passes through.
-STEPS = "_run_due _run _has_producer_id _take _seal _send_batch _call _transmit _finish"
+STEPS = "_run_due _seal _transmit _finish _run _has_producer_id _take _send_batch _call"
 PLACES = [(internal_producer.InternalProducer, step) for step in STEPS.split()]
 PLACES += [(LeaderCalls, "_attempt_after"), (LeaderCalls, "_finish"), (ProducerIds, "_allocate")]
 
 
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize(("place", "step"), PLACES)
 def test_an_exception_in_the_internal_producer_strands_no_later_write(place, step, monkeypatch):
     def fail(*_):

@@ -283,7 +283,8 @@ def test_it_is_told_of_damage_before_the_records_in_doubt() -> None:
     assert (told.first_offset_in_doubt, told.damaged_entries) == (len(values), 20)
 
 
-@pytest.mark.parametrize("after_seconds", [0.01, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.25, 0.3, 0.4])
+@pytest.mark.sweep(quick=3)
+@pytest.mark.parametrize("after_seconds", [0.03, 0.15, 0.4, 0.01, 0.05, 0.07, 0.1, 0.2, 0.25, 0.3])
 def test_a_power_cut_on_the_way_leaves_all_or_nothing(after_seconds: float) -> None:
     world, node, values = scene()
     lose_identity(world, node)

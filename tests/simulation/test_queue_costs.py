@@ -95,8 +95,9 @@ def test_a_consumer_lists_what_it_holds_once_for_each_failover_and_in_steps(monk
     assert (stats(world).ready, stats(world).totals["acked"]) == (10, 50)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("in_transaction", [False, True])
-@pytest.mark.parametrize("crash_after", [None, 1, 4, 9])
+@pytest.mark.parametrize("crash_after", [4, None, 1, 9])
 def test_many_messages_are_settled_in_steps_and_no_faster_than_they_commit(monkeypatch, crash_after, in_transaction):
     monkeypatch.setattr(subscription, "SETTLEMENTS_MAX", 5)
     monkeypatch.setattr(consuming, "STEP_MAX", 10)

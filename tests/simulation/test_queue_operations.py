@@ -62,7 +62,8 @@ def test_single_letters_leave_and_the_others_outlast_a_failover():
         assert [one.value for one in peeked.records] == values
 
 
-@pytest.mark.parametrize("seconds", [0, 0.004, 0.01, 0.5])
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("seconds", [0.004, 0.01, 0, 0.5])
 def test_a_redrive_of_selected_letters_loses_none_when_its_leader_crashes(seconds):
     kill(world := attached(), b"a", b"b", b"c", b"d")
     node, selection = leader(world, topic="t.dead"), {"offsets": [1, 3]}

@@ -85,6 +85,7 @@ def test_a_follower_that_has_not_heard_of_a_recovery_sends_its_readers_on() -> N
     assert answer.error.code == pb.NOT_YET_AVAILABLE
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(
     ("committed", "settings"),
     [

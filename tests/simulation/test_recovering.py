@@ -286,6 +286,7 @@ def test_no_state_of_what_was_given_up_comes_back_with_a_salvage() -> None:
     assert len({broker.catalogue.digest() for broker in world.brokers().values()}) == 1
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("made", [0, 40])
 def test_whoever_has_what_was_given_up_takes_over_a_log_that_was_cut_since(made: int) -> None:
     """It has an entry where that log begins now, or has none there."""
@@ -1030,7 +1031,8 @@ def test_a_replica_that_waits_in_vain_for_what_is_on_a_dead_node_says_so() -> No
     assert not other.broker.parts.reporting.status().findings
 
 
-@pytest.mark.parametrize("since", [0, 1, 3])
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("since", [3, 0, 1])
 def test_whoever_has_read_what_a_partition_had_before_it_went_on_empty_is_told_so(since: int) -> None:
     world = founded(make=SMALL)
     create_topic(world, "t", 1, replicas=1)

@@ -296,6 +296,7 @@ def test_a_repair_does_not_end_while_entries_are_missing(monkeypatch: pytest.Mon
     assert values_on(world, leader(world)) == RECORDS
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("gone", ["row", "row and entries", "row, and entries everywhere", "row, and log before it"])
 def test_a_salvaged_replica_votes_as_its_group_does_though_what_says_so_is_of_another_time(
     gone: str, monkeypatch: pytest.MonkeyPatch

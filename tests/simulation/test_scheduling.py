@@ -422,7 +422,8 @@ def test_delayed_messages_that_are_due_out_of_order_drain_on_a_full_disk(monkeyp
     assert (done, replica_of(leader(world)).partition.timers.delayed) == (8, 22)
 
 
-@pytest.mark.parametrize("delay_ms", [1, 10, 20, HOUR_MS])
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize("delay_ms", [10, HOUR_MS, 1, 20])
 def test_purging_delayed_messages_cancels_each_that_has_not_fired(delay_ms, monkeypatch):
     monkeypatch.setattr(service, "CANCELS_MAX", 3)
     world, _ = with_topic()

@@ -102,7 +102,7 @@ class Replayer:
         self._pause_seconds = 0.01
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(30))
 def test_readers_skip_nothing_while_the_store_fails_and_trims_overtake_them(tmp_path, seed):
     rng = random.Random(seed)
@@ -137,6 +137,7 @@ def test_readers_skip_nothing_while_the_store_fails_and_trims_overtake_them(tmp_
     assert sum(reader.archived_reads for reader in readers) > len(readers)
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_faulty_store_is_reported_and_delays_only_those_who_need_it(tmp_path, monkeypatch, fault):
     world = with_archive(tmp_path, partitions=4)
@@ -349,7 +350,7 @@ def test_a_queue_is_refused_a_start_in_the_archive_unless_those_records_were_del
     assert attach(world, "later") == pb.OK
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(8))
 def test_no_archive_supplies_deleted_records(tmp_path, seed):
     """Deletions lie before, at or after the log's start, and come before or after the nodes serve the archive."""

@@ -30,7 +30,7 @@ class Terms(Service):
         self.ended.append(leader)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(10))
 def test_each_term_begins_and_ends_once_and_cannot_write_afterwards(seed):
     world, _ = with_topic(seed)

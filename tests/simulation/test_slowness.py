@@ -29,7 +29,8 @@ def slow_links(partitions: int, queued_max: int = 64) -> World:
     return world
 
 
-@pytest.mark.parametrize(("partitions", "queued_max"), [(1, 64), (12, 64), (12, 2)])
+@pytest.mark.sweep(quick=2)
+@pytest.mark.parametrize(("partitions", "queued_max"), [(1, 64), (12, 2), (12, 64)])
 def test_a_link_that_is_full_carries_entries_and_not_copies_of_them(partitions: int, queued_max: int) -> None:
     world, records = slow_links(partitions, queued_max), batch([bytes(BATCH_SIZE_BYTES)])
     flying: dict[int, list[pb.ProduceResult]] = {}
@@ -58,6 +59,7 @@ def test_a_probe_is_sent_once_however_many_heartbeats_are_answered_meanwhile() -
     assert replica_of(peer).raft.last_index == replica_of(node).raft.last_index
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("sync_seconds", [1.0, 3.0])
 def test_a_leader_is_elected_on_disks_whose_syncs_take_as_long_as_an_election_timeout(sync_seconds: float) -> None:
     world, _ = with_topic(pace=Pace())

@@ -267,7 +267,7 @@ def test_a_piece_that_was_damaged_on_the_way_is_no_reason_to_take_it_over(small:
     assert same_state(world, node, dead)
 
 
-@pytest.mark.sweep(quick=3)
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(6))
 def test_a_crash_while_it_is_installed_leaves_the_old_log_or_the_new_one(small: None, seed: int) -> None:
     world, node, dead = behind()
@@ -361,6 +361,7 @@ def test_a_leader_that_cannot_read_what_its_log_begins_with_hands_over_whenever_
     world.run_until(lambda: same_state(world, leader(world), dead), 30.0, "nobody sends it the second time")
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("number", range(3))
 def test_leadership_comes_to_the_only_one_that_can_read_what_the_log_begins_with(
     small: None, monkeypatch: pytest.MonkeyPatch, number: int

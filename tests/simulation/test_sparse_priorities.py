@@ -81,7 +81,7 @@ def test_a_new_leader_indexes_the_backlog_before_a_worker_comes(monkeypatch):
     assert sum(stop - start for start, stop in decoded) < 1000
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(6))
 def test_the_order_holds_whatever_is_kept(monkeypatch, seed):
     rng = random.Random(seed)

@@ -99,7 +99,7 @@ def test_many_publishers_and_stuck_subscribers_get_no_refusal_and_keep_their_ord
     assert [one.bodies(9) for one in stuck] == [healthy.bodies(9)] * 11
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(4))
 def test_spilling_changes_nothing_for_a_client(seed, monkeypatch):
     def run():

@@ -51,6 +51,7 @@ def produce_three(seed: int) -> tuple[World, list[list[object]]]:
     return world, [produce(node, batch([b"%d" % number])) for number in range(3)]  # type: ignore[misc]
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_power_cut_at_any_event_loses_no_acknowledged_record(seed: int) -> None:
     world, results = produce_three(seed)

@@ -136,6 +136,7 @@ def test_added_partitions_keep_the_topic_even_on_an_uneven_cluster(replicas):
     assert {partition.replicas[0] for partition in grown.partitions} == {1, 2, 3}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("before", "start"), [(21, 21), (-1, 24)])
 def test_deleted_records_stay_deleted_on_every_replica_and_free_their_space(before, start):
     world, _ = with_topic(configs={"retention.ms": "-1"})

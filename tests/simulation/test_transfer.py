@@ -24,6 +24,7 @@ def refused(world: World, answers: list[pb.TransferLeadershipResponse]) -> pb.Er
 
 
 @pytest.mark.main_path
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(5))
 def test_it_answers_once_the_other_node_leads(seed: int) -> None:
     world, _ = with_topic(seed)

@@ -41,6 +41,8 @@ KEPT_DAYS = {"t": 7, "wide": 7, "mqtt": 7, "table": 1, "jobs": 0}
 """By topic: after how many days a record may be overdue."""
 SET_RETENTION_DAYS = 10
 STEPS = 14
+QUICK_SEEDS = (7, 8)
+"""A share group and an MQTT session are away. Two mutants name these seeds."""
 
 PACE = replace(FAST, tick_seconds=0.05)
 HOUR_SECONDS = 0.05
@@ -400,8 +402,8 @@ class Run:
         assert all(self.write(topic, 0) for topic in KEPT_DAYS)
 
 
-@pytest.mark.sweep(quick=len(KINDS))
-@pytest.mark.parametrize("seed", range(4 * len(KINDS)))
+@pytest.mark.sweep(quick=len(QUICK_SEEDS))
+@pytest.mark.parametrize("seed", [*QUICK_SEEDS, *(seed for seed in range(4 * len(KINDS)) if seed not in QUICK_SEEDS)])
 def test_readers_get_all_that_they_are_owed_and_then_hold_nothing(seed, monkeypatch):
     scale_down(monkeypatch)
     run = Run(seed)

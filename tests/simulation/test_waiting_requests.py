@@ -189,8 +189,9 @@ def test_a_share_groups_reset_that_waits_for_a_position(scene, user, monkeypatch
     assert (error and error.code, started) == ((None, True) if user == "bob" else (pb.NOT_AUTHORIZED, False))
 
 
-@pytest.mark.parametrize("user", ["ann", "bob"])
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("how", [{}, {"to": "t"}, {"to": "t", "selection": {"offsets": [0]}}], ids=str)
+@pytest.mark.parametrize("user", ["ann", "bob"])
 def test_a_redrive_that_waits_for_its_target(scene, user, how):
     """Without `to`, the attached queue delivers its original record again."""
     world, source = scene.world, pb.QueuePartition(queue="q")
