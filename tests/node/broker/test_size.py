@@ -64,6 +64,7 @@ def topics_come_and_go(node):
         ask(node, node.broker.parts.admin.delete_topic, pb.DeleteTopicRequest(name="new"))
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_wide_topic_is_created_in_many_short_iterations():
     node, iterations = LoneBroker(), []
     pump = node.broker.pump

@@ -191,6 +191,7 @@ def test_a_cut_off_node_keeps_its_last_view_until_it_expires_and_returns_without
     assert all(plane.failures == 0 for plane in network.planes.values())
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_with_a_fifth_of_all_messages_lost_everyone_hears_everyone(seed: int) -> None:

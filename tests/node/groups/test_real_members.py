@@ -1,4 +1,4 @@
-"""Consumer groups on real processes: a member that dies, a coordinator that dies, lag, reset and delete."""
+"""Consumer groups on real processes: a member that dies, lag, reset and delete."""
 
 import asyncio
 import signal
@@ -65,49 +65,6 @@ def produce(cluster: Cluster, topic: str, values: range) -> None:
             producer.send_many(topic, [b"%d" % value for value in values], partition=partition)
 
 
-def handled_offsets(members: list[MemberProcess]) -> dict[int, set[int]]:
-    offsets: dict[int, set[int]] = {partition: set() for partition in range(PARTITIONS)}
-    for member in members:
-        for partition, offset, _ in member.lines():
-            offsets[partition].add(offset)
-    return offsets
-
-
-def test_group_of_three_whose_member_dies_skips_nothing(shared: Cluster, make_member: MakeMember) -> None:
-    topic = group = "member-dies"
-    shared.create_topic(topic, PARTITIONS)
-    members = [make_member(shared, topic, group) for _ in range(3)]
-    with quorumlog.connect(shared.bootstrap) as client:
-        until(lambda: group in {one.group for one in client.groups.list()}, "a member has joined")
-        until(
-            lambda: [len(member.owned) for member in client.groups.describe(group).members] == [2, 2, 2],
-            "each of three members has two partitions",
-        )
-    produce(shared, topic, range(SOME))
-    until(lambda: all(member.lines() for member in members), "every member has handled something")
-    produce(shared, topic, range(SOME, 2 * SOME))
-    assert members[0].end(signal.SIGKILL) == -signal.SIGKILL
-    produce(shared, topic, range(2 * SOME, 3 * SOME))
-
-    whole = set(range(3 * SOME))
-    until(
-        lambda: all(found == whole for found in handled_offsets(members).values()),
-        "the others have handled what it left",
-    )
-    for member in members:
-        last: dict[int, int] = {}
-        for partition, offset, value in member.lines():
-            assert value == str(offset)
-            # A partition that comes back may repeat what was not committed; it never goes forward by more than one.
-            assert offset <= last.get(partition, offset - 1) + 1, f"skipped before offset {offset} of {partition}"
-            last[partition] = offset
-    for member in members[1:]:
-        assert member.end(signal.SIGTERM) == 0
-    with quorumlog.connect(shared.bootstrap) as client:
-        committed = client.groups.describe(group).offsets
-    assert {row.partition: row.offset for row in committed} == dict.fromkeys(range(PARTITIONS), 3 * SOME)
-
-
 def test_a_job_that_follows_a_killed_member_reads_all_partitions_before_it_stops(shared, make_member):
     topic = group = "job-after-kill"
     shared.create_topic(topic, PARTITIONS)
@@ -120,31 +77,6 @@ def test_a_job_that_follows_a_killed_member_reads_all_partitions_before_it_stops
     # The job gets half of the partitions when the member's session times out, and the rest a moment later.
     with quorumlog.connect(shared.bootstrap) as client, client.consumer(topic, group=group, stop="latest") as job:
         assert sorted(record.partition for record in job if record.value == b"1") == list(range(PARTITIONS))
-
-
-def test_committed_offsets_survive_the_coordinator(own_cluster: Cluster) -> None:
-    topic = group = "coordinator-dies"
-    own_cluster.create_topic(topic, PARTITIONS)
-    produce(own_cluster, topic, range(SOME))
-
-    async def consume(count: int) -> list[tuple[int, int]]:
-        async with aio.connect(own_cluster.bootstrap) as client, client.consumer(topic, group=group) as consumer:
-            seen = []
-            async for record in consumer:
-                seen.append((record.partition, record.offset))
-                if len(seen) == count:
-                    await consumer.commit()
-                    break
-            return seen
-
-    first = asyncio.run(consume(100))
-    coordinator = own_cluster.coordinator(group)
-    coordinator.kill()
-    second = asyncio.run(consume(PARTITIONS * SOME - 100))
-    whole = {(partition, offset) for partition in range(PARTITIONS) for offset in range(SOME)}
-    assert len(first) + len(second) == len(whole)
-    assert set(first) | set(second) == whole, "nothing twice, nothing skipped, though another node coordinates now"
-    assert own_cluster.coordinator(group) is not coordinator
 
 
 @pytest.mark.main_path

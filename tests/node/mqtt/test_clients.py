@@ -41,6 +41,7 @@ def test_devices_kafka_clients_and_workers_share_one_log(cluster):
         assert "mqtt" in {one.protocol for one in cluster.native.activity.connections()}
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("creator", ["kafka", "hint"])
 def test_a_reader_that_starts_before_the_first_device_does_not_lock_devices_out(creator):
     with Cluster(1) as fresh, quorumlog.connect(fresh.bootstrap) as client:

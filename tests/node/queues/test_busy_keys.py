@@ -122,7 +122,7 @@ class History:
             assert self.queue.clock.wall_ms() <= self.log.read(offset)[1] + self.policy.ttl_ms
 
 
-@pytest.mark.sweep(quick=12)
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("seed", range(40))
 def test_a_key_holds_up_only_itself_and_every_message_is_accounted_for(seed, monkeypatch):
     rng = random.Random(seed)

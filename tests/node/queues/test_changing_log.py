@@ -235,6 +235,7 @@ def test_a_new_leader_writes_off_what_a_cursor_passed_before_it_was_counted(monk
     assert (queue.dispatcher.stats().ready, queue.log.state.totals["missed"]) == (1, state.BLOCK_OFFSETS - 1)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize("seed", range(10))
 def test_committed_leases_need_no_window_and_other_deliveries_stay_within_it(seed):
     def on_reply(response):

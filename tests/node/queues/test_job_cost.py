@@ -84,7 +84,7 @@ def test_a_job_costs_the_same(cost):
     assert cost(250) < 1.2 * cost(1)
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize("seed", range(5))
 def test_priorities_keep_their_order_across_leaders(seed, monkeypatch):
     monkeypatch.setattr(backlog, "BLOCK_OFFSETS", 8)

@@ -113,6 +113,7 @@ def test_a_program_that_needs_several_suspects_at_once_gets_them():
     assert (second.get().value, second.get().value) == (b"b", b"c")
 
 
+@pytest.mark.sweep(quick=5)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_unstarted_jobs_leave_busy_workers_as_first_deliveries(seed):

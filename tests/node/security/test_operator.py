@@ -156,6 +156,7 @@ def test_an_administrator_with_only_a_certificate(lone, capsys):
     assert run_at(lone, "acl disable --user boss --password-file secret", "pki/node-1") == 0
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.quorumlog(nodes=1)
 def test_a_mistyped_first_password_locks_nobody_out(quorumlog_client, monkeypatch, capsys):
     typed = iter(["secert", "secret", "secret", "secret", "secret"])

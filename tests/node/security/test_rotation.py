@@ -120,6 +120,7 @@ def test_salts_come_without_keys_and_only_to_whoever_may_set_the_password(site):
         site.rpc("DescribeSecurity", user, salts_of="admin")
 
 
+@pytest.mark.sweep(quick=2)
 @pytest.mark.parametrize("seed", range(5))
 def test_random_changes_and_snapshots_keep_only_the_last_password_for_its_time(seed):
     rng, state = random.Random(seed), SecurityState()

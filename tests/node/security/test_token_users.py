@@ -106,6 +106,7 @@ def test_a_token_without_groups_takes_nothing_from_a_running_service(site):
         assert channel.basic_get(name)[2] == b"paid"
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_leaver_is_found_by_name_and_deleting_her_says_what_starts_again(site):
     token, topic = site.token("0b5c", preferred_username="Eve@<b>", groups=["shop", "readers"]), site.topic()
     label, console = "oidc:0b5c (Eve@<b>)", Http(console_address(site, 1), f"admin:{PASSWORD}")

@@ -48,6 +48,7 @@ def test_names_beyond_the_limit_share_one_series() -> None:
     assert names.labels("one more") == (OTHERS,)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_off_neither_node_nor_client_imports_opentelemetry(tmp_path: Path) -> None:
     program = """

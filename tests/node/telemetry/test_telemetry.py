@@ -111,6 +111,7 @@ def test_queues_are_counted_by_state(watched):
     assert scrape.values("quorumlog_delayed_messages", messaging_destination_name="jobs") == [1]
 
 
+@pytest.mark.sweep(quick=0)
 def test_lag_is_told_once_and_from_the_disk_too(watched: Watched) -> None:
     watched.cluster.create_topic("lagging")
     with quorumlog.connect(watched.cluster.bootstrap) as client, client.producer() as producer:

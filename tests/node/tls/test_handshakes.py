@@ -163,6 +163,7 @@ def test_the_variable_is_for_the_cluster_of_the_environment_alone(
     asyncio.run(story())
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("of_peer", "said"),

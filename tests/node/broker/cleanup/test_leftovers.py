@@ -28,6 +28,7 @@ def spy(node, *methods):
     return lambda: sum(one.call_count for one in spies)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.parametrize(("policy", "pause"), [("delete", 1), ("delete", 23), ("compact,delete", 2)])
 def test_a_record_is_readable_for_its_retention_and_at_most_15_seconds_more(policy, pause):
     node, times = LoneBroker(tick_seconds=0.5), []

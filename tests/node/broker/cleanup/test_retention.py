@@ -78,6 +78,7 @@ def test_without_a_limit_nothing_is_trimmed(node: LoneBroker) -> None:
     assert (replica.partition.log_start_offset, replica.log.first_index()) == (0, 1)
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_an_idle_node_writes_no_trims(node: LoneBroker) -> None:
     node.create("t", retention_bytes=str(2 * MEBI))

@@ -385,6 +385,7 @@ def test_a_node_that_a_recovery_has_forgotten_says_how_to_keep_its_records(
     assert program.lines("consume", TOPIC, "-o", "start", "-n", "1") == ["only here"]
 
 
+@pytest.mark.sweep(quick=0)
 def test_all_that_has_lost_its_majority_is_recovered_by_one_command(own_cluster: Cluster) -> None:
     own_cluster.create_topic(TOPIC, PARTITIONS)
     own_cluster.create_topic("Single", 2, replicas=1)  # by name it comes before __cluster

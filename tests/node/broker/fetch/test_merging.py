@@ -114,7 +114,7 @@ def as_kafka(batches):
     ]
 
 
-@pytest.mark.sweep(quick=10)
+@pytest.mark.sweep(quick=4)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_reader_gets_the_records_of_the_stored_batches(seed):
     entries, aborted = random_log(random.Random(seed))

@@ -99,6 +99,7 @@ def test_full_kafka_fetches_do_not_read_quiet_partitions_again(node, calls_of):
     assert (len(reads), client.session_id) == (1, 0)
 
 
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_a_session_returns_the_same_records_as_the_log_holds(node, seed):

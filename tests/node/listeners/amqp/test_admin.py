@@ -25,6 +25,7 @@ def named(items, name):
     return found
 
 
+@pytest.mark.sweep(quick=0)
 def test_describe_says_that_only_other_workers_get_the_backoff(cluster, site):
     def has_note(name):
         lines = InProcessProgram(cluster.bootstrap).lines("queue", "describe", name)

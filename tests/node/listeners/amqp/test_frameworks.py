@@ -133,6 +133,7 @@ def celery_worker(folder, url):
     return python(folder, url, "-m", "celery", "-A", "tasks", "worker", "-c2", "-E", "-nw@test")
 
 
+@pytest.mark.sweep(quick=0)
 def test_celery(site, tmp_path, capfd):
     (tmp_path / "tasks.py").write_text(CELERY_APP)
     with celery_worker(tmp_path, site.url()) as worker:

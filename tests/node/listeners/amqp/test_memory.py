@@ -30,6 +30,7 @@ def test_busy_workers_with_large_messages_keep_their_connections(site):
     assert arrived == 36
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_stuck_subscriber_holds_up_only_itself_and_loses_nothing(site, cluster):
     def behind():
         return [one.subject for one in node.status().findings if one.code == "TRANSIENT_QUEUE_BEHIND"]

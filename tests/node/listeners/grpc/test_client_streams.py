@@ -59,6 +59,7 @@ def test_a_member_that_does_not_read_is_not_read_either() -> None:
     assert call.read_count == 2 * STREAM_QUEUE_MAX + 2
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 def test_a_subscriber_that_does_not_read_is_not_read_either() -> None:
     host = Host()

@@ -20,6 +20,7 @@ def topic(cluster):
     return cluster.topic(cleanup_policy="compact", message_timestamp_difference_max_ms=DAY_MS)
 
 
+@pytest.mark.sweep(quick=3)
 @pytest.mark.parametrize(
     ("faults", "code", "named"),
     [

@@ -75,6 +75,7 @@ def test_a_consumer_starts_and_stops_in_gaps(cluster, compacted, kafka_batches, 
         assert [consumer.poll(max_records=1, timeout=30)[0].offset for _ in LATEST] == [1, 6, 7, 8]
 
 
+@pytest.mark.sweep(quick=0)
 def test_topic_describe_shows_the_progress(cluster, compacted):
     command = [sys.executable, "-m", "quorumlog", "topic", "describe", compacted, "--bootstrap", cluster.bootstrap]
     (row,) = json.loads(subprocess.check_output([*command, "--output", "json"]))["compaction"]

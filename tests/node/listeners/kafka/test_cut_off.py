@@ -19,7 +19,7 @@ from quorumlog.testing.proxy import Proxy
 from tests.harness.waiting import WAIT, until
 from tests.node.listeners.kafka.cluster import LOG, KafkaCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.sweep(quick=0)]
 
 
 @pytest.fixture(scope="module")

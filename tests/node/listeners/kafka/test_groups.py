@@ -225,6 +225,7 @@ def test_a_native_consumer_shares_a_group_with_one_that_subscribes_by_pattern(cl
     group.settle()
 
 
+@pytest.mark.sweep(quick=0)
 def test_groups_survive_their_coordinator_without_a_rebalance():
     with KafkaCluster() as cluster, ExitStack() as stack:
         groups = [stack.enter_context(closing(Group(cluster))) for _ in PROTOCOLS]

@@ -68,6 +68,7 @@ def assert_contains(decoded, expected):
         assert decoded == expected
 
 
+@pytest.mark.sweep(quick=8)
 @pytest.mark.slow
 @pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
 def test_every_version_is_read_and_written_as_kio_does(api):

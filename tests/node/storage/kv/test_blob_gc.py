@@ -36,7 +36,7 @@ def wal_gap(path):
     return DatabaseFolder(DataFolder(path.parent), RocksStorage).wal_gap()
 
 
-@pytest.mark.sweep(quick=2)
+@pytest.mark.sweep(quick=1)
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_any_history_of_writes_rewrites_and_crashes_matches_a_dict(tmp_path, monkeypatch, seed):
@@ -110,6 +110,7 @@ def test_a_batch_lost_just_before_a_rewrite_is_still_a_gap(storage, tmp_path):
     assert wal_gap(image) is not None
 
 
+@pytest.mark.sweep(quick=0)
 @pytest.mark.slow
 @linux
 def test_mixed_retention_stays_within_the_write_budget_and_frees_space(storage):

@@ -181,6 +181,7 @@ def test_a_killed_node_comes_back_whole(node: Node, runner: Runner) -> None:
     assert is_whole(opened.storage, GROUP, opened.repair_id)
 
 
+@pytest.mark.sweep(quick=0)
 def test_a_node_that_was_killed_while_its_database_pushed_back_starts(
     node: Node, tmp_path: Path, runner: Runner
 ) -> None:
