@@ -35,7 +35,6 @@ def arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument(
         "--seconds", type=parse_duration, default=SECONDS, help="of faults, simulated (default: %(default)g)"
     )
-    parser.add_argument("--for-seconds", type=parse_duration, metavar="T", help="begin no further seed after this long")
     parser.add_argument("--only", metavar="A,B,...", help="with --seed: these faults of its schedule alone, or none")
     parser.add_argument("--shrink", action="store_true", help="with --seed: look for the shortest schedule that fails")
     parser.add_argument(
@@ -147,8 +146,6 @@ def many(options: argparse.Namespace) -> int:
             if seed not in done:
                 unfinished.add(seed)
                 yield Job(seed, options.nodes, options.seconds, bystanders=options.bystanders)
-            if options.for_seconds is not None and wall.seconds() - began > options.for_seconds:
-                return
 
     tally = Tally()
     for outcome in perform_all(jobs(), options.processes):
