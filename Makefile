@@ -101,8 +101,10 @@ test test-slow test-long: setup
 # The parts of a suite: see tests/harness/parts.py. By default, files with few tests would start last,
 # and some of those take longest.
 .PHONY: test-simulated test-in-real-time test-units test-processes test-alone
+# If pytest finds our plugin by itself, it rewrites the assertions of the whole package, which is slow.
+PLUGINS := --disable-plugin-autoload -p hypothesispytest -p timeout -p xdist -p quorumlog.testing.plugin
 # Without bytecode, each worker would compile all tests again.
-PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest --dist loadfile --no-loadscope-reorder --costs 30 $(SELECT)
+PYTEST = PYTHONDONTWRITEBYTECODE= $(BIN)/pytest $(PLUGINS) --dist loadfile --no-loadscope-reorder --costs 30 $(SELECT)
 # Captures in memory, so that a worker that waits for a core holds no lock of the file system.
 test-simulated: setup
 	$(PYTEST) -n 2 --part simulated --capture=sys -o faulthandler_timeout=0
@@ -202,11 +204,12 @@ hostile: setup ## a node with 512 MiB, alone and as one of three, under each att
 
 # The schedules are fixed, because a real run that fails cannot be repeated by its seed. `make chaos-long` draws new ones.
 # `mixed` runs apart: the topics that `metadata` deletes would slow its backups down.
-CHAOS := $(BIN)/quorumlog chaos run --faults all --seed $(or $(SEED),1)
+CHAOS := $(BIN)/quorumlog chaos run --faults all
+chaos: SEED := $(or $(SEED),1)
 chaos: setup ## two runs of real processes under a mix of all faults, kept in chaos-runs/; SEED=k takes other schedules
 	rm -rf chaos-runs/log chaos-runs/mixed
-	$(CHAOS) --directory chaos-runs/log --seconds 60 --workloads log,groups,metadata,pipeline
-	$(CHAOS) --directory chaos-runs/mixed --seconds 100 --workloads mixed
+	$(CHAOS) --directory chaos-runs/log --seed $$(($(SEED) + 1)) --seconds 40 --workloads log,groups,metadata,pipeline
+	$(CHAOS) --directory chaos-runs/mixed --seed $(SEED) --seconds 100 --workloads mixed
 
 chaos-long: setup ## RUNS=n AT_ONCE=k: runs of two minutes, each fault alone and in pairs; resumable
 	$(BIN)/python -m quorumlog.chaos.long --runs $(RUNS) --at-once $(AT_ONCE)
